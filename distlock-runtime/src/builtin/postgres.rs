@@ -37,7 +37,7 @@ use crate::builtin::leases::Leases;
 use crate::store::Store;
 use crate::types::error::invalid;
 
-/// Keeps locks in PostgreSQL.
+/// A store that holds locks in PostgreSQL tables.
 struct PostgresStore {
     pools: Arc<Pools>,
     queries: Queries,
@@ -88,8 +88,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         ));
     }
 
-    // The name is put into function bodies that are quoted with `$$`.
-    // PostgreSQL would truncate a name above 63 bytes.
+    // The schema name is inserted into function bodies that are quoted with `$$`, so a `$$` in the
+    // name would end the body early. PostgreSQL would truncate a name longer than 63 bytes.
     let is_odd = schema.contains('\0') || schema.contains("$$");
     if schema.is_empty() || schema.len() > 63 || is_odd {
         return Err(invalid(

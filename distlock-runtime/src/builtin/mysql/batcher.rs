@@ -55,14 +55,14 @@ use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::StoreError;
 
-/// How long the next batch waits for the one in flight. After that, it uses another connection, so
-/// that a dead connection or a slow link can't delay it any further.
+/// How long the next batch waits for the batch in flight. After this time, the next batch is sent
+/// on another connection, so that a dead connection or a slow link can't delay it further.
 const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The shortest time without a reply after which a batch is overdue.
+/// The minimum time that a batch waits for a reply before it is considered overdue.
 const MIN_OVERDUE: Duration = Duration::from_millis(500);
 
-/// The limit on one batcher's batches in flight.
+/// The maximum number of batches that one batcher may have in flight.
 pub(super) const MAX_IN_FLIGHT: u32 = 4;
 
 /// A request, and the channel to its caller.
@@ -89,16 +89,18 @@ pub(super) enum Kind {
     Read,
     /// A batch is sent at most once.
     Write,
-    /// Like `Write`, but a batch is overdue before the command timeout, because a lease can't wait.
+    /// Like `Write`, but a batch becomes overdue without waiting for the command timeout, because
+    /// its leases could expire in the meantime.
     Renewal,
-    /// Like `Write`, and a lone request may go as a prepared statement.
+    /// Like `Write`, but a lone request may be sent as a prepared statement.
     PreparedWrite,
 }
 
 /// The queue for one kind of request.
 pub(super) struct Batcher {
     worker: Arc<Worker>,
-    /// Created with the worker task by the first request, which runs on the store's runtime.
+    /// The channel to the worker task. The first request creates the channel and spawns the task,
+    /// because requests run on the store's runtime.
     queue: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
@@ -174,7 +176,8 @@ impl Worker {
                 return;
             }
 
-            // During an outage, each batch of cancelled requests would cost an attempt to connect.
+            // Skip the batch if all its requests were cancelled. During an outage, each such batch
+            // would otherwise waste a connection attempt.
             if !has_callers(&batch) {
                 continue;
             }
@@ -197,7 +200,8 @@ impl Worker {
             sort_by(&mut batch, |one, other| {
                 one.request.name.cmp(&other.request.name)
             });
-            // Whether other requests are in this batch or in flight. One slot is this batch's own.
+            // The batcher is busy if this batch has several requests or another batch is in flight.
+            // The `+ 1` accounts for this batch's own slot.
             let is_busy = batch.len() > 1 || slots.available_permits() + 1 < MAX_IN_FLIGHT as usize;
             let is_full = batch.len() > 1 && batch.len() == self.max_len;
 
@@ -205,7 +209,8 @@ impl Worker {
             let task = tokio::spawn(async move {
                 let result = worker.send(connection, &mut batch, is_busy).await;
                 for queued in batch {
-                    // The caller may have been cancelled while the batch was in flight.
+                    // Ignore a failed send, because the caller may have been cancelled while the
+                    // batch was in flight.
                     let _ = queued.reply.send(result.clone());
                 }
                 drop((permit, slot));
@@ -231,8 +236,8 @@ impl Worker {
 
         loop {
             let mut connection = next?;
-            // The server may have closed a reused connection while it was idle. A new connection
-            // gets no retry, which ends this loop.
+            // Retry only on a reused connection, which the server may have closed while it was
+            // idle. A failure on a new connection isn't retried, which ends this loop.
             let may_repeat =
                 connection.was_idle && matches!(self.kind, Kind::Repeatable | Kind::Read);
 
@@ -295,14 +300,16 @@ impl Worker {
                 return result;
             }
 
-            // After a refused login, the pool would wait for this connection to return.
+            // Drop this connection before requesting another. Otherwise, if the server rejected the
+            // new login, the pool would wait for this connection to be returned.
             drop(connection);
             next = self.pool.get().await;
         }
     }
 
-    /// Completes when a batch should stop waiting for its reply. A batch has no timeout of its own,
-    /// so unless `may_resend` is set, it waits at least until `all_gone` completes.
+    /// Completes when a batch should stop waiting for its reply. A batch has no timeout of its own.
+    /// Unless `may_resend` is set, it waits at least until all its callers have given up, which
+    /// `all_gone` signals.
     async fn until_given_up(
         &self,
         sent: Time,
@@ -328,12 +335,14 @@ impl Worker {
         }
     }
 
-    /// Returns the time without a reply after which a batch's connection may be silent.
+    /// Returns how long a batch may go without a reply before we suspect that its connection is
+    /// dead.
     fn overdue_after(&self) -> Duration {
         let unusual = MIN_OVERDUE.max(2 * *self.round_trip.lock());
         match self.kind {
             Kind::Read | Kind::Renewal => unusual,
-            // The callers may have given up only because a commit is slow.
+            // Wait for at least the command timeout. The callers may have given up just because a
+            // commit is slow, even though the connection works.
             Kind::Repeatable | Kind::Write | Kind::PreparedWrite => {
                 unusual.max(self.pool.address().target.command_timeout)
             }

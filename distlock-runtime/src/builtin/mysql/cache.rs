@@ -16,12 +16,12 @@ const MAX_ROWS: usize = 4_096;
 /// The size above which a record isn't cached.
 const MAX_RECORD_BYTES: usize = 1_024;
 
-/// Subtracted from the estimated time, so that jitter rarely puts a guess ahead of the server's
-/// clock. A lease's allowance for drift covers it.
+/// A margin that is subtracted from the estimated time, so that jitter rarely puts the estimate
+/// ahead of the server's clock. A lease's allowance for clock drift covers this margin.
 const JITTER_MICROS: u64 = 1_000;
 
-/// The age at which a clock reading becomes useless, because the estimate has run ahead by more
-/// than [`JITTER_MICROS`].
+/// The maximum age of a usable clock reading. The estimate runs slightly fast, and by this age it
+/// has gained more than [`JITTER_MICROS`].
 const MAX_READING_AGE_MICROS: u64 = 2_100_000;
 
 #[derive(Default)]
@@ -34,7 +34,8 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Predicts a read. Returns `None` without a recent reading of the clock, or for a long record.
+    /// Predicts what a read of `key` would return. Returns `None` if there is no recent clock
+    /// reading, or if the record is too large to cache.
     ///
     /// The estimated time errs on the late side, so that no lease expires early. Elapsed time is
     /// measured from before the reading was taken, and the estimate runs 0.05% fast.
@@ -58,8 +59,10 @@ impl Cache {
         })
     }
 
-    /// Saves a reading of the server's clock. A slow reply turns guessing off instead: the
-    /// estimate would be so rough that guesses often fail, which costs a third round trip.
+    /// Saves a reading of the server's clock.
+    ///
+    /// If the reply was slow, turns off guessing instead. The estimate would be so imprecise that
+    /// guesses would often fail, and a write with a failed guess takes three round trips.
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
         self.clock = if let Some(reading) = reading
             && sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into()

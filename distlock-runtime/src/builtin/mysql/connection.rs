@@ -27,14 +27,15 @@ use crate::builtin::net::tls::{Tls, Trust, install_provider};
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
 
-/// The settings of each session. `READ COMMITTED` takes no gap locks. `wait_timeout` limits how
-/// long a client that has vanished can hold row locks.
+/// The statements that set up each session. `READ COMMITTED` avoids gap locks, and `wait_timeout`
+/// limits how long a vanished client can hold row locks.
 ///
-/// A pooler or `init_connect` may hand us a connection inside a transaction, in which no write would
-/// be committed. `completion_type` is set first, because it could make `ROLLBACK` begin another.
+/// The `ROLLBACK` is needed because a pooler or `init_connect` may leave a transaction open, in
+/// which case our writes would never be committed. `completion_type` is reset first, because it
+/// could make `ROLLBACK` start a new transaction.
 ///
-/// The last statement fails on a server without `SKIP LOCKED`, which couldn't renew or release a
-/// lock.
+/// The last statement deliberately fails if the server doesn't support `SKIP LOCKED`, which we need
+/// to renew and release locks.
 const SESSION: &str = "SET completion_type = 0; ROLLBACK; \
     SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED; \
     SET autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', \
@@ -42,8 +43,8 @@ const SESSION: &str = "SET completion_type = 0; ROLLBACK; \
     innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
 
-/// The number of lone writes that a connection sends as text. Preparing a statement takes a round
-/// trip, which would only delay a short-lived process.
+/// How many lone writes a connection sends as text before it switches to prepared statements.
+/// Preparing a statement takes a round trip, which isn't worthwhile for a short-lived process.
 const TEXT_WRITES: u32 = 16;
 
 /// The error codes for a prepared statement that is unknown, unsupported or outdated.
@@ -61,11 +62,11 @@ pub(super) struct Dialer {
     pub(super) address: Address,
     /// Counts the connections that are open, or are being opened.
     pub(super) open: Gauge,
-    /// Whether each server offers TLS, if the URL leaves that open.
+    /// Whether each server offers TLS. This is consulted only if the URL makes TLS optional.
     has_tls: Mutex<HashMap<SocketAddr, bool>>,
 }
 
-/// A connection that is logged in, and has its session settings.
+/// A connection that has logged in and applied its session settings.
 pub(super) struct Connection {
     /// `None` only during `drop`.
     client: Option<Conn>,
@@ -75,14 +76,16 @@ pub(super) struct Connection {
     pub(super) identity: Vec<u8>,
     /// Whether the server was read-only at login.
     pub(super) is_read_only: bool,
-    /// Whether it goes through the [`relay`], which is a little slower.
+    /// Whether the connection goes through the [`relay`], which is a little slower.
     pub(super) is_relayed: bool,
-    /// Whether it has waited in the pool. If so, the server may have closed it meanwhile.
+    /// Whether the connection has been idle in the pool. If so, the server may have closed it in
+    /// the meantime.
     pub(super) was_idle: bool,
     /// How many more writes to send as text before switching to prepared statements. `None` if the
     /// server or a proxy has rejected prepared statements.
     writes_until_prepared: Option<u32>,
-    /// Counts against the limit of the pool. A probe of another server has none.
+    /// The permit that counts this connection against the pool's limit. `None` for a connection
+    /// that probes another server.
     pub(super) permit: Option<OwnedSemaphorePermit>,
     _open: Counted,
 }
@@ -155,7 +158,7 @@ impl Dialer {
     }
 
     /// Logs in over TCP. Also returns whether the connection goes through the [`relay`], which is
-    /// used if TLS is optional and the server may or may not offer it.
+    /// used if TLS is optional and we don't yet know whether the server offers it.
     async fn log_in(
         &self,
         options: OptsBuilder,
@@ -185,8 +188,8 @@ impl Dialer {
             install_provider().map_err(|error| Error::Other(error.into()))?;
         }
 
-        // The cleartext plugin sends an access token as it is, so enable it only if the server is
-        // verified.
+        // The cleartext plugin sends an access token without hashing it, so enable the plugin only
+        // if the server's certificate is verified.
         let is_verified = tls.is_some_and(|tls| tls.trust != Trust::Anybody);
         let client = Conn::new(
             options
@@ -195,15 +198,16 @@ impl Dialer {
         )
         .await;
 
-        // After a failed login, forget whether the server has TLS: that may have changed.
+        // After a failed login, forget whether the server offers TLS, because its configuration may
+        // have changed.
         match client {
             Ok(_) => self.has_tls.lock().insert(server, has_tls),
             Err(_) => self.has_tls.lock().remove(&server),
         };
 
         match client {
-            // The server no longer offers TLS. Report a transient error, so that the next try
-            // detects that.
+            // The server no longer offers TLS. Report a transient error, so that the caller retries
+            // and checks for TLS support again.
             Err(Error::Driver(DriverError::NoClientSslFlagFromServer)) if *is_tls_optional => {
                 Err(DriverError::ConnectionClosed.into())
             }
@@ -254,8 +258,9 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Fails if the server is a Galera node without a quorum. Such a node isn't read-only, and
-    /// refuses only the statements that name a table.
+    /// Fails if the server is a Galera node without a quorum. The check reads from our table,
+    /// because such a node doesn't report itself as read-only, and rejects only statements that
+    /// refer to a table.
     pub(super) async fn check_quorum(&mut self) -> Result<()> {
         match self
             .query("SELECT 1 FROM distlock_records LIMIT 0".to_owned())
@@ -280,11 +285,12 @@ impl Connection {
             .then(|| id.clone())
     }
 
-    /// Commits a write that leaves no row behind. This hangs on the primary of a replication group
-    /// that has lost its majority. Returns whether the server replied, even if the reply was a
-    /// permission error.
+    /// Tests whether the server can commit, using a write that leaves no row behind. Returns
+    /// whether the server replied, even if the reply was a permission error.
+    ///
+    /// The commit hangs on the primary of a replication group that has lost its majority.
     pub(super) async fn try_commit(&mut self) -> bool {
-        // This byte isn't valid UTF-8, so it can't be a real prefix.
+        // The prefix `x'ff'` isn't valid UTF-8, so it can't collide with a real prefix.
         let name = literal(crate::base::task::uuid());
         let sql = format!(
             "START TRANSACTION; INSERT INTO distlock_records VALUES (x'ff', {name}, 0, 0, 0, ''); \
@@ -293,15 +299,17 @@ impl Connection {
         matches!(self.query(sql).await, Ok(_) | Err(Error::Server(_)))
     }
 
-    /// Counts a lone write, and returns whether it should go as a prepared statement.
+    /// Counts a lone write, and returns whether to send it as a prepared statement.
     pub(super) fn should_prepare(&mut self) -> bool {
         let before = self.writes_until_prepared;
         self.writes_until_prepared = before.map(|writes| writes.saturating_sub(1));
         before == Some(0)
     }
 
-    /// Executes a write as a prepared statement, which the driver caches. Returns `None` if the
-    /// server has refused that form, as at `max_prepared_stmt_count`. Later writes are then text.
+    /// Executes a write as a prepared statement, which the driver caches.
+    ///
+    /// Returns `None` if the server rejects the prepared statement, for example because it has
+    /// reached `max_prepared_stmt_count`. Later writes on this connection are then sent as text.
     pub(super) async fn execute(
         &mut self,
         write: Prepared,
@@ -335,7 +343,7 @@ impl Connection {
 
         let mut stream = client.query_iter(sql).await?;
         let mut sets = Vec::new();
-        // `is_empty` would skip a last result set without rows.
+        // Don't loop on `is_empty`, which would skip the last result set if it has no rows.
         while stream.columns().is_some() {
             let affected = stream.affected_rows();
             let has_insert_id = stream.last_insert_id().is_some();
@@ -349,14 +357,14 @@ impl Connection {
             });
         }
 
-        // This returns the error of any statement but the first.
+        // If any statement after the first one failed, its error is returned here.
         stream.drop_result().await?;
         Ok(sets.into())
     }
 }
 
-/// Sends `COM_QUIT`, or the server would log an aborted connection. One poll is enough, because an
-/// idle socket accepts these few bytes at once.
+/// Sends `COM_QUIT`, so that the server doesn't log an aborted connection. One poll is enough,
+/// because an idle socket accepts these few bytes immediately.
 impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(client) = self.client.take() {

@@ -22,8 +22,8 @@ const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version'
     'group_replication_group_name', 'group_replication_unreachable_majority_timeout', \
     'rpl_semi_sync_master_wait_for_slave_count', 'rpl_semi_sync_source_wait_for_replica_count')";
 
-/// Returns the status of semi-synchronous replication. The settings prove nothing, since a server
-/// falls back to asynchronous replication by itself.
+/// Queries the current status of semi-synchronous replication. Checking the settings isn't enough,
+/// because a server can automatically fall back to asynchronous replication.
 const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
 
 /// The server's settings and status variables, by name.
@@ -79,7 +79,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     } else {
         "SHOW REPLICAS"
     };
-    // Our user may lack the privilege for this list. `replicas` then reports that as unknown.
+    // Our user may not have permission to list replicas. In that case, `replicas` treats their
+    // number as unknown.
     let count = query(list).await.ok().map(|rows| rows.len());
 
     let target = &servers.dialer.address.target;
@@ -91,7 +92,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     }
 
     for host in &target.hosts {
-        // One address is enough, since a server may listen only on IPv4.
+        // A host is up if any of its addresses is reachable, because a server may listen only on
+        // IPv4.
         let is_up = servers.reachable.lock().iter().any(|found| match found {
             (Endpoint::Tcp(name, _), is_up) => name == host && *is_up,
             (Endpoint::Socket(_), _) => true,
@@ -237,7 +239,7 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
             "check that `group_replication_consistency` is `BEFORE_ON_PRIMARY_FAILOVER` or stronger",
         ),
         _ if semi_sync_replicas.is_some() => {
-            // MariaDB has no such setting, and waits for one replica.
+            // Default to 1, because MariaDB has neither setting and always waits for one replica.
             let awaited = number("rpl_semi_sync_source_wait_for_replica_count")
                 .or(number("rpl_semi_sync_master_wait_for_slave_count"));
             semi_sync(awaited.unwrap_or(1), count, semi_sync_replicas)

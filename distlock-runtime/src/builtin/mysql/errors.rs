@@ -9,7 +9,7 @@ use crate::store::{Cause, StoreError};
 /// The error code of a Galera node that has no quorum, or is still joining.
 pub(super) const NOT_READY: u16 = 1047;
 
-/// Converts an error of the driver into a store error.
+/// Converts a driver error into a store error.
 pub(super) fn explain(error: Error, server: &str) -> StoreError {
     let text = format!(
         "the connection to {server} failed ({})",
@@ -33,8 +33,8 @@ pub(super) fn explain(error: Error, server: &str) -> StoreError {
     .with_source(error)
 }
 
-/// Like [`explain`], for a login. Recognizes the several ways in which the driver fails on an
-/// authentication plugin that it lacks.
+/// Like [`explain`], but for login errors. Recognizes the different errors that the driver returns
+/// for an unsupported authentication plugin.
 pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
     match error {
         Error::Driver(
@@ -44,7 +44,7 @@ pub(super) fn explain_login(error: Error, server: &str) -> StoreError {
              user name and the user's authentication plugin"
         ))
         .with_source(error),
-        // `log_in` has found no crypto provider.
+        // `log_in` couldn't find a crypto provider.
         Error::Other(cause) if cause.is::<crate::LockError>() => {
             StoreError::permanent(cause.to_string())
         }
@@ -58,7 +58,7 @@ pub(super) fn explain_syntax_error(
     version: (u16, u16, u16),
     message: &str,
 ) -> StoreError {
-    // MySQL has no version 10 or 11, so these are MariaDB.
+    // MySQL has no version 10 or 11, so a server with such a version must be MariaDB.
     let is_old = version < (8, 0, 22) || ((10, 0, 0)..(10, 6, 0)).contains(&version);
 
     let (major, minor, patch) = version;
@@ -88,7 +88,7 @@ pub(super) fn read_only(server: &str) -> StoreError {
     ))
 }
 
-/// Converts an error reply of the server, by its code or SQLSTATE class.
+/// Converts an error reply from the server, based on its code or SQLSTATE class.
 fn classify(
     ServerError {
         code,
@@ -123,13 +123,13 @@ fn classify(
         1205 => StoreError::transient(format!(
             "{text}; another session, such as a backup, has locked distlock's table"
         )),
-        // A deadlock, whose transaction is rolled back.
+        // A deadlock. The server has rolled back the transaction.
         1213 => StoreError::transient(text).because(Cause::LockTimeout),
         // The server or the transaction is read-only.
         1290 | 1792 | 1836 => StoreError::transient(format!("{text}; connect to the primary")),
         // The request exceeds `max_allowed_packet`.
         1153 => StoreError::permanent(format!("{text}; set `max_allowed_packet` to 4 MiB or more")),
-        // A limit on connections or resources, of the server or the user.
+        // The server or the user has reached a connection or resource limit.
         1040 | 1203 | 1226 => StoreError::transient(text).because(Cause::ConnectionLimit),
         &NOT_READY => StoreError::transient(format!("{text}; this node may have lost its quorum")),
         // A full disk.
@@ -137,14 +137,16 @@ fn classify(
         // The server rejects the host, account or password, requires TLS, or has
         // `binlog_format = STATEMENT`.
         1129 | 1130 | 1820 | 1862 | 3118 | 3955 | 4151 | 3159 | 1665 => StoreError::permanent(text),
-        // Wrong data, wrong logins, missing databases and rights, and exceptions of triggers.
+        // Invalid data, failed logins, missing databases or privileges, and exceptions raised by
+        // triggers.
         _ if ["22", "23", "28", "42", "45"]
             .iter()
             .any(|class| state.starts_with(class)) =>
         {
             StoreError::permanent(text)
         }
-        // The server ends our connection, or the commit has failed halfway.
+        // The request may have run: the server is closing our connection, or the commit failed
+        // partway through.
         _ => StoreError::interrupted(text),
     }
 }

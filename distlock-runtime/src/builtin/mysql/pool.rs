@@ -31,7 +31,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 /// How often to close idle connections and check whether a probe is due.
 const MAINTENANCE: Duration = Duration::from_secs(2);
 
-/// How often the other hosts are checked for being writable.
+/// How often to check whether any of the other hosts is writable.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The limit on the pool's connections.
@@ -43,12 +43,13 @@ const MAX_CONNECTING: usize = 8;
 /// The backoff after a refused login.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// Tests a new connection. It reads the table, so that it waits for a table lock as a batch does.
+/// The query that tests a new connection. It reads our table, so that a table lock that blocks a
+/// batch also blocks the test.
 const TRIAL_READ: &str = "SELECT 1 FROM distlock_records LIMIT 1";
 
 pub(super) struct Pool {
     pub(super) servers: Servers,
-    /// The idle connections, each with the time of its return.
+    /// The idle connections, each with the time it was returned.
     idle: Mutex<Vec<(Connection, Instant)>>,
     /// Notified when a connection becomes idle.
     returned: Notify,
@@ -61,11 +62,14 @@ pub(super) struct Pool {
     /// process whose login is rejected doesn't leave a second handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
-    /// Set from a shutdown until the next request. Pauses the probes, which would reconnect.
+    /// Set at shutdown, and cleared by the next request. Probes are paused while this flag is set,
+    /// because they would open new connections.
     is_closed: AtomicBool,
-    /// The last refused login, which callers get during the backoff.
+    /// The error and time of the last rejected login. Callers receive this error during the
+    /// backoff.
     refusal: Mutex<Option<(StoreError, Instant)>>,
-    /// When the last successful trial of a new connection has begun. It is locked during a trial.
+    /// When the last successful trial of a new connection began. The mutex is held while a trial
+    /// runs.
     last_trial: Arc<tokio::sync::Mutex<Option<Time>>>,
 }
 
@@ -96,21 +100,23 @@ impl Pool {
 
         let mut connecting = None;
         loop {
-            // Register before the check, so that a connection that returns in between wakes us.
+            // Register for the notification before checking, so that we don't miss a connection
+            // that is returned in between.
             let returned = pin!(self.returned.notified());
             if let Some(idle) = self.take() {
                 return Ok(idle);
             }
 
-            // Connect in a task that outlives a cancelled caller. Otherwise, a server that is
-            // slower than the timeout could never be connected to.
+            // Connect in a task that keeps running if the caller is cancelled. Otherwise, we could
+            // never connect to a server whose login takes longer than the caller's timeout.
             let task = connecting.get_or_insert_with(|| tokio::spawn(self.clone().grow()));
             if let Either::Right((connected, returned)) = select(returned, task).await {
                 connecting = None;
                 match connected.map_err(|_| {
                     StoreError::permanent("the MySQL driver panicked while logging in")
                 })? {
-                    // The server refuses a further connection, so wait for a busy one to return.
+                    // The server won't accept another connection, so wait for one of ours to be
+                    // returned.
                     Err(error) if is_refusal(&error) && self.servers.dialer.open.get() > 0 => {
                         let _ = timeout(LOGIN_PAUSE / 10, returned).await;
                     }
@@ -130,8 +136,8 @@ impl Pool {
         }
 
         let Ok(permit) = self.capacity.clone().try_acquire_owned() else {
-            // The pool is full only while a login for an earlier caller is in progress. The caller
-            // gets that connection, or tries again after the login has failed.
+            // The pool can be full here only while a login for an earlier caller is in progress.
+            // Our caller will use that connection, or try again if the login fails.
             sleep(LOGIN_PAUSE / 100).await;
             return Ok(());
         };
@@ -147,7 +153,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Opens a connection, unless the server has just refused one.
+    /// Opens a connection. If the server rejected a login within the last `LOGIN_PAUSE`, returns
+    /// that error instead.
     async fn log_in(&self) -> Result<Connection> {
         if let Some((error, time)) = &*self.refusal.lock()
             && time.elapsed() < LOGIN_PAUSE
@@ -173,8 +180,8 @@ impl Pool {
                 return;
             }
 
-            // A task finishes the login even if this caller is cancelled, because a server blocks a
-            // host after too many aborted handshakes.
+            // Run the trial in a task, so that the login finishes even if this caller is cancelled.
+            // The server blocks a host after too many aborted handshakes.
             let pool = self.clone();
             let trial = task::spawn_with_output(&Handle::current(), async move {
                 let began = Time::now();
@@ -185,15 +192,16 @@ impl Pool {
                 }
             });
 
-            // The driver panicked, so the task didn't pause.
+            // If the driver panicked, the task never reached its pause, so pause here before
+            // retrying.
             if trial.await.is_err() {
                 sleep(LOGIN_PAUSE).await;
             }
         }
     }
 
-    /// Returns whether a new connection answers a read. It needs no permit, because silent
-    /// connections may have them all.
+    /// Returns whether a new connection can complete a read. The connection is opened without a
+    /// permit, because unresponsive connections may be holding all the permits.
     async fn try_new_connection(&self) -> bool {
         let Ok(mut connection) = self.log_in().await else {
             return false;
@@ -217,7 +225,7 @@ impl Pool {
         idle.pop().map(|(connection, _)| connection)
     }
 
-    /// Closes the idle connections that are too old, or not to the chosen server.
+    /// Closes the idle connections that are too old or aren't connected to the chosen server.
     fn prune(&self, idle: &mut Vec<(Connection, Instant)>) {
         idle.retain(|(connection, since)| {
             since.elapsed() < MAX_IDLE_TIME && self.servers.is_chosen(connection)
@@ -233,7 +241,8 @@ impl Pool {
 
             pool.prune(&mut pool.idle.lock());
             if !pool.is_closed.load(Ordering::Relaxed) {
-                // A silent host must not delay the next pruning.
+                // Probe in a separate task, so that an unresponsive host can't delay the next
+                // pruning.
                 task::spawn(async move { pool.servers.probe(PROBE_PERIOD).await });
             }
         }
@@ -250,12 +259,13 @@ impl Pool {
         self.returned.notify_waiters();
     }
 
-    /// Drops the idle connections. After one has failed, the others are usually dead, too.
+    /// Drops all idle connections. When one connection fails, the rest are usually dead too.
     pub(super) fn clear(&self) {
         self.idle.lock().clear();
     }
 
-    /// Drops the idle connections that haven't answered since a silent batch was `sent`.
+    /// Drops the connections that have been idle since `sent`, which is when an unanswered batch
+    /// was sent.
     pub(super) fn clear_idle_since(&self, sent: Time) {
         let silence = sent.age();
         self.idle

@@ -10,7 +10,7 @@ use super::connection::Connection;
 const STATE: &str = "SELECT @@server_id, @@gtid_slave_pos, @@gtid_binlog_pos; \
     SHOW GLOBAL STATUS LIKE 'Slaves_running'";
 
-/// A server's part in replication.
+/// A server's replication state.
 pub(super) struct Replication {
     server_id: u64,
     /// The last transaction of each domain that the server received as a replica.
@@ -48,7 +48,8 @@ impl Replication {
             let is_later = |it: &Gtid| it.domain == last.domain && it.sequence > last.sequence;
             let is_own_and_later = |it: &Gtid| it.origin == self.server_id && is_later(it);
 
-            // After a failback, the other server has received this one's transactions in turn.
+            // The last condition rules out a failback, after which `other` would have replicated
+            // this server's later transactions.
             last.origin == other.server_id
                 && self.logged.iter().any(is_own_and_later)
                 && !other.received.iter().any(is_later)

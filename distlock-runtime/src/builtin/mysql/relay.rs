@@ -22,7 +22,8 @@ use crate::builtin::net::dial;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to a server, and starts the relay. Returns whether the server offers TLS, and the
-/// loopback address for the driver. `open` is dropped when the connection has ended.
+/// loopback address that the driver should connect to. `open` is dropped when the connection
+/// closes.
 pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(bool, SocketAddr)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     let mut server = dial::connect(address).await?;
@@ -54,11 +55,11 @@ pub(super) async fn start(address: SocketAddr, open: Counted) -> io::Result<(boo
     ))
 }
 
-/// Reads the flag `CLIENT_SSL` from a server's greeting. Returns `None` if the greeting is too
+/// Reads the `CLIENT_SSL` flag from a server's greeting. Returns `None` if the greeting is too
 /// short.
 fn offers_tls(greeting: &[u8]) -> Option<bool> {
-    // The version follows a header of 5 bytes, and ends with a zero. The 15th byte after that has
-    // the flag.
+    // The greeting starts with a 5-byte header and a NUL-terminated version string. The flag is in
+    // the 15th byte after the NUL.
     let rest = greeting.get(5..)?;
     let end_of_version = rest.iter().position(|byte| *byte == 0)?;
     rest.get(end_of_version + 15).map(|flags| flags & 0x08 != 0)

@@ -51,14 +51,15 @@ pub(super) struct Servers {
     pub(super) dialer: Dialer,
     /// The endpoint and identity of the server in use.
     chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
-    /// The message about each rival, by the rival's identity.
+    /// The warning for each rival, keyed by the rival's identity.
     pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
-    /// The message about a rival that comes before the chosen server in the URL, or has replaced it.
-    /// While this is set, no connection is handed out.
+    /// Describes a rival that comes before the chosen server in the URL, or a server that was
+    /// promoted to replace the chosen server. No connections are handed out while this is set.
     conflict: Mutex<Option<String>>,
-    /// Whether each endpoint has accepted our login when it was last probed or chosen.
+    /// Whether each endpoint accepted our login when it was last probed or chosen.
     pub(super) reachable: Mutex<HashMap<Endpoint, bool>>,
-    /// Locked during a probe, so that only one runs.
+    /// The times of the last probe. The mutex is held during a probe, so that only one probe runs
+    /// at a time.
     probed: tokio::sync::Mutex<Probed>,
 }
 
@@ -69,13 +70,13 @@ struct Probed {
     rivals: Option<Instant>,
 }
 
-/// Another server that is writable while the chosen one is.
+/// A server that is writable at the same time as the chosen server.
 enum Writable {
     /// A member of the chosen server's cluster.
     Member(Endpoint, Box<Connection>),
-    /// A rival, with the message about it.
+    /// A rival, with the message to report.
     Rival(String),
-    /// A server that was promoted to replace the chosen server, with the message about it.
+    /// A server that was promoted to replace the chosen server, with the message to report.
     Successor(String),
 }
 
@@ -135,7 +136,8 @@ impl Servers {
                 self.dialer.connect(&endpoint).await
             };
 
-            // A dead server's address may since have been reassigned to an unrelated server.
+            // If DNS no longer lists this address, check that it still leads to the same server. A
+            // dead server's address may have been reassigned to an unrelated server.
             if let Ok(found) = &found
                 && unlisted.as_ref() == Some(&endpoint)
                 && before.as_ref() != Some(&found.identity)
@@ -156,7 +158,8 @@ impl Servers {
             }
 
             match found.and_then(|found| self.choose(endpoint, found, before.as_ref())) {
-                // A server that refuses us is up, and may be the primary.
+                // Try the next endpoint, unless this server rejected our login. Such a server is
+                // up, and may be the primary.
                 Err(error) if !is_refusal(&error) => errors.push(error),
                 result => return result,
             }
@@ -210,8 +213,8 @@ impl Servers {
         if let Some((_, current)) = &*chosen
             && current != identity
         {
-            // Another attempt has chosen a server while this one was connecting. That choice
-            // stands.
+            // If a concurrent attempt chose a different server while we were connecting, don't
+            // override its choice.
             if Some(current) != before {
                 return Err(StoreError::transient(
                     "a concurrent connection attempt has already selected a different server",
@@ -225,13 +228,14 @@ impl Servers {
         Ok(connection)
     }
 
-    /// Checks the other endpoints for rivals, unless they were checked within `period`. Whether the
-    /// host name has moved to another address is checked more often.
+    /// Checks the other endpoints for rivals, at most once per `period`. Also checks, at a shorter
+    /// interval, whether the host name has moved to another address.
     pub(super) async fn probe(&self, period: Duration) {
         let mut probed = self.probed.lock().await;
         let is_recent =
             |time: Option<Instant>, period| time.is_some_and(|time| time.elapsed() < period);
-        // The pool calls this every two seconds, so this looks up names every four.
+        // The pool calls `probe` every two seconds, so in practice names are resolved every four
+        // seconds.
         if is_recent(probed.names, period.min(names::PERIOD / 2)) {
             return;
         }
@@ -250,12 +254,13 @@ impl Servers {
             return;
         }
 
-        // All calls fail during a conflict, so we need to notice quickly when it is resolved.
+        // Ignore `period` during a conflict. All calls fail until the conflict is resolved, so we
+        // need to notice that quickly.
         if is_recent(probed.rivals, period) && self.conflict.lock().is_none() {
             return;
         }
 
-        // Forget the addresses that a host no longer has.
+        // Forget the addresses that the hosts no longer resolve to.
         self.reachable
             .lock()
             .retain(|known, _| *known == chosen || endpoints.contains(known));
@@ -285,7 +290,7 @@ impl Servers {
         probed.rivals = Some(Instant::now());
     }
 
-    /// Checks whether the server at `endpoint` is writable beside the chosen one, and updates
+    /// Checks whether the server at `endpoint` and the chosen server are both writable, and updates
     /// `rivals` and `reachable`.
     async fn writable_at(
         &self,
@@ -352,8 +357,9 @@ impl Servers {
 
     /// Returns a message if `other` was promoted to replace `ours`, and logs it the first time.
     async fn promotion(&self, ours: &mut Connection, other: &mut Connection) -> Option<String> {
-        // A known rival is a replica without `read_only`. A local write while its replication is
-        // stopped would make it look promoted, which must not cost this process its locks.
+        // Never treat a known rival as promoted, because it is just a replica without `read_only`.
+        // A local write while its replication is stopped would look like a promotion, and this
+        // process would lose its locks for no reason.
         if self.rivals.lock().contains_key(&other.identity) {
             return None;
         }

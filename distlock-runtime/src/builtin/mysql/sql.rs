@@ -18,8 +18,8 @@ use mysql_async::Value;
 use crate::base::clock::Time;
 use crate::builtin::record::format::push_hex;
 
-/// An expression for whether the server is read-only, as a replica is. Without this check, a user
-/// with all privileges could write there.
+/// An SQL expression that is true if the server is read-only, such as a replica. We have to check
+/// this ourselves, because a user with all privileges can write even to a read-only server.
 pub(super) const IS_READ_ONLY: &str =
     "CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only";
 
@@ -30,21 +30,22 @@ pub(super) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMES
 /// renewals.
 pub(super) const MAX_SHORT_BYTES: usize = 16 << 10;
 
-/// How far the server's clock may be ahead of our estimate. Beyond this, a guessed write fails.
+/// How far the server's clock may be ahead of our estimate before a write that relies on the
+/// estimate fails.
 pub(super) const MAX_GUESS_LAG_MICROS: u64 = 100_000;
 
 /// A request in a batch: a read, a write, or complete SQL.
 #[derive(Default)]
 pub(super) struct Request {
-    /// The key, as an SQL literal. A batch is sorted by it, so two batches can't deadlock.
+    /// The key, as an SQL literal. Batches are sorted by key, so that two batches can't deadlock.
     pub(super) name: String,
     /// The complete SQL for [`verbatim`].
     pub(super) sql: String,
-    /// The stamp that an update or a deletion expects. An insert has none.
+    /// The stamp that an update or deletion expects the row to have. `None` for an insert.
     pub(super) old: Option<u64>,
     /// The columns that an insert or an update sets.
     pub(super) new: Option<Columns>,
-    /// The time that the write assumes, if no read came before it.
+    /// The estimated server time that the write relies on, if the row wasn't read first.
     pub(super) guess: Option<Guess>,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Columns {
     pub(super) stamp: u64,
     pub(super) held_until: u64,
     pub(super) expires: u64,
-    /// An SQL literal.
+    /// The record, as an SQL literal.
     pub(super) record: String,
 }
 
@@ -80,8 +81,8 @@ impl Guess {
     }
 }
 
-/// A write as one statement with parameters. It waits if another session has locked its row, so it
-/// is only for a batcher that isn't busy.
+/// A write in the form of a single prepared statement. The statement blocks if another session has
+/// locked the row, so a batcher uses it only when it has no other requests.
 pub(super) struct Prepared {
     pub(super) statement: &'static str,
     pub(super) parameters: Vec<Value>,
@@ -131,11 +132,12 @@ pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
     }
 }
 
-/// Builds the SQL of a batch from the prefix (as a literal) and the members. The flag tells whether
-/// the batcher is busy: it has several requests, in this batch or in flight.
+/// A function that builds a batch's SQL from the key prefix (as an SQL literal) and the requests.
+/// The flag is set if the batcher is busy, meaning that it has more than one request in this batch
+/// or in flight.
 pub(super) type Compose = fn(&str, &[&Request], bool) -> String;
 
-/// Returns the members' SQL as it is.
+/// Joins the requests' SQL without changing it.
 pub(super) fn verbatim(_: &str, batch: &[&Request], _: bool) -> String {
     joined(batch, ";", |sql, request| sql.write_str(&request.sql))
 }
@@ -145,9 +147,11 @@ pub(super) fn read(prefix: &str, batch: &[&Request], _: bool) -> String {
     select(prefix, &names(batch), MAX_SHORT_BYTES)
 }
 
-/// Builds a `SELECT` of the rows `names`. Its columns are the time, the read-only flag, the name,
-/// the stamp, whether the record exceeds `max_len`, and the record unless it does. The outer join
-/// returns the first two even if no row matches.
+/// Builds a `SELECT` for the rows listed in `names`.
+///
+/// The columns are the time, the read-only flag, the name, the stamp, whether the record exceeds
+/// `max_len`, and the record itself (empty if it is too long). The outer join ensures that the time
+/// and the read-only flag are returned even if no row matches.
 pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String {
     format!(
         "SELECT {NOW}, {IS_READ_ONLY}, name, stamp, LENGTH(record) > {max_len}, \
@@ -158,10 +162,10 @@ pub(super) fn select(prefix: &str, names: &str, max_len: impl Display) -> String
 
 /// Builds the SQL for a batch of inserts.
 ///
-/// An insert waits if another session has locked the row. That must not delay other keys, so a busy
-/// batcher first collects the names that have a row, and leaves those out. The `READ COMMITTED`
-/// read finds a row that is being deleted, and the `READ UNCOMMITTED` read a row that is being
-/// inserted.
+/// An insert blocks if another session has locked the row. To avoid delaying other keys, a busy
+/// batcher first finds the keys that already have a row, and skips them. This takes two reads:
+/// `READ COMMITTED` sees rows that are being deleted, and `READ UNCOMMITTED` sees rows that are
+/// being inserted.
 pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String {
     let into = "INSERT INTO distlock_records (prefix, name, stamp, held_until, expires, record)";
     let values = joined(batch, " UNION ALL ", |sql, Request { name, new, .. }| {
@@ -174,9 +178,10 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
         })
     });
 
-    // A plain duplicate-key error would take a shared lock, and two of those deadlock. If a proxy
-    // sets `CLIENT_FOUND_ROWS`, a duplicate counts as an affected row, so `LAST_INSERT_ID` marks it
-    // with an insert id.
+    // Use `ON DUPLICATE KEY UPDATE`, because a duplicate-key error takes a shared lock, and two
+    // sessions that hold such locks can deadlock. `LAST_INSERT_ID` lets us recognize a duplicate by
+    // its insert ID. The number of affected rows isn't enough, because it includes duplicates if a
+    // proxy sets `CLIENT_FOUND_ROWS`.
     let end = format!(
         "{} ON DUPLICATE KEY UPDATE stamp = LAST_INSERT_ID(stamp)",
         guard(batch, "n")
@@ -200,9 +205,9 @@ pub(super) fn insert(prefix: &str, batch: &[&Request], is_busy: bool) -> String 
 
 /// Builds the SQL for a batch of updates and deletions.
 ///
-/// It first locks the rows with `SKIP LOCKED`, and saves their stamps in `@stamps`. Each write then
-/// names its row only if the expected stamp is in that list, and NULL otherwise. So no write waits
-/// for another session's row lock.
+/// The SQL first locks the rows with `SKIP LOCKED`, and saves their stamps in `@stamps`. If a
+/// write's expected stamp isn't in that list, the write looks up NULL instead of its key, and
+/// matches nothing. This way, no write waits for another session's row lock.
 pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     debug_assert!(
         batch.iter().all(|request| request.old.is_some()),
@@ -299,7 +304,7 @@ fn names(batch: &[&Request]) -> String {
     joined(batch, ",", |sql, request| sql.write_str(&request.name))
 }
 
-/// Writes each member with `part`, and `separator` between them.
+/// Formats each request with `part`, and joins the results with `separator`.
 fn joined(
     batch: &[&Request],
     separator: &str,

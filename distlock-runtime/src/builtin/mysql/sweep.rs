@@ -16,18 +16,18 @@ use crate::builtin::Result;
 /// The number of rows that one page of a search scans.
 pub(super) const PAGE_ROWS: usize = 1_000;
 
-/// The limit on the steps of a bisection.
+/// The maximum number of times that `Position::random` splits the key range.
 const MAX_STEPS: usize = 32;
 
-/// A byte that UTF-8 doesn't have. It sorts after every key.
+/// A byte that never occurs in UTF-8, and sorts after every key.
 const END: u8 = 0xff;
 
 /// A position in the sweep. The default is the start of a pass.
 #[derive(Clone, Default)]
 pub(super) struct Position {
-    /// The next page has the keys after this.
+    /// The next page starts after this key.
     pub(super) after: Vec<u8>,
-    /// The last key of the pass, once a page was full.
+    /// The key at which this pass stops. It is looked up after the first full page.
     last: Option<Vec<u8>>,
 }
 
@@ -83,7 +83,8 @@ impl Position {
     }
 }
 
-/// Returns a query for the keys of a range, which ends with `ORDER BY name`.
+/// Returns a query for the keys in a range. The query ends with `ORDER BY name`, so that callers
+/// can append `DESC` or `LIMIT`.
 fn select(prefix: &str, after: &[u8], until: &[u8]) -> String {
     format!(
         "SELECT name FROM distlock_records WHERE prefix = {prefix} AND name > {} AND name <= {} \
@@ -93,7 +94,7 @@ fn select(prefix: &str, after: &[u8], until: &[u8]) -> String {
     )
 }
 
-/// Returns bytes that are at least `first`, and below `last`.
+/// Returns a split point that sorts at or after `first`, and before `last`.
 fn middle(first: &[u8], last: &[u8]) -> Vec<u8> {
     let mut middle = Vec::new();
     for (&low, &high) in first.iter().zip(last) {

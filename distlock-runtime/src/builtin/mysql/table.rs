@@ -29,8 +29,9 @@ use crate::builtin::Result;
 use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
 use crate::store::{Cause, Finding, StoreError};
 
-/// Statements that change nothing, but need every write privilege that a lock needs. `INSERT` comes
-/// first: a user without it can't acquire a lock, so its other privileges don't matter.
+/// Statements that test every write privilege that a lock needs, without changing anything.
+/// `INSERT` comes first, because the other privileges don't matter if the user can't acquire a lock
+/// at all.
 const RIGHTS: &str = "INSERT INTO distlock_records SELECT * FROM distlock_records WHERE 0; \
     UPDATE distlock_records SET stamp = stamp WHERE 0; DELETE FROM distlock_records WHERE 0";
 
@@ -43,20 +44,21 @@ pub(super) struct Table {
     cache: Mutex<Cache>,
     /// Whether [`RIGHTS`] has succeeded once.
     has_rights: AtomicBool,
-    /// Where the sweep continues, also after an error. `None` before its first page.
+    /// The position at which the sweep resumes, even after an error. `None` before the first page.
     sweep: Mutex<Option<Position>>,
     /// The key prefix, as an SQL literal.
     prefix: String,
     reads: Batcher,
-    /// Inserts can wait for another session's row lock, so they share no batch with renewals.
+    /// Inserts, which are batched separately from renewals because they may block on another
+    /// session's row lock.
     inserts: Batcher,
     /// Renewals, which must not queue behind a burst of releases.
     renewals: Batcher,
     /// Other updates, and deletions.
     changes: Batcher,
-    /// Reads and writes of records above [`MAX_SHORT_BYTES`], one in each batch.
+    /// Reads and writes of records larger than [`MAX_SHORT_BYTES`]. Each request is sent alone.
     long: Batcher,
-    /// Searches, checks and the migration, one in each batch.
+    /// Searches, checks and the migration. Each request is sent alone.
     other: Batcher,
 }
 
@@ -70,7 +72,8 @@ impl Table {
         Table {
             reads: batcher(256, 1, Kind::Read, sql::read),
             inserts: batcher(32, 1, Kind::PreparedWrite, sql::insert),
-            // A renewal must never wait for a row lock, since other renewals may follow it.
+            // Renewals don't use prepared statements, which can block on a row lock and would delay
+            // the renewals queued behind them.
             renewals: batcher(32, MAX_IN_FLIGHT, Kind::Renewal, sql::change),
             changes: batcher(32, 1, Kind::PreparedWrite, sql::change),
             long: batcher(1, 1, Kind::Write, verbatim),
@@ -112,8 +115,8 @@ impl Table {
         Ok(())
     }
 
-    /// Probes the other hosts in a task, unless that was done within `period`. Waits at most `time`
-    /// for the task.
+    /// Probes the other hosts in a separate task, unless they were probed within `period`. Waits at
+    /// most `time` for the task to finish.
     async fn probe(&self, period: Duration, time: Duration) {
         let pool = self.pool.clone();
         let _ = timeout(
@@ -123,8 +126,9 @@ impl Table {
         .await;
     }
 
-    /// Scans one page along the primary key, and returns the keys whose time passes `test`. An index
-    /// on the times would deadlock with the writers.
+    /// Scans one page in primary key order, and returns the keys that pass `test`, which compares a
+    /// time column with the current time. The time columns aren't indexed, because an index would
+    /// cause deadlocks with writers.
     async fn scan(&self, test: &str, after: &[u8]) -> Result<Page<Vec<u8>>> {
         let (prefix, after) = (&self.prefix, literal(after));
         let sql = format!(
@@ -143,7 +147,7 @@ impl Table {
     }
 
     /// Extracts a key's record from the reply to [`select`], and caches it. Returns `None` if the
-    /// record was left out for its length.
+    /// record was too long to be included in the reply.
     fn found(
         &self,
         key: &str,
@@ -156,7 +160,8 @@ impl Table {
         };
 
         if is_read_only != b"0" {
-            // The server has become a replica. New connections will look for the primary.
+            // The server has become a replica. Drop the idle connections, so that new connections
+            // look for the primary.
             self.pool.clear();
             return Err(read_only(&self.pool.address().target.to_string()));
         }
@@ -219,9 +224,10 @@ impl Backend for Table {
             ..
         } = change;
 
-        // A UUID is the source, because `fastrand` may have the same seed in two processes.
+        // Derive the stamp from a UUID, because `fastrand` may have the same seed in two processes.
         let (high, low) = crate::base::task::uuid().as_u64_pair();
-        // A stamp is never 0, because a duplicate insert reports the row's stamp as its insert id.
+        // A stamp must not be 0. A duplicate insert reports the existing row's stamp as its insert
+        // ID, and 0 would look like no insert ID at all.
         let new = (high ^ low).max(1);
 
         if old.is_none() && record.is_none() {
@@ -254,9 +260,10 @@ impl Backend for Table {
             .as_ref()
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
-            // The write is sent alone, so an insert may wait for a row lock. Updates never do.
-            // Building the SQL here fixes the time window for a guess before we wait for a
-            // connection, so a long wait causes a retry.
+            // A large record is sent alone, so it is acceptable for an insert to wait for a row
+            // lock. (Updates never wait.) The SQL includes the time window for a guess, and is
+            // built before we have a connection. If we then wait too long for a connection, the
+            // write misses its window and is retried.
             self.long
                 .submit(raw(compose(
                     &self.prefix,
@@ -269,15 +276,16 @@ impl Backend for Table {
         };
 
         let sets = match reply {
-            // The server has rolled back a deadlock. Report a conflict, so that the step retries.
-            // Only a deadlock has this cause. MySQL's lock wait timeout stays an error.
+            // The server rolled back the write because of a deadlock. Report a conflict, so that
+            // the record store retries. In this store, `Cause::LockTimeout` always means a
+            // deadlock. MySQL's lock wait timeout is returned as an error.
             Err(error) if error.is(Cause::LockTimeout) => return Ok(false),
             reply => reply?.sets,
         };
 
-        // A batch returns a list of stamps, which has ours if our write was made. A lone write
-        // returns no rows, and only its count of affected rows. See `sql::insert` for the insert
-        // id.
+        // A batch returns a list of stamps, which includes ours if our write was applied. A lone
+        // write returns only the number of affected rows. An insert ID indicates a duplicate key
+        // (see `sql::insert`).
         let is_written = match sets.iter().find_map(|set| set.rows.first()?.first()) {
             Some(stamps) => stamps
                 .split(|byte| *byte == b',')
@@ -308,8 +316,8 @@ impl Backend for Table {
         };
 
         let (mut keys, mut end) = self.scan("expires <=", &position.after).await?;
-        // An empty page stops the sweep, but the last few rows say little about the table as a
-        // whole, so scan again from the start.
+        // A page with no expired keys would stop the sweep. If this page covered only the last few
+        // rows, it says little about the rest of the table, so scan again from the start.
         if keys.is_empty() && end.is_none() && !position.after.is_empty() {
             position = Position::default();
             (keys, end) = self.scan("expires <=", &position.after).await?;
@@ -324,8 +332,8 @@ impl Backend for Table {
         self.query("DO 0").await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
 
-        // Other errors are ignored: the table may still be missing, and a read-only user can
-        // inspect locks.
+        // Fail only if the user's privileges are incomplete. The table may not have been created
+        // yet, and a read-only user can still inspect locks.
         match self.check_rights().await {
             Err(error) if error.is(Cause::IncompleteRights) => Err(error),
             _ => Ok(()),
@@ -366,7 +374,7 @@ impl fmt::Debug for Table {
     }
 }
 
-/// Makes a request from complete SQL, for [`verbatim`].
+/// Creates a request from complete SQL, for [`verbatim`].
 fn raw(sql: String) -> Request {
     Request {
         sql,

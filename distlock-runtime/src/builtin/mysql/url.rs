@@ -130,7 +130,8 @@ fn plain(name: &str) -> String {
     name.to_ascii_lowercase().replace(['-', '_'], "")
 }
 
-/// Returns the parameters that have an effect. Refuses one whose spellings have different values.
+/// Returns the supported parameters, keyed by their normalized names. Fails if two spellings of the
+/// same parameter have different values.
 fn by_plain_name(
     parameters: impl Iterator<Item = (String, String)>,
 ) -> Result<HashMap<String, String>, LockError> {
@@ -162,7 +163,8 @@ fn tls(
 ) -> Result<(Option<Tls>, bool), LockError> {
     let certificates = certificates(parameters, config)?;
 
-    // The first name wins, but it must not turn off a protection that its alias asks for.
+    // `name` takes precedence over `alias`, but it is an error for `name` to turn off a protection
+    // that `alias` turns on.
     let flag_or_alias = |name, alias| match (flag(parameters, name)?, flag(parameters, alias)?) {
         (Some(false), Some(true)) => Err(contradiction()),
         (one, other) => Ok(one.or(other)),
@@ -172,10 +174,11 @@ fn tls(
     let verifies = flag_or_alias("verifyca", "verifyservercertificate")?;
     let checks_name = flag(parameters, "verifyidentity")?;
 
-    // Without `ssl-mode`, the flags of the other dialects determine the mode.
+    // If `ssl-mode` isn't set, derive the mode from the flags that other clients use in their URLs.
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => SslMode::VerifyIdentity,
-        // `mysql_async` verifies with `require_ssl`. Connector/J, which also has `useSSL`, doesn't.
+        // `require_ssl` implies verification in `mysql_async`, but not in Connector/J. A URL
+        // without Connector/J's `useSSL` follows `mysql_async`.
         (None, None) if requires => SslMode::VerifyIdentity,
         _ if requires || uses == Some(true) => SslMode::Required,
         (_, Some(false)) => SslMode::Disabled,

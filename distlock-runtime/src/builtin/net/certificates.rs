@@ -19,16 +19,18 @@ pub(crate) struct Certificates {
     pub(crate) client: Option<(Pem, Pem)>,
 }
 
-/// A PEM text, given directly or as a file.
+/// PEM data, given either directly or as a file.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Pem {
-    /// The option that errors name.
+    /// The name of the option to mention in errors.
     option: &'static str,
-    /// The parameter or the variable that names the file, and its path.
+    /// The name of the parameter or environment variable that specified the file, and the file's
+    /// path.
     file: Option<(&'static str, PathBuf)>,
-    /// Whether the file is something other than a regular file. A pipe can be read only once.
+    /// Whether the path refers to a pipe or another special file. Such a file isn't reloaded,
+    /// because a pipe can be read only once.
     is_pipe: bool,
-    /// The content. For a file, this is what was read last.
+    /// The PEM data. For a file, these are the most recently read contents.
     pub(crate) text: Vec<u8>,
 }
 
@@ -73,7 +75,8 @@ impl Pem {
             }
         }
 
-        // Each file of a concatenated bundle may have a byte order mark.
+        // Remove byte order marks everywhere, because each file in a concatenated bundle may start
+        // with one.
         if let Ok(text) = str::from_utf8(&self.text) {
             self.text = text.replace('\u{feff}', "").into();
         }
@@ -84,7 +87,8 @@ impl Pem {
     /// could be a pasted key or part of a password.
     fn shown(path: &Path) -> String {
         let text = path.to_string_lossy();
-        // The shortest key has 64 characters of base64, which has no dot.
+        // Even the shortest private key takes 64 characters in base64, and base64 never contains a
+        // dot.
         let may_be_key =
             text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
         if !path.exists() && (may_be_key || text.contains(['@', '='])) {
@@ -124,13 +128,13 @@ impl Certificates {
         self.first().map(|pem| pem.option)
     }
 
-    /// Fails with `reason` if any certificate is set. Whoever sets a certificate relies on it, so
-    /// it must not be ignored.
+    /// Fails with `reason` if any certificate is configured. A user who configures a certificate
+    /// expects it to be used, so we must not silently ignore it.
     pub(crate) fn none_for(&self, reason: &str) -> Result<(), LockError> {
         self.first().map_or(Ok(()), |pem| Err(pem.wrong(reason)))
     }
 
-    /// Returns a copy with the current content of all files, and validates each text.
+    /// Reads all the files again, validates the PEM data, and returns an updated copy.
     pub(crate) fn read(&self) -> Result<Certificates, LockError> {
         let mut read = self.clone();
         if let Some(roots) = &mut read.roots {

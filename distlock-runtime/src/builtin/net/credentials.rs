@@ -31,7 +31,9 @@ impl Credentials {
         }
     }
 
-    /// Creates credentials that replace only the password, for example with an access token.
+    /// Creates credentials that replace the password in the URL, but keep the URL's user.
+    ///
+    /// For example, use this function to log in with an access token.
     pub fn password(password: impl Into<String>) -> Credentials {
         Credentials {
             user: None,
@@ -66,8 +68,8 @@ type Callback =
 pub(crate) struct CredentialsProvider(pub(crate) Option<Arc<Callback>>);
 
 impl CredentialsProvider {
-    /// Calls the callback. Returns `None` if there is none. Its failures are transient, since a
-    /// callback usually asks another service.
+    /// Runs the callback, or returns `None` if no callback is set. Failures are reported as
+    /// transient, because a callback usually depends on another service.
     pub(crate) async fn fetch(
         &self,
         connect_timeout: Duration,
@@ -76,8 +78,8 @@ impl CredentialsProvider {
             return Ok(None);
         };
 
-        // A separate task catches a panic. It also lets a slow callback finish, and fill its cache
-        // for the next connect.
+        // Run the callback in a separate task to catch panics. The task also lets a slow callback
+        // finish and fill its cache for the next connection attempt.
         let fetch = timeout(connect_timeout + OVERTIME, async move { callback().await });
         let task = spawn_with_output(&Handle::current(), fetch);
 

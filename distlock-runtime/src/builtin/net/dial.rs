@@ -21,16 +21,17 @@ use crate::base::clock::MAX_TIMER;
 use crate::base::erased::boxed;
 use crate::store::{Boxed, StoreError};
 
-/// The longest time that an attempt runs before the next one starts beside it.
+/// The maximum time that an attempt runs before the next attempt starts in parallel.
 pub(crate) const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The limit on the round trips of a handshake. TLS and a login take fewer.
+/// The maximum number of round trips allowed for a handshake. This is more than TLS and a login
+/// need together.
 pub(crate) const MAX_ROUND_TRIPS: u32 = 8;
 
-/// The error of an attempt to connect.
+/// An error from a connection attempt.
 pub(crate) trait DialError {
-    /// Returns `true` if the server has replied with an error that somebody has to fix, such as a
-    /// wrong password.
+    /// Returns `true` if the server replied with an error that a retry won't fix, such as a wrong
+    /// password.
     fn is_permanent(&self) -> bool;
 }
 
@@ -43,11 +44,12 @@ impl DialError for StoreError {
 /// Connects to the first of a host's `addresses` for which `greet` succeeds. `greet` must wait for a
 /// reply, since a frozen server still accepts connections. `failed` converts I/O errors.
 ///
-/// `time` is the caller's timeout. It only shortens the head start: the caller has to enforce it.
+/// `time` is the caller's timeout. This function uses it only to shorten the head start, so the
+/// caller must enforce the timeout itself.
 ///
 /// # Errors
 ///
-/// Returns the errors of the failed attempts, at least one.
+/// Returns the errors from the failed attempts. The list is never empty.
 pub(crate) async fn dial<C, E: DialError + Send, F: Future<Output = Result<C, E>> + Send>(
     addresses: Vec<SocketAddr>,
     time: Duration,
@@ -72,8 +74,8 @@ pub(crate) async fn resolve(host: impl ToSocketAddrs) -> io::Result<Vec<SocketAd
     }
 }
 
-/// Returns whether the addresses of a host may belong to different servers. One server often has an
-/// address for IPv4 and one for IPv6, so those don't count.
+/// Returns whether a host's addresses may belong to different servers. One IPv4 address and one
+/// IPv6 address are treated as a single server, because servers often have both.
 pub(crate) fn may_be_several_servers(addresses: &[SocketAddr]) -> bool {
     let ipv4 = addresses.iter().filter(|it| it.is_ipv4()).count();
     ipv4 > 1 || addresses.len() - ipv4 > 1
@@ -97,8 +99,9 @@ pub(crate) fn keepalive() -> TcpKeepalive {
 /// Runs `attempt` for each candidate in order, and returns the first success. The next attempt
 /// starts when one fails, or after the head start.
 ///
-/// Once an error satisfies `is_final`, even the last attempts get only the head start. Otherwise an
-/// unresponsive candidate would trigger the caller's timeout, which would hide that error.
+/// After an error that satisfies `is_final`, we wait only for the head start, even if there are no
+/// more candidates to try. Otherwise, an unresponsive candidate would trigger the caller's timeout,
+/// which would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
     candidates: Vec<I>,
     time: Duration,

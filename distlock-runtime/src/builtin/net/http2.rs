@@ -35,17 +35,17 @@ use crate::store::StoreError;
 /// The flow control window of a stream: how many bytes of one reply may be in flight.
 pub(crate) const STREAM_WINDOW: u32 = 256 << 10;
 
-/// The limit on the body of a reply. No reply that distlock asks for is nearly as long.
+/// The maximum size of a response body. This is far larger than any response that distlock expects.
 pub(crate) const MAX_BODY_BYTES: usize = 256 << 20;
 
-/// The message for a request that can't be built. It replaces the error of `http`, which would
-/// quote the header with the token.
+/// The error message for a request that can't be built. We don't use the `http` crate's error,
+/// which would quote the header that contains the token.
 pub(crate) const BAD_TOKEN: &str =
     "the authentication token contains characters that aren't allowed in an HTTP header";
 
 pub(crate) const USER_AGENT: &str = concat!("distlock/", env!("CARGO_PKG_VERSION"));
 
-/// One HTTP/2 connection. Dropping it ends the connection.
+/// One HTTP/2 connection, which is closed when this value is dropped.
 pub(crate) struct Http2 {
     sender: SendRequest<Bytes>,
     /// The scheme, host and port, which come before each path.
@@ -55,13 +55,13 @@ pub(crate) struct Http2 {
     _task: Task,
 }
 
-/// The task that does a connection's I/O. It ends with the connection.
+/// The task that performs a connection's I/O. It finishes when the connection closes.
 pub(crate) type Driver = JoinHandle<()>;
 
 /// A complete reply. Its headers include the trailers.
 pub(crate) type Response = http::Response<Vec<u8>>;
 
-/// A transport failure that has left a request without a reply.
+/// A transport failure that left a request without a reply.
 pub(crate) struct Broken {
     pub(crate) why: String,
     /// Whether the server is known not to have processed the request, so that a retry is safe. For
@@ -80,11 +80,11 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Socket for T {}
 
-/// A connection before HTTP has started on it, and after its TLS handshake if it has one.
+/// A connection that has completed its TLS handshake, if any, but hasn't started HTTP yet.
 pub(crate) struct Stream {
     pub(crate) socket: Pin<Box<dyn Socket>>,
     pub(crate) peer: Peer,
-    /// Whether ALPN has chosen HTTP/2.
+    /// Whether HTTP/2 was negotiated through ALPN.
     pub(crate) is_http2: bool,
 }
 
@@ -129,7 +129,8 @@ impl Target {
                     .map_err(StoreError::of_all)
             };
 
-            // A silent server fails with `None`. `unreachable` adds one message for all of those.
+            // The error is `None` if the server didn't respond. `unreachable` reports all such
+            // servers in a single message.
             let ((client, driver), peer) = handshake(time, boxed(dialed)).await.ok_or(None)??;
             self.next_host.store(index + 1, Ordering::Relaxed);
 
@@ -194,8 +195,8 @@ impl Target {
         })
     }
 
-    /// Converts the error of a connect, with a fix where one is known. Only an error about
-    /// certificates is permanent.
+    /// Converts the error from a connection attempt, and adds advice if we know a fix. Only
+    /// certificate errors are permanent.
     fn not_connected(&self, host: &Host, error: &io::Error) -> StoreError {
         let why = error.to_string();
         let fix = match error.kind() {
@@ -220,8 +221,8 @@ impl Http2 {
     /// Does the HTTP/2 handshake, and spawns the driver on the current runtime.
     pub(crate) async fn open(Stream { socket, peer, .. }: Stream) -> Result<(Http2, Driver)> {
         let mut builder = h2::client::Builder::new();
-        // The connection's window is large, so that watches that nobody polls can't use it up. The
-        // limits on resets are raised, because each watch that is dropped resets its stream.
+        // Use a large connection window, so that watches that aren't being polled can't exhaust it.
+        // Also raise the limits on stream resets, because dropping a watch resets its stream.
         builder
             .initial_connection_window_size(1 << 30)
             .initial_window_size(STREAM_WINDOW)
@@ -253,8 +254,9 @@ impl Http2 {
             .header("user-agent", USER_AGENT)
     }
 
-    /// Counts a new watch, or returns `None` if there are too many. A proxy may allow few streams,
-    /// so watches get at most half of them, and leave the others to renewals and other requests.
+    /// Registers a new watch, or returns `None` if there are too many. A proxy may allow only a few
+    /// concurrent streams, so watches may use at most half, leaving the rest for renewals and other
+    /// requests.
     pub(crate) fn admit_watch(&self) -> Option<Counted> {
         (self.watches.get() < self.sender.current_max_send_streams() / 2)
             .then(|| self.watches.count())
@@ -275,7 +277,7 @@ impl Http2 {
 
     /// Starts a request, and sends its `body`.
     ///
-    /// Without `ends_stream`, the stream stays open until both returned halves are dropped.
+    /// If `ends_stream` is `false`, the stream stays open until both returned halves are dropped.
     pub(crate) async fn send(
         &self,
         request: Builder,
@@ -317,8 +319,8 @@ pub(crate) async fn read_into(stream: &mut RecvStream, body: &mut Vec<u8>) -> Re
     }
 }
 
-/// Converts an error from before the reply. After a graceful GOAWAY or `REFUSED_STREAM` from the
-/// server, the request hasn't been processed.
+/// Converts an error that occurred before the response arrived. A graceful GOAWAY or
+/// `REFUSED_STREAM` from the server means that the request wasn't processed.
 fn classify(error: h2::Error) -> Broken {
     let refusal = if error.is_go_away() {
         h2::Reason::NO_ERROR

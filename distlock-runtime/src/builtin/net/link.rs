@@ -53,7 +53,7 @@ const DRAIN_CHECK: Duration = Duration::from_millis(250);
 pub(crate) struct Link<C> {
     /// The store and all its servers, for messages.
     name: String,
-    /// Starts an attempt on a thread of the store.
+    /// Starts a connection attempt on one of the store's threads.
     begin: Box<dyn Fn(ConnectAttempt<C>) + Send + Sync>,
     /// The latest attempt, with its connection if it has succeeded.
     attempt: Mutex<Reconnect<Connection<C>>>,
@@ -63,7 +63,7 @@ pub(crate) struct Link<C> {
 /// [`serve`](Self::serve). If it is dropped instead, the waiting callers receive an error.
 pub(crate) struct ConnectAttempt<C>(watch::Sender<ConnectState<Connection<C>>>);
 
-/// A client with the health of its connection. Dereferences to the client.
+/// Wraps a client, and tracks the health of its connection. Dereferences to the client.
 pub(crate) struct Connection<C> {
     inner: C,
     /// The server, for messages. For example `etcd at host:2379`.
@@ -77,7 +77,7 @@ pub(crate) struct Connection<C> {
     pub(crate) pins: Gauge,
 }
 
-/// The phases in the module's documentation, in their order.
+/// The phases of a connection's life, in order. See the module documentation.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectionPhase {
     #[default]
@@ -100,8 +100,8 @@ impl<C> Link<C> {
         }
     }
 
-    /// Returns the open connection. If there is none, this joins or starts an attempt to connect.
-    /// The attempt goes on if this future is dropped.
+    /// Returns the open connection. If there is none, starts a connection attempt or joins the one
+    /// in progress. The attempt continues even if this future is dropped.
     ///
     /// # Errors
     ///
@@ -132,12 +132,12 @@ impl<C> Link<C> {
         timeout(time, self.get()).await.unwrap_or_else(late)
     }
 
-    /// Retires the open connection if it has stayed silent while a renewal, or a ping sent for a
-    /// renewal, waited for `time`. This applies even to a pinned connection.
+    /// Retires the open connection if it has been silent for `time`, even if it is pinned. Called
+    /// when a renewal, or a ping sent on behalf of a renewal, times out.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         let connection = self.attempt.lock().connection();
-        // By the time a ping is sent, its renewal has already waited just as long, so half the
-        // minimum is enough.
+        // Half of `MIN_SILENCE` is enough here. By the time a ping is sent, the renewal that
+        // triggered it has already waited for the same amount of time.
         if let Some(connection) = connection
             && connection.silence.record_timeout(time) >= time.max(MIN_SILENCE / 2)
         {
@@ -152,8 +152,8 @@ impl<C> ConnectAttempt<C> {
         self.0.send_replace(Some(Err(error.nothing_done())));
     }
 
-    /// Hands `connection` to the callers, and polls `driver`, which must end when the connection
-    /// breaks. Returns when the connection is closed.
+    /// Hands `connection` to the waiting callers, and polls `driver` until the connection is
+    /// closed. `driver` must complete when the connection breaks.
     pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
         self.0.send_replace(Some(Ok(connection.clone())));
 
@@ -212,8 +212,8 @@ impl<C> Connection<C> {
                 self.silence.end();
                 Ok(answer)
             }
-            // Poll the request once more. Between its last poll and that of `closed`, the store's
-            // thread may have delivered the reply and then closed the connection.
+            // Poll the request once more. The store's thread may have delivered the reply and
+            // closed the connection after we polled `request`, but before we polled `closed`.
             Ok(Either::Right(((), request))) => request.now_or_never().ok_or_else(|| {
                 StoreError::interrupted(format!("the connection to {} was closed", self.name))
             }),
@@ -221,8 +221,8 @@ impl<C> Connection<C> {
         }
     }
 
-    /// Records that a request has had no reply within `time`, and returns its error. Retires the
-    /// connection if that has been silent for too long, unless it is pinned.
+    /// Records that a request timed out after `time`, and returns the error to report. Also retires
+    /// the connection if it has been silent for too long and isn't pinned.
     pub(crate) fn timed_out(&self, time: Duration) -> StoreError {
         self.silence.record_timeout(time);
         if self.silence.is_too_long(self.tolerance, time) && self.pins.get() == 0 {
@@ -244,7 +244,7 @@ impl<C> Connection<C> {
         pending::<()>().await;
     }
 
-    /// Ends the connection, and fails the requests in flight.
+    /// Closes the connection, and fails the requests in flight.
     pub(crate) fn close(&self) {
         self.phase.send_replace(ConnectionPhase::Closed);
     }
@@ -269,11 +269,11 @@ impl<C> Connection<C> {
             .await;
     }
 
-    /// Waits until no request is in flight, and checks that at each `interval`.
+    /// Waits until no requests are in flight, checking once every `interval`.
     pub(crate) async fn drained(&self, interval: Duration) {
         loop {
-            // Sleep first: a caller may have just got the connection, and not yet have sent its
-            // request.
+            // Sleep before checking, because a caller may have just obtained the connection and not
+            // yet sent its request.
             sleep(interval).await;
             if self.requests.get() == 0 {
                 return;

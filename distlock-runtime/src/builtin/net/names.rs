@@ -1,4 +1,5 @@
-//! Follows a host name that no longer resolves to the address of an open connection.
+//! Switches to a new server when a host name stops resolving to the address that we are connected
+//! to.
 //!
 //! New processes pick up a changed DNS record immediately. If an older process kept its connection,
 //! the two would acquire locks on different servers. However, DNS can't be trusted blindly: for a
@@ -43,7 +44,8 @@ use crate::store::{Boxed, Cause, StoreError};
 /// The interval between two lookups of a name.
 pub(crate) const PERIOD: Duration = Duration::from_secs(5);
 
-/// How many consecutive DNS answers must omit an address, since answers may rotate.
+/// How many consecutive DNS answers must omit an address before we treat it as removed. One answer
+/// isn't enough, because answers may rotate.
 pub(crate) const LOOKUPS: usize = 3;
 
 /// Connects to one of a name's addresses, and succeeds if that server accepts our login and accepts
@@ -57,9 +59,10 @@ type Peers = Mutex<HashMap<(String, SocketAddr), Peer>>;
 #[derive(Default)]
 pub(crate) struct Names {
     peers: Arc<Peers>,
-    /// Whether the thread has seen an answer that may lead to several servers.
+    /// Whether the background thread has seen a DNS answer whose addresses may belong to different
+    /// servers.
     has_several_servers: Arc<AtomicBool>,
-    /// Set once the thread runs. Dropping this ends the thread.
+    /// Set once the background thread has started. Dropping the sender stops the thread.
     thread: Mutex<Option<oneshot::Sender<()>>>,
 }
 
@@ -75,8 +78,8 @@ pub(crate) struct NameWatch(Option<Arc<Moved>>);
 struct Peer {
     /// The connections that may use the address.
     connections: Vec<Weak<Moved>>,
-    /// Whether the name has moved here since the thread's last round. The address is then treated
-    /// as in use, so that new connections come here even if the name flips back.
+    /// Whether the name has moved to this address since the thread's last round. If so, the address
+    /// is treated as in use, so that new connections use it even if the name flips back.
     is_destination: bool,
     /// Whether we have already warned that the name has moved from this address to an unusable one.
     has_warned: bool,
@@ -85,7 +88,8 @@ struct Peer {
 struct Moved {
     is_set: Arc<AtomicBool>,
     notify: Notify,
-    /// The connection owns the trial, because the trial owns the store's [`Names`].
+    /// The trial is owned by the connection to avoid a reference cycle, because the trial itself
+    /// owns the store's [`Names`].
     trial: Trial,
 }
 
@@ -102,7 +106,8 @@ impl Names {
         self.order(host, port, answer, time).await
     }
 
-    /// Does the same as [`addresses`](Self::addresses) with the `answer` of the caller's own lookup.
+    /// Like [`addresses`](Self::addresses), but uses the `answer` from a lookup that the caller has
+    /// already made.
     pub(crate) async fn order(
         &self,
         host: &str,
@@ -118,12 +123,14 @@ impl Names {
         // If the lookup failed, keep the addresses that are in use.
         let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
-            // The other addresses haven't passed a trial, and may belong to replicas.
+            // Try the addresses that are in use first. The rest haven't passed a trial, and may
+            // belong to replicas.
             sort_by_key(&mut answer, |address| !in_use.contains(address));
             return Ok(answer);
         }
 
-        // The server in use may have just died, so a silent address must leave time for the others.
+        // Limit the trial to a third of the timeout. The current server may have just died, so one
+        // unresponsive address must not use up the time needed to try the rest.
         if let Some(trial) = trial
             && let Ok(Ok(new)) =
                 timeout(time / 3, boxed(better_address(&trial, old, &answer))).await
@@ -149,12 +156,14 @@ impl Names {
         Ok(())
     }
 
-    /// Returns whether a name that is in use has had addresses that may belong to different servers.
+    /// Returns whether any watched name has ever resolved to addresses that may belong to different
+    /// servers.
     pub(crate) fn has_several_servers(&self) -> bool {
         self.has_several_servers.load(Ordering::Relaxed)
     }
 
-    /// Returns the addresses of a host that are in use, and the trial of one of their connections.
+    /// Returns the host's addresses that are in use, and the trial from any one connection to those
+    /// addresses.
     fn in_use(&self, host: &str, port: u16) -> (Vec<SocketAddr>, Option<Trial>) {
         let mut addresses = Vec::new();
         let mut trial = None;
@@ -167,12 +176,13 @@ impl Names {
         (addresses, trial)
     }
 
-    /// Watches a connection to `address`, which `host` has resolved to.
+    /// Starts watching `host` for DNS changes on behalf of a connection to `address`.
     pub(crate) fn watch(&self, host: &str, address: SocketAddr, trial: Trial) -> NameWatch {
         self.watch_any(host, &[address], trial)
     }
 
-    /// Watches a connection whose library doesn't tell which of the host's addresses it uses.
+    /// Watches all of a host's addresses, for a client library that doesn't report which address it
+    /// connected to.
     pub(crate) async fn watch_all(&self, host: &str, port: u16, trial: Trial) -> NameWatch {
         if !may_move(host) {
             return NameWatch::default();
@@ -184,8 +194,8 @@ impl Names {
         }
     }
 
-    /// Watches a connection whose name is treated as moved once it stops resolving to any one of
-    /// `addresses`.
+    /// Returns a watch that treats `host` as moved once any one of `addresses` disappears from its
+    /// DNS record.
     fn watch_any(&self, host: &str, addresses: &[SocketAddr], trial: Trial) -> NameWatch {
         if !may_move(host) {
             return NameWatch::default();
@@ -208,9 +218,10 @@ impl Names {
 
     /// Starts the thread that checks the names, unless it is already running.
     ///
-    /// A lookup may block for a long time, so running it on a runtime's blocking pool would delay
-    /// that runtime's shutdown. The thread's own runtime keeps running between rounds because a
-    /// trial may leave tasks on it, such as those of a credentials provider.
+    /// We use a dedicated thread because a lookup may block for a long time, which would delay a
+    /// runtime's shutdown if it ran on that runtime's blocking pool. The thread's own runtime keeps
+    /// running between rounds, because a trial may leave tasks behind, such as those of a
+    /// credentials provider.
     fn start_thread(&self) {
         let mut running = self.thread.lock();
         if running.as_ref().is_some_and(|alive| !alive.is_closed()) {
@@ -234,7 +245,7 @@ impl Names {
         let builder = thread::Builder::new().name("distlock-names".to_owned());
         match builder.spawn(watch) {
             Ok(_) => *running = Some(alive),
-            // The next connection tries again.
+            // The next connection will try to start the thread again.
             Err(error) => {
                 debug!(target: "distlock", %error, "failed to start watching for DNS changes");
             }
@@ -275,7 +286,7 @@ pub(crate) fn may_move(host: &str) -> bool {
     host != "localhost" && host.parse::<IpAddr>().is_err()
 }
 
-/// Makes one round over all addresses that are in use. Sets `several` if a name may lead to several
+/// Checks each address that is in use for DNS changes. Sets `several` if a name may lead to several
 /// servers.
 async fn check_all(peers: &Peers, several: &AtomicBool) {
     let mut watched = Vec::new();
@@ -291,7 +302,8 @@ async fn check_all(peers: &Peers, several: &AtomicBool) {
     }
 }
 
-/// Notifies the connections to an address if their host name has moved to a better address.
+/// Checks one address, and notifies its connections if the host name has moved to another address
+/// that passes the trial.
 async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several: &AtomicBool) {
     let (host, from) = (&key.0, key.1);
     let Some(answer) = answer_without(host, from, several) else {
@@ -326,7 +338,8 @@ async fn check(peers: &Peers, key: &(String, SocketAddr), trial: &Trial, several
         target: "distlock", host, %from, %to,
         "the store's host name now resolves to a different server; switching to that server"
     );
-    // Record the destination before waking the connections, so that their successors go there.
+    // Record the new address before notifying the old connections, so that their replacements
+    // connect to it.
     let left = {
         let mut peers = peers.lock();
         peers.entry((host.clone(), to)).or_default().is_destination = true;

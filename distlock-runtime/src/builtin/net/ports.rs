@@ -12,8 +12,8 @@ const PORTS: [(u16, &str); 8] = [
     (26379, "Redis"),
 ];
 
-/// Returns the first well-known port in `address`, and the kind of server that usually has it.
-/// `address` is a description for messages, such as `etcd at a:2379,b:2379`.
+/// Returns the first well-known port in `address`, and the kind of server that usually listens on
+/// it. `address` is in the format used in messages, such as `etcd at a:2379,b:2379`.
 pub(crate) fn usual_server(address: &str) -> Option<(u16, &'static str)> {
     address.split([' ', ',']).find_map(|word| {
         let port: u16 = word.rsplit_once(':')?.1.parse().ok()?;

@@ -20,7 +20,8 @@ pub(crate) trait Usable {
     fn is_usable(&self) -> bool;
 }
 
-/// The latest attempt to connect. Without an outcome, it is in progress while its sender lives.
+/// The latest connection attempt. An attempt is in progress until it has an outcome or its sender
+/// is dropped.
 pub(crate) struct Reconnect<C>(Option<watch::Receiver<ConnectState<C>>>);
 
 impl<C: Usable> Reconnect<C> {
@@ -62,8 +63,8 @@ impl<C: Usable> Reconnect<C> {
         })
     }
 
-    /// Returns the [current](Self::current) attempt. If there is none, this begins one, and also
-    /// returns its sender. The caller then has to connect, and send the outcome.
+    /// Returns the [current](Self::current) attempt. If there is none, starts a new attempt and
+    /// also returns its sender. In that case, the caller must connect and send the outcome.
     pub(crate) fn join(
         &mut self,
     ) -> (
@@ -80,7 +81,7 @@ impl<C: Usable> Reconnect<C> {
     }
 }
 
-/// Returns the current Tokio runtime, or an error that says that one is needed.
+/// Returns the current Tokio runtime, or an error that explains that a runtime is required.
 pub(crate) fn runtime() -> Result<Handle, StoreError> {
     Handle::try_current().map_err(|_| {
         StoreError::permanent(

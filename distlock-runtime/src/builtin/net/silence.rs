@@ -1,8 +1,8 @@
 //! Decides when to treat a connection that has stopped replying as dead.
 //!
-//! All calls share a connection, but each has its own timeout, which a short `wait` or ttl reduces.
-//! A single timeout therefore proves nothing. What matters is how long the connection has gone
-//! without a reply to *any* request.
+//! All calls share a connection, but each call has its own timeout, which may be very short if its
+//! `wait` or `ttl` is short. A single timeout therefore proves nothing. What matters is how long
+//! the connection has gone without a reply to *any* request.
 //!
 //! | If the connection | it is replaced after being silent for |
 //! |---|---|
@@ -13,15 +13,17 @@
 //! [`Silence::is_too_long`] implements the first two rules. The stores apply the third in their
 //! renewals and pings.
 //!
-//! Only our own Redis socket notices a reply to a request whose caller has given up. On other
-//! connections, the release that follows such a request ends the silence.
+//! Only our own Redis client notices a reply that arrives after its caller has given up. With other
+//! clients, the silence ends when the server replies to the release that follows the abandoned
+//! request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::base::clock::Time;
 
-/// The shortest silence that counts, however short the timeouts are.
+/// The minimum time that a connection must be silent before it is replaced, however short the
+/// timeouts are.
 pub(crate) const MIN_SILENCE: Duration = Duration::from_millis(250);
 
 /// The times of a connection's replies and timeouts, in nanoseconds.
@@ -33,7 +35,7 @@ pub(crate) struct Silence {
     first_unanswered: AtomicU64,
 }
 
-/// The times against which a connection's silence is measured.
+/// The durations that determine how long a connection may be silent.
 #[derive(Clone, Copy)]
 pub(crate) struct Tolerance {
     /// The lock manager's command timeout.
@@ -57,7 +59,7 @@ impl Silence {
         self.first_unanswered.store(u64::MAX, Ordering::Relaxed);
     }
 
-    /// Records that a request has had no reply within `timeout`. Returns how long requests have
+    /// Records that a request received no reply within `timeout`. Returns how long requests have
     /// been waiting without any reply.
     pub(crate) fn record_timeout(&self, timeout: Duration) -> Duration {
         let sent = Time::now().saturating_sub(timeout).as_nanos();
@@ -65,11 +67,13 @@ impl Silence {
         self.begin().age()
     }
 
-    /// Returns whether the connection should be replaced, after a request's `timeout` was recorded.
+    /// Returns whether the connection should be replaced. Call this method after recording a
+    /// request's `timeout`.
     pub(crate) fn is_too_long(&self, tolerance: Tolerance, timeout: Duration) -> bool {
         let begin = self.begin();
 
-        // A request may have spent a little of its timeout before it was sent.
+        // Use slightly less than the command timeout, because a request may have used up part of
+        // its timeout before it was sent.
         let mut limit = tolerance.command_timeout * 9 / 10;
         let was_idle = begin.saturating_since(self.last_reply()) >= tolerance.command_timeout;
         if was_idle {
@@ -79,8 +83,8 @@ impl Silence {
         begin.age() >= limit.max(MIN_SILENCE)
     }
 
-    /// Returns whether a request has timed out, and no reply has come for the whole command timeout.
-    /// The next call then needn't try the connection.
+    /// Returns whether a request has timed out and the connection has been silent for a full
+    /// command timeout. If so, the next call doesn't need to try this connection.
     pub(crate) fn has_lasted(&self, tolerance: Tolerance) -> bool {
         let begin = self.begin();
         // The first check avoids reading the clock on a healthy connection.

@@ -36,8 +36,8 @@ pub(crate) struct Target {
     pub(crate) store: &'static str,
     /// The servers. Never empty.
     pub(crate) hosts: Vec<Host>,
-    /// The index of the host that the next attempt begins with, modulo the number of hosts. It
-    /// starts at random, which spreads processes over the servers.
+    /// The index of the host to try first in the next attempt, modulo the number of hosts. The
+    /// initial value is random, to spread processes across the servers.
     pub(crate) next_host: AtomicUsize,
     pub(crate) tls: Option<Tls>,
     pub(crate) connect_timeout: Duration,
@@ -55,8 +55,8 @@ pub(crate) struct Target {
 }
 
 impl Parsed {
-    /// Parses a URL, and refuses parameters that aren't `known`. No error quotes what may be a
-    /// password.
+    /// Parses a URL, and rejects any parameter that isn't in `known`. Errors never quote text that
+    /// could be a password.
     pub(crate) fn new(url: &str, known: &[&str]) -> Result<Parsed, LockError> {
         let url = Url::split(url);
 
@@ -90,8 +90,10 @@ impl Parsed {
 }
 
 impl Target {
-    /// Creates a target. If the URL asks for TLS, `tls` has the protocols to offer by ALPN, and the
-    /// certificate and the host name are verified. Without TLS, certificates are refused.
+    /// Creates a target.
+    ///
+    /// If the URL enables TLS, `tls` lists the ALPN protocols to offer, and both the certificate
+    /// and the host name are verified. If `tls` is `None`, configuring a certificate is an error.
     pub(crate) fn new(
         store: &'static str,
         hosts: Vec<Host>,
@@ -114,7 +116,7 @@ impl Target {
         Ok(Target::with_tls(store, hosts, tls, url, config))
     }
 
-    /// Creates a target with TLS settings that the caller has made.
+    /// Creates a target with TLS settings supplied by the caller.
     pub(crate) fn with_tls(
         store: &'static str,
         hosts: Vec<Host>,
@@ -148,7 +150,7 @@ impl Target {
         }
     }
 
-    /// Returns the finding on whether the connections are encrypted.
+    /// Returns the `doctor` finding that reports whether connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let fix = format!(
             "enable TLS on the servers, and use `{}s://` in the URL",
@@ -161,15 +163,15 @@ impl Target {
         )
     }
 
-    /// Combines the errors of a failed attempt to connect. A permanent error wins, because it says
-    /// what to fix.
+    /// Combines the errors from a failed connection attempt. A permanent error takes precedence,
+    /// because it tells the user what to fix.
     pub(crate) fn unreachable(&self, mut errors: Vec<StoreError>) -> StoreError {
         if let Some(permanent) = errors.iter().position(|error| !error.is_transient()) {
             return self.explain_refusal(errors.swap_remove(permanent));
         }
 
         let mut reasons: Vec<_> = errors.iter().take(3).map(StoreError::to_string).collect();
-        // A silent server has left no error.
+        // Servers that didn't respond have no entry in `errors`, so add a message for them.
         if errors.len() < self.hosts.len() {
             reasons.push(format!(
                 "{self} did not answer within {:?}; check that the servers are reachable and \
@@ -183,7 +185,8 @@ impl Target {
         StoreError::transient(blame_port(self.store, &self.to_string(), reasons))
     }
 
-    /// Adds a likely cause to the error of a connect that a server has refused.
+    /// Adds a hint to a permanent connection error if the password ends in a line break, which is
+    /// the likely cause.
     pub(crate) fn explain_refusal(&self, error: StoreError) -> StoreError {
         if error.is_transient() || !self.has_line_break.load(Ordering::Relaxed) {
             return error;

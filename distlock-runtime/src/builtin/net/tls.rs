@@ -14,14 +14,15 @@ use crate::LockError;
 use crate::base::sync::Mutex;
 use crate::store::Finding;
 
-/// How much of the server's certificate is verified. `Anybody` and `Authority` are the
-/// defaults of `psql`, without and with a root certificate.
+/// How strictly the server's certificate is verified. By default, `psql` behaves like `Authority`
+/// if it has a root certificate, and like `Anybody` otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// The certificate isn't even parsed, as with `#insecure` in the `redis` crate. So it may be
-    /// an X.509 v1 certificate, which rustls can't parse.
+    /// The certificate isn't even parsed, as with `#insecure` in the `redis` crate. This allows
+    /// X.509 v1 certificates, which rustls can't parse.
     Unchecked,
-    /// Any certificate is accepted. The connection is only encrypted.
+    /// Any certificate is accepted. The connection is encrypted, but the server isn't
+    /// authenticated.
     Anybody,
     /// A known authority has signed the server's certificate.
     Authority,
@@ -61,7 +62,8 @@ pub(crate) struct Tls {
 #[derive(Default)]
 struct Loaded {
     certificates: Certificates,
-    /// Whether the last read of the files has failed. Only the first failure in a row is logged.
+    /// Whether the last attempt to reload the files failed. Consecutive failures are logged only
+    /// once.
     is_outdated: bool,
     /// The cached configuration. Reading the system's roots takes milliseconds, so this is kept
     /// until a file changes.
@@ -69,8 +71,8 @@ struct Loaded {
     config: Option<Arc<rustls::ClientConfig>>,
 }
 
-/// Returns `true` if TLS has failed because of a certificate, ours or the server's. Such an error
-/// lasts until somebody replaces the certificate.
+/// Returns `true` if TLS failed because of either our certificate or the server's. Such an error
+/// persists until someone replaces the certificate.
 #[cfg_attr(not(feature = "tls-no-provider"), allow(unused_variables))]
 pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
     #[cfg(feature = "tls-no-provider")]
@@ -81,8 +83,8 @@ pub(crate) fn is_about_certificates(error: &std::io::Error) -> bool {
         Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
             return true;
         }
-        // The alerts from `no_certificate` to `certificate_unknown`, `unknown_ca`, `access_denied`
-        // and `certificate_required`.
+        // These codes are the TLS alerts `no_certificate` through `certificate_unknown`, followed
+        // by `unknown_ca`, `access_denied` and `certificate_required`.
         Some(rustls::Error::AlertReceived(alert)) => {
             return matches!(u8::from(*alert), 41..=46 | 48 | 49 | 116);
         }
@@ -107,8 +109,10 @@ impl Tls {
         })
     }
 
-    /// Reads the files again, and returns the certificates. While the files are unusable, as when
-    /// the key has been rotated and its certificate hasn't yet, this returns the old ones.
+    /// Reloads the files, and returns the certificates.
+    ///
+    /// If the files are unusable, returns the previous certificates. This can happen during a
+    /// rotation, when the key has been replaced but its certificate hasn't.
     pub(crate) fn certificates(&self) -> Certificates {
         let mut loaded = self.loaded.lock();
         match loaded.certificates.read() {
@@ -144,11 +148,11 @@ impl Tls {
         Ok(())
     }
 
-    /// Returns the rustls configuration for a new connection. This may install a provider for the
-    /// process, so call it only when a handshake follows.
+    /// Returns the rustls configuration for a new connection. This method may install a
+    /// process-wide crypto provider, so call it only if a TLS handshake will follow.
     #[cfg(feature = "tls-no-provider")]
     pub(crate) fn config(&self) -> Result<Arc<rustls::ClientConfig>, LockError> {
-        // This drops the cached configuration if a file has changed.
+        // Reload the files, which drops the cached configuration if any of them has changed.
         self.certificates();
         let mut loaded = self.loaded.lock();
         if let Some(config) = &loaded.config {

@@ -62,8 +62,8 @@ impl<'a> Url<'a> {
         }
     }
 
-    /// Returns `true` if a later `@` may be the real end of the password. Then no message may quote
-    /// any part of the URL.
+    /// Returns `true` if a later `@` may be the real end of the password. In that case, messages
+    /// must not quote any part of the URL.
     pub(crate) fn is_ambiguous(&self) -> bool {
         self.credentials.is_some() && (self.location.contains('@') || self.query.contains('@'))
     }
@@ -85,8 +85,8 @@ impl<'a> Url<'a> {
                     may_be_secret: may_be_secret || !is_plain,
                 };
 
-                // After `password=`, an unencoded `&` in the password looks like the next
-                // parameter.
+                // Treat every parameter after `password=` as secret, because an unencoded `&` in
+                // the password looks like the start of another parameter.
                 may_be_secret |= text.contains("pass");
                 parameter
             })
@@ -112,8 +112,8 @@ impl Parameter<'_> {
             );
         }
 
-        // Name the replacement for parameters of other clients. Dropping one of these would put the
-        // locks elsewhere, or turn TLS off.
+        // Suggest our equivalent for parameters that other clients use. If the user simply removed
+        // one of these, the locks would be stored in the wrong place or TLS would be turned off.
         let fix = match self.name {
             "db" | "database" => "specify the database in the URL's path, after the host",
             "sslaccept" | "tls" => {
@@ -136,7 +136,8 @@ impl Parameter<'_> {
     }
 }
 
-/// Removes the parameters `names` from a URL. Returns the remaining URL, and their decoded values.
+/// Removes the parameters listed in `names` from a URL. Returns the remaining URL and the decoded
+/// values of the removed parameters.
 pub(crate) fn take_parameters<const N: usize>(
     url: &str,
     names: [&str; N],
@@ -144,8 +145,8 @@ pub(crate) fn take_parameters<const N: usize>(
     let Url { scheme, query, .. } = Url::split(url);
     let before = url.strip_suffix(query).unwrap_or(url);
 
-    // Only in a Sentinel URL does `#` have a meaning: the service name follows. Elsewhere it may be
-    // part of a password.
+    // `#` is special only in a Sentinel URL, where it introduces the service name. In other URLs,
+    // it may be part of a password.
     let (query, service) = if let Some(end) = query.find('#')
         && scheme.to_ascii_lowercase().ends_with("-sentinel")
     {
@@ -167,8 +168,9 @@ pub(crate) fn take_parameters<const N: usize>(
             continue;
         };
 
-        // Refuse a wrong separator. It would become part of the value, and a wrong prefix puts the
-        // locks elsewhere.
+        // Reject a value that seems to contain another parameter after the wrong separator. The
+        // extra text would become part of the value, and a wrong prefix would store the locks in
+        // the wrong place.
         let has_parameter = value
             .split_once([';', ',', ' '])
             .is_some_and(|(_, rest)| rest.contains('='));
@@ -210,7 +212,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Parses `host[:port],..`. No error quotes a host, which may be a part of a password.
+    /// Parses `host[:port],..`. Errors never quote a host, because it may be part of a password.
     pub(crate) fn list(text: &str, default_port: u16) -> Result<Vec<Host>, LockError> {
         let host = |(text, number): (&str, usize)| {
             let form =
@@ -253,8 +255,10 @@ impl fmt::Display for Host {
     }
 }
 
-/// Returns the length of `user:password@` at the start of `text`, or 0. A password may contain `/`
-/// and `?` before its first `@`, as libpq allows, and several `@`, as sqlx allows.
+/// Returns the length of the `user:password@` at the start of `text`, or 0 if there is none.
+///
+/// As in libpq, a password may contain `/` and `?` before its first `@`. As in sqlx, it may contain
+/// several `@` characters.
 fn length_of_credentials(text: &str) -> usize {
     let Some((before, after)) = text
         .split_once('@')
@@ -267,8 +271,8 @@ fn length_of_credentials(text: &str) -> usize {
     before.len() + 1 + authority.rfind('@').map_or(0, |at| at + 1)
 }
 
-/// Returns `true` if the text before the first `@` is hosts and a query, as in
-/// `host:5432/db?user=me`, and not credentials, as in `user:pass?word`.
+/// Returns `true` if the text before the first `@` looks like hosts and a query
+/// (`host:5432/db?user=me`) rather than credentials (`user:pass?word`).
 fn has_query(text: &str) -> bool {
     let Some((location, query)) = text.split_once('?') else {
         return false;

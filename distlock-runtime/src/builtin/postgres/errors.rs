@@ -10,7 +10,7 @@ use crate::builtin::net::certificates;
 use crate::builtin::net::ports::blame_port;
 use crate::store::{Cause, StoreError};
 
-/// Converts the error of a request that was sent into a store error.
+/// Converts a driver error into a store error, for a request that was already sent.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     let explained = match error.as_db_error() {
         Some(reply) => classify(reply, address),
@@ -27,7 +27,8 @@ pub(crate) fn explain(error: Error, address: &str) -> StoreError {
     explained.with_source(error)
 }
 
-/// Converts the error of a failed connect. No request was sent, so the error is never unanswered.
+/// Converts the error from a failed connection attempt. No request was sent, so the error is never
+/// classified as unanswered.
 pub(super) fn explain_connect(
     error: Error,
     config: &tokio_postgres::Config,
@@ -89,7 +90,7 @@ pub(super) fn is_lock_timeout(error: &StoreError) -> bool {
     error.is(Cause::LockTimeout)
 }
 
-/// Returns whether the server has replied with this SQLSTATE.
+/// Returns whether the server replied with this SQLSTATE.
 pub(super) fn has_code(error: &StoreError, code: &SqlState) -> bool {
     db_error(error).is_some_and(|reply| reply.code() == code)
 }
@@ -99,7 +100,7 @@ pub(super) fn db_error(error: &StoreError) -> Option<&DbError> {
     error.source()?.downcast_ref::<Error>()?.as_db_error()
 }
 
-/// Converts an error reply of the server. The SQLSTATE determines first the advice, and then the
+/// Converts an error reply from the server, using its SQLSTATE to choose both the advice and the
 /// kind of error.
 fn classify(reply: &DbError, address: &str) -> StoreError {
     let code = reply.code();
@@ -150,18 +151,18 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
     };
 
     match *code {
-        // The server ends our connection. It may have done so after the request.
+        // The server is closing our connection, possibly after running the request.
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::IDLE_SESSION_TIMEOUT => {
             StoreError::interrupted(text)
         }
-        // pgbouncer has one code for all its errors.
+        // PgBouncer uses the same code for all its errors, so check the message.
         SqlState::PROTOCOL_VIOLATION if message.contains("authentication failed") => {
             StoreError::permanent(text)
         }
         // A pooler has lost its connection to the server, perhaps after the commit.
         _ if code.code().starts_with("08") => StoreError::interrupted(text),
-        // Our own mistakes, wrong passwords, missing databases and schemas, exceeded limits and
-        // exceptions of triggers.
+        // A retry won't fix these errors: bugs in our own SQL, wrong passwords, missing databases
+        // or schemas, exceeded limits, and exceptions raised by triggers.
         _ if ["0A", "22", "23", "28", "3D", "3F", "42", "54", "DL", "P0"]
             .iter()
             .any(|class| code.code().starts_with(class)) =>

@@ -50,12 +50,12 @@ pub(crate) type Rows = Result<Vec<Row>>;
 /// A statement, with the types of its parameters.
 #[derive(Clone)]
 pub(crate) struct Query {
-    /// The query's slot among a connection's prepared statements. A query without one is planned
-    /// each time, so that its plan follows the size of the tables.
+    /// The query's slot among a connection's prepared statements. A query without a slot is planned
+    /// each time it runs, so that the plan adapts to the size of the tables.
     pub(crate) index: Option<usize>,
     pub(crate) text: String,
-    /// An equivalent of `text` that is slower to run, but faster to plan. It is sent behind a
-    /// pooler, where each request is planned.
+    /// An equivalent of `text` that is slower to run but faster to plan. We use it behind a pooler,
+    /// where the server has to plan every request.
     pub(crate) pooler_text: Option<String>,
     pub(crate) types: &'static [Type],
     /// The form of this query for a batch. It returns one row for each member, with its
@@ -66,7 +66,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// Makes an unprepared query.
+    /// Creates an unprepared query.
     pub(crate) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
         Query {
             index: None,
@@ -122,14 +122,15 @@ pub(crate) fn quoted(text: &str, quote: char) -> String {
 pub(crate) struct Queries {
     /// The fast path for a free exclusive lock.
     pub(crate) acquire: Query,
-    /// Like `acquire`, for a call that isn't idempotent. It is faster for a new key, and slower for
-    /// one that has a row.
+    /// Like `acquire`, but for calls that aren't idempotent. This query is faster for a new key,
+    /// and slower if the key already has a row.
     pub(crate) acquire_plain: Query,
     /// Like `acquire`, and also creates the mark of a call with `at_most_once`.
     pub(crate) acquire_marking: Query,
     /// The general acquisition, which can also queue the caller.
     pub(crate) ask: Query,
-    /// Like `ask`, with a fast path for one reader or permit. The two share their batches.
+    /// Like `ask`, with a fast path for a single reader or permit. Requests for this query and for
+    /// `ask` go into the same batches.
     pub(crate) ask_share: Query,
     /// The read that a standby uses to poll a lock.
     pub(crate) busy_for: Query,
@@ -138,10 +139,10 @@ pub(crate) struct Queries {
     pub(crate) renew_saving: Query,
     /// Releases one exclusive lock without a result.
     pub(crate) release: Query,
-    /// Like `release`, but faster for a lock without waiters, and slower for one with them.
+    /// Like `release`, but faster if the lock has no waiters, and slower if it does.
     pub(crate) release_plain: Query,
-    /// Releases one lock, and saves its result. It has batches of its own, since only these have to
-    /// wait for a flush.
+    /// Releases one lock, and saves its result. These requests are batched separately, because they
+    /// have to wait for a flush and plain releases don't.
     pub(crate) release_saving: Query,
     /// Like `release_saving`, and also deletes the mark of a call with `at_most_once`.
     pub(crate) release_unmarking: Query,
@@ -150,7 +151,7 @@ pub(crate) struct Queries {
     pub(crate) release_several: Query,
     /// Issues a new fencing token to the holder of an exclusive lock.
     pub(crate) fence: Query,
-    /// Returns a short result, or the length of a long one.
+    /// Returns the saved result, or only its length if the result is large.
     pub(crate) result: Query,
     /// Returns a result of any length.
     pub(crate) download: Query,
@@ -238,7 +239,7 @@ impl Queries {
     }
 }
 
-/// Makes the prepared queries of [`Queries`], and gives each statement a slot of its own.
+/// Builds the prepared queries in [`Queries`], and assigns each statement its own slot.
 struct Builder<'a> {
     schema: &'a str,
     free_slots: Range<usize>,
@@ -278,14 +279,15 @@ impl Builder<'_> {
     }
 
     fn renew_saving(&mut self) -> Query {
-        // A revoked holder may still save its result, or the next caller would repeat the work.
+        // Allow a revoked holder to save its result. Otherwise, the next caller would repeat the
+        // work.
         let sql = "SELECT CASE WHEN public.distlock_renew_saving($1, $2, $3, $4, $5, $6) THEN true \
                    ELSE public.distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END";
         self.prepared(sql, &[TEXT, TEXT, NUMBER, TEXT, NUMBER, FLAG])
             .saving()
     }
 
-    /// Makes a release from its templates for one lock and for a batch.
+    /// Builds a release query from two templates, one for a single lock and one for a batch.
     fn release(&mut self, sql: &str, batch: &str) -> Query {
         let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
         let batch = with_release(batch, &ReleaseArguments::COLUMNS);
@@ -306,8 +308,8 @@ impl Builder<'_> {
         let batch = fill(&template, "<alias>", "m");
         let columns = format!("{RELEASE_COLUMNS}, mark_key text");
 
-        // A lone request is a batch of one row, so that one file has the rule for both. The columns
-        // of `VALUES` have no names of their own, so the alias names them.
+        // Treat a single request as a batch of one row, so that both forms can share one SQL file.
+        // `VALUES` doesn't name its columns, so the alias has to.
         let sql = fill(&template, "<members>", "VALUES ($1, $2, $3, $4, $5, $6, 1)");
         let alias = "m (key, token, result, keep, unanswered, mark_key, ordinality)";
         let sql = fill(&sql, "<alias>", alias);
@@ -353,7 +355,8 @@ impl Builder<'_> {
     }
 
     fn forget(&mut self) -> Query {
-        // An expired row stays until the cleaning reaches it, and must not count as a result.
+        // Report whether the row was still valid. An expired row remains until a sweep deletes it,
+        // and must not be treated as a result.
         let sql = "DELETE FROM public.distlock_results \
                    WHERE key = $1 AND ($2 IS NULL OR right(result, 40) = $2) \
                    RETURNING expires > clock_timestamp()";
@@ -371,7 +374,7 @@ impl Builder<'_> {
 
     fn replace(&mut self) -> Query {
         let template = include_str!("sql/batch_replace.sql");
-        // A lone request is a batch of one row, so that one file has the rule for both.
+        // Treat a single request as a batch of one row, so that both forms can share one SQL file.
         let member =
             "SELECT $1 AS key, $2 AS old, $3 AS new, $4 AS keep, $5 AS is_tail, 1 AS ordinality";
         let columns = "key text, old text, new text, keep bigint, is_tail boolean";
@@ -384,7 +387,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Makes a variant of `query` that tries plain SQL before it calls the function.
+    /// Builds a variant of `query` that tries plain SQL before falling back to the SQL function.
     fn plain(&mut self, sql: &str, query: &Query) -> Query {
         let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
         Query {
@@ -394,7 +397,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Makes the batched form of a query. `columns` declares the fields of a member's JSON object.
+    /// Builds the batched form of a query. `columns` declares the fields of a member's JSON object.
     fn batch(&mut self, sql: &str, columns: &str) -> Arc<Query> {
         Arc::new(self.prepared(&for_batch(sql, columns), &[TEXT, NUMBER]))
     }

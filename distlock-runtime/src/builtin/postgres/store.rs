@@ -66,7 +66,7 @@ impl Store for PostgresStore {
         Some(self.schema.clone())
     }
 
-    /// Returns `true`, because two requests may use different connections.
+    /// Returns `true`, because requests may use different connections and arrive out of order.
     fn may_overtake(&self) -> bool {
         true
     }
@@ -82,7 +82,7 @@ impl Store for PostgresStore {
     fn connect(&self) -> Reply<'_, ()> {
         boxed(async {
             self.pools.get(Purpose::Other).await?;
-            // Only the watchdog also runs the checks.
+            // Only the watchdog runs the checks and starts the cleaning.
             if task::is_watchdog() {
                 self.checks.run(&self.pools, &self.schema).await?;
                 self.cleaning.start();
@@ -99,14 +99,14 @@ impl Store for PostgresStore {
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        // Admit enough requests for one batch in flight, and a full one that is waiting.
+        // Admit enough requests to fill two batches: one in flight and one waiting.
         Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
         boxed(async move {
-            // Renew the empty key, which no lock has. Unlike a read, this fails for a user or a
-            // session that can't write.
+            // Ping by renewing the empty key, which no lock uses. Unlike a read, a renewal fails if
+            // the user or the session can't write.
             let values: Values<'_> = &[&vec![""], &vec![""], &vec![0_i64], &true];
             self.pools
                 .query(Purpose::Renewal, &self.queries.renew, values, lock.timeout)
@@ -128,8 +128,8 @@ impl Store for PostgresStore {
             let waiter = self.transaction_watch.waiter(&lock);
             let ask = || {
                 boxed(self.ask(from_ref(&lock), /* waits */ true)).inspect_ok(|reply| {
-                    // If the holder's lease has expired, it can only still be blocking us because a
-                    // transaction holds its lock.
+                    // If the holder's lease has expired but we are still refused, an open
+                    // transaction must be holding the lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply
                         && refusal.remaining.is_zero()
                     {
@@ -283,11 +283,12 @@ fn keys_and_tokens<'a>(
 }
 
 fn millis(time: Duration) -> i64 {
-    // Round up, because a lease must never end before its ttl.
+    // Round up, because a lease must never expire before its `ttl` has elapsed.
     i64::try_from(time.as_micros().div_ceil(1_000)).unwrap_or(i64::MAX)
 }
 
-/// Converts the server's `fence`. Returns `None` if it is out of range, or the lock wants no token.
+/// Converts the server's `fence` into a fencing token. Returns `None` if the value is out of range,
+/// or if the caller didn't request a token.
 fn fencing_token(fence: i64, lock: &Lock<'_>) -> Option<FencingToken> {
     if !lock.fenced {
         return None;

@@ -66,8 +66,8 @@ pub(super) fn config(
 }
 
 impl Certificates {
-    /// Validates the roots, and that the client certificate matches its key. Otherwise a mistake
-    /// would show only at the first connect.
+    /// Checks that the root certificates are valid and that the client certificate matches its key.
+    /// Otherwise, a mistake would go unnoticed until the first connection.
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if let Some(pem) = &self.roots {
             roots(pem)?;
@@ -78,7 +78,8 @@ impl Certificates {
         };
         let (chain, private_key) = (chain(certificate)?, private_key(key)?);
 
-        // Without a provider, the first connection fails, and says so.
+        // We can't check the key without a crypto provider. The first connection will report that
+        // the provider is missing.
         let Some(provider) = available() else {
             return Ok(());
         };
@@ -110,7 +111,7 @@ fn roots(pem: &Pem) -> Result<RootCertStore, LockError> {
     Ok(store)
 }
 
-/// Parses all certificates of a PEM text. Fails if there is none, or if the parser has dropped one.
+/// Parses all the certificates in `pem`. Fails if there are none, or if the parser skipped any.
 fn chain(pem: &Pem) -> Result<Vec<CertificateDer<'static>>, LockError> {
     let text = String::from_utf8_lossy(&pem.text);
     let begun = text
@@ -145,7 +146,7 @@ fn private_key(pem: &Pem) -> Result<PrivateKeyDer<'static>, LockError> {
     })
 }
 
-/// Returns advice for a text that isn't valid PEM.
+/// Returns advice on how to fix invalid PEM data.
 fn form_of(text: &str) -> &'static str {
     if text.contains(" -----BEGIN") || text.contains("\t-----BEGIN") {
         "remove the indentation from the PEM lines, which may have been copied from YAML"
@@ -158,10 +159,10 @@ fn form_of(text: &str) -> &'static str {
     }
 }
 
-/// Verifies a server's certificate as far as [`Trust`] asks.
+/// Verifies a server's certificate as strictly as the [`Trust`] level requires.
 #[derive(Debug)]
 struct Verifier {
-    /// `None` accepts any certificate.
+    /// The verifier for the certificate chain, or `None` to accept any certificate.
     authorities: Option<Arc<WebPkiServerVerifier>>,
     trust: Trust,
     algorithms: WebPkiSupportedAlgorithms,

@@ -9,7 +9,7 @@ use rustls::crypto::CryptoProvider;
 
 use crate::types::error::{LockError, invalid};
 
-/// Returns the process's provider, or else ring. Installs nothing.
+/// Returns the process's provider, falling back to ring without installing it.
 pub(super) fn available() -> Option<Arc<CryptoProvider>> {
     #[cfg(feature = "tls")]
     #[allow(
@@ -25,8 +25,9 @@ pub(super) fn available() -> Option<Arc<CryptoProvider>> {
 /// Returns the process's provider, and installs ring if there is none. Call this only for a
 /// connection that uses TLS.
 ///
-/// The MySQL, ZooKeeper and Redis clients take no provider as an argument, and would panic without
-/// an installed one. The other stores install it, too, because programs may rely on that.
+/// The MySQL, ZooKeeper and Redis clients don't accept a provider as an argument, and would panic
+/// if none were installed. The other stores install a provider too, because applications may rely
+/// on one being installed.
 pub(crate) fn install_provider() -> Result<Arc<CryptoProvider>, LockError> {
     let provider = available().ok_or_else(|| {
         invalid(
@@ -37,7 +38,7 @@ pub(crate) fn install_provider() -> Result<Arc<CryptoProvider>, LockError> {
         )
     })?;
 
-    // This fails if a provider is installed already, which then stays.
+    // Ignore the error, which only means that a provider is already installed and stays in place.
     let _ = CryptoProvider::clone(&provider).install_default();
     Ok(provider)
 }

@@ -30,28 +30,30 @@ use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{NUMBER, Query, TEXT, fill};
 use crate::builtin::sweeping::Sweeping;
 
-/// The minimum time between two sweeps of a table, and between two rounds of a process.
+/// The minimum time between two sweeps of the same table, and between two rounds in the same
+/// process.
 const PERIOD: Duration = Duration::from_secs(600);
 
-/// The maximum number of rows in a batch. Calls for their keys wait for the batch.
+/// The maximum number of rows in a batch. A call that needs one of these rows has to wait for the
+/// whole batch.
 const MAX_ROWS: i64 = 1_000;
 
-/// The duration above which the batch size is halved. Releases and heartbeats may be waiting for
-/// the connection.
+/// If a batch takes longer than this, the batch size is halved, because releases and heartbeats may
+/// be waiting for the connection.
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 
 /// The timeout of one statement.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The first pause after another process has taken a batch. It doubles each time.
+/// The initial backoff after another process takes over a sweep. The backoff doubles each time.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Decides when a store cleans.
+/// Schedules a store's cleaning rounds.
 #[derive(Default)]
 pub(crate) struct Cleaning {
     started: Notify,
     used: Notify,
-    /// Ends the current round at its next pause.
+    /// Tells the current round to stop at its next pause.
     is_stopped: AtomicBool,
     sweeping: Sweeping,
 }
@@ -69,7 +71,8 @@ impl Cleaning {
         self.used.notify_waiters();
     }
 
-    /// Ends the current round, and waits briefly for its first turn.
+    /// Stops the current round, after waiting briefly for it to clean its first batch of each
+    /// table.
     pub(crate) async fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);
         self.sweeping.wait().await;
@@ -80,7 +83,7 @@ impl Cleaning {
         loop {
             self.until_due().await;
 
-            // Missing tables need no warning here, since each call reports them.
+            // Don't warn about missing tables here, because every lock call already reports them.
             if let Err(error) = self.round(pools, schema).await
                 && !has_code(&error, &SqlState::UNDEFINED_TABLE)
             {
@@ -97,17 +100,20 @@ impl Cleaning {
         let used = async {
             sleep(PERIOD.mul_f64(1.0 + fastrand::f64() / 10.0)).await;
             self.used.notified().await;
-            // Another lock manager that shares the store may have shut down.
+            // The store is still in use, so resume cleaning. Another lock manager that shares the
+            // store may have stopped the cleaning when it shut down.
             self.is_stopped.store(false, Ordering::Relaxed);
         };
         select(pin!(self.started.notified()), pin!(used)).await;
     }
 
-    /// Cleans one batch of each table in turn, so that a short-lived process cleans some of each.
+    /// Runs one round. The tables take turns, one batch at a time, so that even a short-lived
+    /// process cleans part of every table.
     async fn round(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
         let mut backoff = MIN_BACKOFF;
         loop {
-            // A shutdown waits for the first turn, or a short-lived process might delete nothing.
+            // Make a shutdown wait for the first batch of each table. Otherwise, a short-lived
+            // process might exit without deleting anything.
             let first = async {
                 let mut sweeps = Sweeps::due(pools, schema).await?;
                 let pause = sweeps.turn(pools).await;
@@ -138,7 +144,7 @@ impl Cleaning {
 /// The sweeps that this process works on.
 struct Sweeps {
     running: Vec<Sweep>,
-    /// Whether another process has continued one of them.
+    /// Whether another process has taken over any of the sweeps.
     is_any_taken: bool,
     /// The last error. An error in one table doesn't stop the others.
     result: Result<()>,
@@ -147,7 +153,8 @@ struct Sweeps {
 impl Sweeps {
     /// Reads the sweeps that are unfinished, or that finished at least one period ago.
     async fn due(pools: &Arc<Pools>, schema: &str) -> Result<Sweeps> {
-        // A time far in the future means that the server's clock was set back.
+        // A sweep is also due if its timestamp is far in the future, which means that the server's
+        // clock was set back.
         let period = format!("interval '{} s'", PERIOD.as_secs());
         let is_due =
             format!("(owner <> '' OR expires NOT BETWEEN now() - {period} AND now() + {period})");
@@ -173,7 +180,7 @@ impl Sweeps {
             });
         }
 
-        // The order is random, because a process may exit after any batch.
+        // Shuffle the tables, so that processes that exit early don't always skip the same ones.
         fastrand::shuffle(&mut running);
         Ok(Sweeps {
             running,

@@ -14,7 +14,7 @@ use crate::store::StoreError;
 /// The interval at which `LISTEN` is repeated, to detect a dead connection.
 const RELISTEN_SECS: u32 = 30;
 
-/// Listens until that fails, and returns the error.
+/// Listens for notifications until an error occurs, and returns that error.
 pub(crate) async fn subscribe(pools: &Pools) -> StoreError {
     let Err(error) = listen(pools).await;
     // Report the connection limit as permanent, so that the caller backs off for much longer.
@@ -30,7 +30,8 @@ pub(crate) async fn subscribe(pools: &Pools) -> StoreError {
 async fn listen(pools: &Pools) -> Result<Infallible, StoreError> {
     // Connect the pool first, so that renewals have a connection before the listener takes one.
     if !pools.get(Purpose::Other).await?.is_direct() {
-        // A pooler would deliver the notifications to other clients, which don't expect them.
+        // Don't use `LISTEN` behind a pooler, which would deliver our notifications to other
+        // clients that don't expect them.
         pools.pooler_notice.call_once(|| {
             info!(target: "distlock", "PostgreSQL is behind a connection pooler, so waiting calls \
                 will poll instead of listening for notifications");

@@ -28,21 +28,21 @@ use crate::builtin::wait::wakeups::Wakeups;
 use crate::store::Lock;
 use crate::types::options::COMMAND_TIMEOUT;
 
-/// The shortest and the longest pause between two checks. In between, the pause is an eighth of the
-/// time since the last entry was added.
+/// The bounds on the pause between two checks. Within these bounds, the pause is an eighth of the
+/// time since the last waiter registered.
 const MIN_PAUSE: Duration = Duration::from_millis(1);
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 
-/// The waiters of a store whose locks are kept by transactions.
+/// Tracks the waiters that are blocked by open transactions.
 #[derive(Default)]
 pub(crate) struct TransactionWatch {
-    /// The key of each waiter, by its token.
+    /// Maps each waiter's token to the key that it is waiting for.
     keys: Mutex<HashMap<String, String>>,
     added: Notify,
 }
 
 impl TransactionWatch {
-    /// Returns the handle of a waiter, which removes its entry when it is dropped.
+    /// Returns a handle for a waiter. Dropping the handle unregisters the waiter.
     pub(crate) fn waiter<'a>(&'a self, lock: &'a Lock<'a>) -> Waiter<'a> {
         Waiter { watch: self, lock }
     }
@@ -70,8 +70,9 @@ impl TransactionWatch {
                 .query(Purpose::Other, query, &[&keys], COMMAND_TIMEOUT)
                 .await;
             let Ok(ended) = rows.and_then(|rows| column::<String>(&rows)) else {
-                // The waiters register again after their next heartbeat. Heartbeats go through
-                // admission control, so this task adds no load during an outage.
+                // Unregister the waiters instead of retrying. They register again after their next
+                // heartbeat, which goes through admission control, so this task adds no load during
+                // an outage.
                 self.keys.lock().clear();
                 continue;
             };
@@ -91,7 +92,7 @@ impl TransactionWatch {
     }
 }
 
-/// A waiter that may have an entry.
+/// A handle that a waiter uses to register with the watch.
 pub(crate) struct Waiter<'a> {
     watch: &'a TransactionWatch,
     lock: &'a Lock<'a>,

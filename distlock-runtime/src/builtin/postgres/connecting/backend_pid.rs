@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::Client;
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-/// Returns the process id that `client` got at login.
+/// Returns the process ID that the server reported to `client` at login.
 pub(crate) fn at_login(client: &Client) -> Option<i32> {
     // The in-memory stream is always ready, so one poll is enough.
     let mut request = Vec::new();
@@ -26,7 +26,7 @@ pub(crate) fn at_login(client: &Client) -> Option<i32> {
         .now_or_never()?
         .ok()?;
 
-    // The length and the request code come first.
+    // In a cancel request, the process ID follows the length and the request code.
     Some(i32::from_be_bytes(request.get(8..12)?.try_into().ok()?))
 }
 

@@ -47,7 +47,7 @@ pub(super) struct Driven {
     pub(super) has_moved: Arc<AtomicBool>,
 }
 
-/// A connection, which a task of its runtime drives.
+/// A connection whose socket is driven by a task on the runtime that opened it.
 pub(crate) struct Connection {
     client: Arc<Client>,
     /// The host and port, for messages and for [`Health::abandon`].
@@ -56,18 +56,20 @@ pub(crate) struct Connection {
     has_moved: Arc<AtomicBool>,
     /// The [`Health::term`] in which this connection may be used.
     term: u64,
-    /// Whether a ping hasn't been answered.
+    /// Whether we have sent a ping and haven't yet seen its reply.
     is_suspect: AtomicBool,
     /// The task that drives the socket. Aborting it closes the connection.
     driver: AbortHandle,
-    /// `None` behind a pooler, which may give each transaction to another backend process.
+    /// The session state, or `None` behind a pooler, where each transaction may run on a different
+    /// backend process.
     session: Option<Session>,
-    /// The `statement_timeout` that our user has on the server.
+    /// The `statement_timeout` that is configured for our database user.
     statement_timeout: Option<Duration>,
     /// Whether a request is still waiting for its reply, or an error has closed the connection.
     is_busy: AtomicBool,
-    /// Whether the last query saves a result. Terminating its backend process would make that
-    /// result visible before a synchronous standby has it.
+    /// Whether the last query was one that saves a result. We must not terminate such a query's
+    /// backend process, because the result would become visible before it reached a synchronous
+    /// standby.
     is_saving: AtomicBool,
     health: Arc<Health>,
     /// The value of [`Health::timeouts`] at this connection's last reply or ping.
@@ -80,15 +82,15 @@ pub(crate) struct Connection {
 /// The server-side state of a direct connection.
 struct Session {
     backend: Option<BackendId>,
-    /// The statements that were prepared so far, by [`Query::index`].
+    /// The statements prepared so far, indexed by [`Query::index`].
     prepared: [OnceCell<Statement>; PREPARED],
     /// The timeouts that were set last, or `None` if they are unknown.
     limits: Mutex<Option<Limits>>,
 }
 
 impl Connection {
-    /// Sets up a connection after its login: checks that the server can keep locks, detects a
-    /// pooler, and applies the session settings.
+    /// Sets up a connection after login. Checks that the server can store locks, detects a pooler,
+    /// and applies the session settings.
     pub(super) async fn open(driven: Driven, health: Arc<Health>) -> Result<Connection> {
         let address = driven.address.as_str();
         let mut connection = Connection {
@@ -100,7 +102,8 @@ impl Connection {
             driver: driven.driver,
             session: None,
             statement_timeout: None,
-            // Until the set-up has ended, a request may be in flight.
+            // The connection starts out busy, because it may be dropped while a setup request is in
+            // flight.
             is_busy: AtomicBool::new(true),
             is_saving: AtomicBool::new(false),
             survived: health.timeouts().into(),
@@ -125,7 +128,8 @@ impl Connection {
         let pid = row.get(0);
         let is_direct = backend_pid::at_login(&connection.client) == Some(pid);
         if let Err(error) = check(&row, address, is_direct) {
-            // Standbys are visited regularly, so close properly, which keeps their logs clean.
+            // Mark the connection as idle so that it closes gracefully. We connect to standbys
+            // regularly, and aborted connections would clutter their logs.
             *connection.is_busy.get_mut() = false;
             return Err(error);
         }
@@ -170,14 +174,14 @@ impl Connection {
         self.session.is_some()
     }
 
-    /// Marks this as a connection to the primary that is chosen now.
+    /// Marks this as a connection to the currently chosen primary.
     pub(super) fn in_current_term(mut self) -> Connection {
         self.term = self.health.term();
         self
     }
 
-    /// Returns whether the connection has ended, or has to, because its host name has moved or
-    /// another primary was chosen.
+    /// Returns whether the connection is closed. A connection is also treated as closed if its host
+    /// name has moved, or if another primary has been chosen.
     pub(crate) fn is_closed(&self) -> bool {
         self.client.is_closed()
             || self.has_moved.load(Ordering::Relaxed)
@@ -219,8 +223,8 @@ impl Connection {
         has_answered && !self.is_closed()
     }
 
-    /// Sends a query as a transaction of its own, and waits for the reply. The commands that set
-    /// its timeouts are pipelined with it.
+    /// Sends a query in its own transaction, and waits for the reply. The commands that set the
+    /// timeouts are pipelined with the query.
     pub(crate) async fn ask(&self, query: &Query, values: Values<'_>, limits: Limits) -> Rows {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
@@ -266,7 +270,8 @@ impl Connection {
         self.timed(self.send(query, values), time).await
     }
 
-    /// Sends a query, as a prepared statement if the connection is direct and the query has a slot.
+    /// Sends a query. Uses a prepared statement if the connection is direct and the query has an
+    /// `index`.
     async fn send(&self, query: &Query, values: Values<'_>) -> Result<Vec<Row>, Error> {
         let Some(statement) = self
             .session
@@ -316,8 +321,8 @@ impl Connection {
         reply.map_err(|error| self.close_after(error))
     }
 
-    /// Converts an error, and usually closes the connection. The error may be specific to this
-    /// connection, or have left a transaction open, so a new connection is the safe choice.
+    /// Converts a driver error, and in most cases closes the connection. It is safer to reconnect,
+    /// because the error may be specific to this connection or may have left a transaction open.
     fn close_after(&self, error: Error) -> StoreError {
         // These errors concern only one statement. Keep the connection, since a full server might
         // not accept a new one.
@@ -338,8 +343,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // When the client is dropped, an idle driver sends `Terminate` and exits, which keeps the
-        // server from logging an error. A busy driver would wait for its reply first.
+        // Abort the driver only if it may be stuck waiting for a reply. An idle driver sends
+        // `Terminate` and exits when the client is dropped, which keeps the server from logging an
+        // error.
         if *self.is_busy.get_mut() || *self.is_suspect.get_mut() {
             self.driver.abort();
         }
@@ -370,7 +376,8 @@ fn check(row: &Row, address: &str, is_direct: bool) -> Result<()> {
     }
 
     match row.get::<_, &str>(2) {
-        // A direct connection sets the isolation level for its session.
+        // The default isolation level doesn't matter on a direct connection, which overrides it for
+        // the session.
         isolation if is_direct || isolation == "read committed" => Ok(()),
         isolation => Err(StoreError::permanent(format!(
             "`default_transaction_isolation` is `{isolation}` on {address}, but distlock needs \

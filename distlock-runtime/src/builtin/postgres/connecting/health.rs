@@ -19,8 +19,9 @@ const MIN_GRACE: Duration = Duration::from_millis(300);
 /// The interval at which the warning about a synchronous standby is repeated.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
-/// Identifies a server process, as an SQL row value: its pid, and its start in microseconds
-/// since 1970. The pid alone may be reused, or belong to another client after a failover.
+/// Identifies a backend process by its pid and its start time in microseconds since 1970, formatted
+/// as an SQL row value. The pid alone isn't enough, because it may be reused or may belong to
+/// another client after a failover.
 pub(super) type BackendId = String;
 
 /// The state that all connections of a store share.
@@ -33,7 +34,7 @@ pub(crate) struct Health {
     term: AtomicU64,
     /// The round-trip time of the latest reply.
     latency: Mutex<Duration>,
-    /// When the latest reply has arrived.
+    /// When the latest reply arrived.
     last_reply: Mutex<Time>,
     /// The backend processes of connections that were closed while busy, each with its host.
     abandoned: Mutex<Vec<(String, BackendId)>>,
@@ -71,8 +72,9 @@ impl Health {
         }
     }
 
-    /// Returns how long a busy or suspect connection gets to reply before it is closed. A slow
-    /// server gets more time, because a new connection would take several round trips.
+    /// Returns how long to wait for a reply on a busy or suspect connection before closing it. We
+    /// wait longer on a slow server, because opening a new connection would take several round
+    /// trips.
     pub(super) fn grace(&self) -> Duration {
         (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
     }
@@ -101,7 +103,8 @@ impl Health {
              WHERE (pid, (date_part('epoch', backend_start) * 1e6)::bigint) IN ({})",
             backends.join(",")
         );
-        // Ignore a failure: our user may have changed since, or may lack the privilege.
+        // Ignore errors. Our database user may have changed since those backends started, or may
+        // not have permission to terminate them.
         let rows = client.query_typed(&sql, &[]).await.unwrap_or_default();
 
         if rows

@@ -13,7 +13,7 @@ use crate::store::StoreError;
 pub(crate) struct Host {
     /// The name that the server's certificate must have.
     pub(super) name: String,
-    /// A name, an IP address, or the folder of a Unix socket.
+    /// A host name, an IP address, or the directory that contains a Unix socket.
     pub(crate) address: String,
     pub(super) port: u16,
     /// The name of the host in messages.
@@ -41,7 +41,7 @@ impl Host {
     }
 }
 
-/// Combines the lists `host`, `hostaddr` and `port` into hosts.
+/// Builds the list of hosts from the `host`, `hostaddr` and `port` parameters.
 pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
     let list = |name| {
         parameters
@@ -90,8 +90,8 @@ pub(super) fn hosts(parameters: &Parameters) -> Result<Vec<Host>, LockError> {
         }
 
         let address = address.unwrap_or(name).to_owned();
-        // With an unescaped character in the password, the supposed host may be a part of that
-        // password.
+        // Hide the host if the URL is ambiguous. When a password contains an unescaped character,
+        // what looks like the host may really be part of the password.
         let label = if parameters.is_ambiguous {
             format!(
                 "the URL's host (not shown, because it is followed by an `@` and may be part of \

@@ -6,20 +6,20 @@
 
 use std::time::Duration;
 
-/// The usual `lock_timeout`. A statement holds its other row locks while it waits, so it gives up
-/// soon, and is retried.
+/// The default `lock_timeout`. It is short because a statement holds its other row locks while it
+/// waits. A statement that times out is retried.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The `lock_timeout` for the smaller batches that a rolled-back batch is split into. It is short
-/// because each of them may be blocked and other callers wait for them all, but it is still longer
-/// than a flush takes.
+/// The `lock_timeout` for the smaller batches that a rolled-back batch is split into. Each of these
+/// batches may be blocked in turn while other callers wait, so the timeout is short. It is still
+/// longer than a flush of the write-ahead log.
 pub(crate) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The `lock_timeout` of a renewal. It is longer than that of the other statements, which may hold
-/// its row.
+/// The `lock_timeout` for renewals. Another statement may hold a renewal's row while that statement
+/// is itself blocked, so renewals wait longer than other statements do.
 pub(crate) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The time after which the server ends a transaction whose client neither reads nor sends.
+/// How long a client may go without reading or sending before the server aborts its transaction.
 const MAX_STALL_MILLIS: u32 = 5_000;
 
 /// The timeouts of one request.
@@ -42,7 +42,7 @@ impl Limits {
     /// Returns the `SET` commands for a `scope`: `SESSION` or `LOCAL`. `user_max` is the user's own
     /// `statement_timeout`, which is never exceeded.
     pub(crate) fn commands(self, scope: &str, user_max: Option<Duration>) -> String {
-        // Both are shorter than the client's timeout, so that the server gives up first.
+        // Both timeouts are shorter than the client's, so that the server gives up first.
         let statement = millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX)));
         let lock = millis(self.lock_timeout.min(self.time / 2));
         format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")

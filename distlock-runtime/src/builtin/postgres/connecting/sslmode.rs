@@ -79,7 +79,7 @@ pub(crate) fn tls(
     Ok((mode, tls))
 }
 
-/// The paths of the certificates that the URL or the environment names.
+/// The certificate paths given in the URL or the environment.
 struct Files<'a> {
     root: Option<&'a str>,
     /// The client's certificate and its key.
@@ -92,7 +92,7 @@ impl<'a> Files<'a> {
         certificates: &Certificates,
         mode: SslMode,
     ) -> Result<Files<'a>, LockError> {
-        // Environment variables never override the builder, and count only if TLS is enforced.
+        // Environment variables never override the builder, and apply only if TLS is required.
         let file = |name, may_default| {
             if may_default {
                 parameters.get(name)
@@ -131,7 +131,8 @@ impl<'a> Files<'a> {
     }
 }
 
-/// An `sslmode` of libpq. The driver's [`SslMode`] lacks the two that verify the server.
+/// A libpq `sslmode`. The driver's [`SslMode`] doesn't include the two modes that verify the
+/// server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RequestedMode {
     Disable,
@@ -157,8 +158,10 @@ impl RequestedMode {
     }
 }
 
-/// Returns the effective `sslmode`. `ssl=true` raises it to `require`. Configuring certificates
-/// does the same, unless the URL sets `sslmode`. `PGSSLMODE` can't lower it again.
+/// Returns the effective `sslmode`.
+///
+/// `ssl=true` raises the mode to at least `require`. So does configuring certificates, unless the
+/// URL sets `sslmode`. `PGSSLMODE` can't lower a mode that was raised in either way.
 fn requested_mode(
     parameters: &Parameters,
     certificates: &Certificates,

@@ -54,14 +54,14 @@ pub(crate) struct Target {
     primary: Primary,
     /// Counts the connections whose sockets are open.
     pub(crate) open: Gauge,
-    /// The waiters that notifications wake.
+    /// The waiters to wake when a notification arrives.
     pub(crate) wakeups: Arc<Wakeups>,
 }
 
 /// The result of a login at one of several addresses.
 struct Login {
     introduction: Introduction,
-    /// An error if the login has failed, or if the server can't store locks.
+    /// The connection, or an error if the login failed or the server can't store locks.
     connection: Result<Connection>,
 }
 
@@ -185,7 +185,7 @@ impl Target {
             .map_err(StoreError::of_all)
     }
 
-    /// Logs in like [`log_in_to`](Self::log_in_to), and also asks the server who it is.
+    /// Logs in like [`log_in_to`](Self::log_in_to), and also queries the server's identity.
     async fn log_in_and_identify(
         self: &Arc<Self>,
         stream: Option<TcpStream>,
@@ -202,7 +202,7 @@ impl Target {
             }
         };
 
-        // The introduction is requested first, because a failed `open` closes the connection.
+        // Send the identity queries first, because `open` closes the connection if it fails.
         let client = driven.client.clone();
         let (introduction, connection) = join(
             boxed(Introduction::read(&client)),
@@ -215,7 +215,7 @@ impl Target {
         }
     }
 
-    /// Logs in over a TCP `stream` to the host, or else over the host's Unix socket.
+    /// Logs in over `stream`, or over the host's Unix socket if `stream` is `None`.
     async fn log_in_to(
         self: &Arc<Self>,
         stream: Option<TcpStream>,
@@ -239,7 +239,7 @@ impl Target {
                 .await
                 .map_err(failed)?;
 
-            // As for libpq, `sslmode` doesn't apply to a Unix socket.
+            // As in libpq, `sslmode` doesn't apply to Unix sockets.
             let mut config = config.clone();
             config
                 .ssl_mode(SslMode::Disable)
@@ -254,7 +254,7 @@ impl Target {
         Arc::new(move |address| boxed(target.clone().try_address(host.clone(), address)))
     }
 
-    /// Logs in at one address of a host. That fails on a server that takes no writes.
+    /// Tests one of a host's addresses by logging in. Fails if the server is read-only.
     async fn try_address(self: Arc<Self>, host: Host, address: SocketAddr) -> Result<()> {
         let config = self.with_credentials().await?;
         let stream = connect(address).await;
@@ -264,12 +264,13 @@ impl Target {
             .log_in(stream, NameWatch::default(), &config, &host)
             .await?;
 
-        // The latency and the abandoned backends of the server in use don't apply to this one.
+        // Use a fresh `Health`, because the current server's latency and abandoned backends don't
+        // apply to the server being tested.
         Connection::open(driven, Arc::default()).await.map(drop)
     }
 
-    /// Logs in over `stream`, and spawns the connection's driver task. That task also wakes the
-    /// waiter whose token a notification carries.
+    /// Logs in over `stream`, and spawns the connection's driver task. When a notification arrives,
+    /// the task wakes the waiter whose token is in the payload.
     async fn log_in<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         stream: S,

@@ -21,7 +21,7 @@ pub(crate) const SYNTAX: Syntax = Syntax {
     own_setting: role,
 };
 
-/// The parameters that have an effect, each with its variable and its other spellings.
+/// The supported parameters, each with its environment variable and alternative spellings.
 const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
     ("host", Some("PGHOST"), &[]),
     ("hostaddr", Some("PGHOSTADDR"), &[]),
@@ -47,8 +47,9 @@ const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
     ("gssencmode", Some("PGGSSENCMODE"), &[]),
 ];
 
-/// The parameters that are ignored. They tune other clients, or things that distlock decides
-/// itself: it finds the primary, detects poolers, and times out each request.
+/// The parameters that are accepted but ignored. They either configure other clients, or control
+/// something that distlock handles itself: finding the primary, detecting poolers and timing out
+/// requests.
 const HARMLESS: &[&str] = &[
     "client_encoding",
     "connection_limit",
@@ -73,7 +74,7 @@ const HARMLESS: &[&str] = &[
     "tcp_user_timeout",
 ];
 
-/// The connection parameters, by libpq's names.
+/// The connection parameters, keyed by their libpq names.
 #[derive(Default)]
 pub(crate) struct Parameters {
     /// The URL's values, percent-decoded. They are bytes, because a password needn't be UTF-8.
@@ -84,8 +85,8 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    /// Parses a URL, and looks up the environment with `variable`. The query string takes
-    /// precedence over the rest of the URL, and the URL over the environment.
+    /// Parses a URL, and calls `variable` to read environment variables. The query string takes
+    /// precedence over the rest of the URL, which takes precedence over the environment.
     pub(crate) fn read(
         url: &str,
         variable: impl Fn(&str) -> Option<String>,
@@ -103,7 +104,8 @@ impl Parameters {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
         let (hosts, database) = url.location.split_once('/').unwrap_or((url.location, ""));
         if database.contains("://") {
-            // The server would quote this database name in its error, including any password.
+            // Reject the name here, because the server would quote it in an error, including any
+            // password in the second URL.
             let reason = "found a second URL where the database name should be; to list several \
                 hosts, use `postgres://user@host1,host2/database`";
             return Err(invalid("url", reason));
@@ -127,7 +129,7 @@ impl Parameters {
                 .or_insert_with(|| percent_decode_str(value).collect());
         }
 
-        // An empty value counts as unset, except in the parameters for TLS.
+        // An empty value is treated as unset, except in TLS parameters.
         read.from_url.retain(|name, value| {
             !value.is_empty() || name.starts_with("ssl") || *name == "channel_binding"
         });
@@ -141,7 +143,8 @@ impl Parameters {
             .iter()
             .filter_map(|(name, known, _)| Some((*name, variable((*known)?)?)));
         read.from_env = variables.filter(|(_, value)| !value.is_empty()).collect();
-        // `PGHOSTADDR` would redirect the URL's host to another address.
+        // Ignore `PGHOSTADDR` if the URL names a host, because it would redirect that host to
+        // another address.
         if read.in_url("host").is_some() {
             read.from_env.remove("hostaddr");
         }
@@ -196,7 +199,7 @@ impl Parameters {
             .or_else(|| self.from_env.get(name).map(String::as_str))
     }
 
-    /// Returns a parameter only if the URL has it.
+    /// Returns a parameter from the URL, ignoring the environment.
     pub(crate) fn in_url(&self, name: &str) -> Option<&str> {
         str::from_utf8(self.from_url.get(name)?).ok()
     }

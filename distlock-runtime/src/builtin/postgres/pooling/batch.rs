@@ -47,8 +47,8 @@ type MemberReply = Result<Option<Row>>;
 pub(crate) struct Batches {
     /// Counts the requests in `query_once`. A request joins a batch only if there are others.
     pub(crate) callers: Gauge,
-    /// Serializes the retries of requests that hit a `lock_timeout`, so that together they use one
-    /// connection.
+    /// Serializes the retries of requests that hit a `lock_timeout`, so that these retries occupy
+    /// only one connection at a time.
     pub(crate) blocked: tokio::sync::Mutex<()>,
     /// The batches that can be joined, oldest first.
     open: Mutex<Vec<Batch>>,
@@ -71,8 +71,8 @@ struct BatchedRequest {
 }
 
 impl Batches {
-    /// Adds a request to a batch of at most `size` members, and returns the channel for its reply.
-    /// If that opens a batch, calls `start`, which must spawn a task for it.
+    /// Adds a request to a batch of at most `size` members, and returns the channel for the reply.
+    /// If a new batch is needed, calls `start`, which must spawn a task to send the batch.
     pub(crate) fn join(
         &self,
         query: &Arc<Query>,
@@ -150,7 +150,8 @@ impl Batch {
         };
 
         let members = format!("[{}]", objects.join(","));
-        // Each member gets an equal share. For a longer result, the server returns only the length.
+        // Split the budget for results equally among the members. If a result exceeds its share,
+        // the server returns only its length.
         let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
         let limits = Limits { time, lock_timeout };
 
@@ -167,17 +168,18 @@ impl Batch {
             )),
             // The batch may have committed, so its members must not be resent here.
             Err(error) if error.is_unanswered() => Err(error),
-            // The members retry in smaller batches and then alone, so that only the request that
-            // caused this error gets it.
+            // Report a rollback instead of the error. The members retry in smaller batches and then
+            // alone, so only the request that caused the error fails.
             Err(_) => Ok(Vec::new()),
         }
     }
 
-    /// Gives each member its row, `None` after a rollback, or the error.
+    /// Sends each member its row. If the batch was rolled back, sends `None` instead, and if it
+    /// failed, sends the error.
     pub(crate) fn reply(self, rows: Rows) {
         let mut rows = rows.map(Vec::into_iter);
         for member in self.members {
-            // The caller may have gone.
+            // Ignore a failed send, because the caller may have been cancelled.
             let _ = member.caller.send(
                 rows.as_mut()
                     .map(Iterator::next)

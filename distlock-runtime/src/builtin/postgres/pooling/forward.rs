@@ -18,8 +18,8 @@ use crate::builtin::postgres::queries::{Query, Rows, Values};
 use crate::store::StoreError;
 
 impl Pools {
-    /// Does what [`query_alone`](Self::query_alone) does, in a task of `runtime`. Dropping this
-    /// future cancels that task.
+    /// Runs [`query_alone`](Self::query_alone)'s request in a task on `runtime`. Dropping this
+    /// future cancels the task.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         runtime: &Handle,
@@ -46,7 +46,7 @@ impl Pools {
     }
 }
 
-/// A parameter in PostgreSQL's binary format, which borrows nothing. `None` is NULL.
+/// An owned parameter in PostgreSQL's binary format. `None` represents NULL.
 #[derive(Debug)]
 struct Encoded(Option<BytesMut>);
 

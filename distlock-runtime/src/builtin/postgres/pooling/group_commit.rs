@@ -48,8 +48,9 @@ use crate::store::StoreError;
 const MAX_MEMBER_BYTES: usize = 8 << 10;
 
 impl Pools {
-    /// Sends a query, in a batch if possible. Never retries a request that got no reply. `member`
-    /// returns the same `values` as a JSON object, for a batch.
+    /// Sends a query, in a batch if possible. A request that received no reply is never retried.
+    ///
+    /// `member` must return `values` as a JSON object, which is the form that a batch uses.
     pub(crate) async fn query_once(
         self: &Arc<Self>,
         query: &Query,
@@ -72,8 +73,8 @@ impl Pools {
                 return Ok(vec![row]);
             }
 
-            // Both batches were rolled back. This request may be the blocked one, so keep its first
-            // try short.
+            // Both batches were rolled back, possibly because this request's row is locked. Use a
+            // short `lock_timeout` the first time that the request is sent alone.
             limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
         }
 

@@ -24,13 +24,13 @@ use crate::builtin::downloads::Downloads;
 use crate::builtin::postgres::connecting::connection::Connection;
 use crate::store::{OwnedLock, Renewed};
 
-/// The idle time after which a connection is closed, unless it is the pool's last.
+/// How long a connection may be idle before it is closed. The pool's last connection stays open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often idle connections are checked for that timeout.
+/// How often idle connections are checked against `IDLE_TIMEOUT`.
 pub(crate) const IDLE_CHECK: Duration = Duration::from_secs(2);
 
-/// The result of a statement of renewals: one result for each lock, in their order.
+/// The outcome of a renewal statement: one result per lock, in the order of the locks.
 pub(crate) type Renewals = Result<Vec<Result<Renewed>>>;
 
 /// The connections of one runtime, and the requests that wait for them.
@@ -55,19 +55,20 @@ pub(crate) struct Pool {
     pub(crate) waiting: Gauge,
     pub(crate) batches: Batches,
     pub(crate) downloads: Downloads,
-    /// The renewals that wait for a connection, with the channel to each caller.
+    /// The renewals that are waiting for a connection, each with its caller's reply channel.
     pub(crate) renewals: Mutex<Vec<(Vec<OwnedLock>, oneshot::Sender<Renewals>)>>,
     pub(crate) renewals_in_flight: Gauge,
     /// The time until which the pool doesn't grow.
     backoff: Mutex<Time>,
-    /// Whether the next connection that returns is closed, to make room for another pool.
+    /// Whether to close the next connection that is returned, to make room for another pool.
     must_close: AtomicBool,
-    /// The idle connections, each with the time of its return. The newest is used first, so that
-    /// the others can time out.
+    /// The idle connections, each with the time it was returned. The most recently returned
+    /// connection is reused first, so that surplus connections can time out.
     idle: Mutex<Vec<(Arc<Tracked>, Instant)>>,
 }
 
-/// A connection that counts in its pool's `connections` and `established` until it is dropped.
+/// A connection that is counted in its pool's `connections` and `established` gauges until it is
+/// dropped.
 pub(crate) struct Tracked {
     pub(crate) connection: Connection,
     pub(crate) _counted: [Counted; 2],
@@ -84,7 +85,8 @@ pub(crate) struct Pooled {
 }
 
 impl Pool {
-    /// Makes an empty pool. With `reserves_one`, one of its `size` slots is only for renewals.
+    /// Creates an empty pool with `size` slots. If `reserves_one` is set, one slot is reserved for
+    /// renewals.
     pub(crate) fn new(runtime: Handle, size: usize, reserves_one: bool) -> Pool {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         Pool {
@@ -117,11 +119,11 @@ impl Pool {
         }
     }
 
-    /// Takes an idle connection that works, and closes those that turn out not to.
+    /// Takes a working idle connection, and closes any broken ones that it finds along the way.
     pub(crate) async fn reuse(&self) -> Option<Arc<Tracked>> {
         loop {
-            // A failover or a NAT silences all connections at once, so ping them concurrently.
-            // Trying one after the other would take longer than a lease.
+            // A failover or a NAT can make all connections stop responding together, so ping them
+            // concurrently. Pinging them one at a time would take longer than a lease lasts.
             for (open, _) in &*self.idle.lock() {
                 open.connection.ping_if_suspect();
             }
@@ -133,8 +135,8 @@ impl Pool {
         }
     }
 
-    /// Takes the newest idle connection. One whose request was abandoned comes last, because it may
-    /// be dead, and finding that out takes time.
+    /// Takes the most recently returned idle connection. Connections with an abandoned request are
+    /// taken last, because they may be dead and checking them takes time.
     fn take_idle(&self) -> Option<Arc<Tracked>> {
         let mut idle = self.idle.lock();
         let newest = idle.len().checked_sub(1)?;
@@ -148,8 +150,8 @@ impl Pool {
     pub(crate) async fn next_idle(self: &Arc<Self>) -> Pooled {
         let _waiting = self.waiting.count();
         loop {
-            // Register first, so that we don't miss a connection that returns while we check
-            // another.
+            // Register for the notification first, so that we don't miss a connection that is
+            // returned while `reuse` is running.
             let returned = self.returned.notified();
             if let Ok(slot) = self.slots.clone().acquire_owned().await
                 && let Some(open) = self.reuse().await
@@ -192,7 +194,8 @@ impl Pool {
         *self.backoff.lock() = Time::after(time);
     }
 
-    /// Returns whether a connection is open. Drops the idle ones that the server has closed.
+    /// Returns whether the pool has an open connection, after dropping any idle connections that
+    /// the server has closed.
     pub(crate) fn is_connected(&self) -> bool {
         let mut idle = self.idle.lock();
         idle.retain(|(open, _)| !open.connection.is_closed());
@@ -212,7 +215,7 @@ impl Pool {
         self.idle.lock().clear();
     }
 
-    /// Closes an idle connection, or else the next one that returns.
+    /// Closes an idle connection. If none is idle, closes the next connection that is returned.
     pub(crate) fn close_one(&self) {
         self.must_close
             .store(self.idle.lock().pop().is_none(), Ordering::Relaxed);

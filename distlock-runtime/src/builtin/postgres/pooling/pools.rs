@@ -37,7 +37,7 @@ use crate::builtin::postgres::errors::{is_connection_limit, is_lock_timeout};
 use crate::builtin::postgres::queries::{Query, Rows, Values};
 use crate::store::StoreError;
 
-/// How long a pool doesn't grow after the server's connection limit was reached.
+/// How long a pool stops growing after it hits the server's connection limit.
 const BACKOFF: Duration = Duration::from_secs(3);
 
 /// How long a renewal waits for an open connection before it ignores the backoff.
@@ -46,20 +46,20 @@ const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
 /// How long the server may take to notice that a connection was closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(20);
 
-/// How long `close` waits for the connections to end.
+/// How long `close` waits for the sockets to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The pools of one store.
 pub(crate) struct Pools {
     pub(crate) target: Arc<Target>,
-    /// The `pool_size`.
+    /// The configured `pool_size`.
     pub(crate) size: usize,
     pub(super) runtimes: Runtimes,
     /// Tells the notification listener to close its connection. Waiters then poll.
     pub(crate) evict_listener: watch::Sender<()>,
     /// Ensures that the notice about a pooler is logged only for the first subscription.
     pub(crate) pooler_notice: Once,
-    /// Whether the latest call has failed at the server's connection limit.
+    /// Whether the latest call failed because the server had reached its connection limit.
     pub(super) is_yielding: AtomicBool,
 }
 
@@ -71,8 +71,8 @@ pub(crate) enum Purpose {
     Other,
 }
 
-/// The result of opening a connection. If the connect fails, the slot comes back with the error. The
-/// outer error means that the runtime has ended.
+/// The result of opening a connection. If the attempt fails, the slot is returned along with the
+/// error. The outer error means that the runtime has shut down.
 type Opened = Result<Result<Pooled, (StoreError, OwnedSemaphorePermit)>>;
 
 impl Pools {
@@ -113,8 +113,8 @@ impl Pools {
         }
     }
 
-    /// Sends a query outside any batch. Unless it is a renewal, retries after each `lock_timeout`
-    /// until `limits.time` is over.
+    /// Sends a query outside any batch. After a `lock_timeout`, the query is retried until
+    /// `limits.time` has elapsed. Renewals aren't retried here.
     pub(crate) async fn query_alone(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -131,8 +131,8 @@ impl Pools {
 
     /// Implements [`query_alone`](Self::query_alone) on the runtime of the pool.
     ///
-    /// The retries of all blocked queries run one at a time. So together they use one connection,
-    /// and each holds its other row locks only briefly.
+    /// Queries that are blocked by row locks take turns to retry. This way, they occupy only one
+    /// connection between them, and each query holds its other row locks only briefly.
     pub(crate) async fn query_here(
         &self,
         purpose: Purpose,
@@ -145,7 +145,7 @@ impl Pools {
         let mut turn = None;
         loop {
             let rows = self.get(purpose).await?.ask(query, values, limits).await;
-            // Let the next blocked query retry before this one does again.
+            // Give the next blocked query a turn before we retry again.
             drop(turn.take());
 
             if !rows.as_ref().is_err_and(is_lock_timeout)
@@ -163,8 +163,10 @@ impl Pools {
         }
     }
 
-    /// Returns a connection of the current runtime's pool, for exclusive use. That pool may be
-    /// shared, so the requests of calls go through [`query_alone`](Self::query_alone) or a batch.
+    /// Takes a connection from the current runtime's pool, for exclusive use.
+    ///
+    /// Lock calls go through [`query_alone`](Self::query_alone) or a batch instead. The pool may be
+    /// shared, and a caller on a blocked runtime would hold a connection that other runtimes need.
     ///
     /// # Errors
     ///
@@ -172,14 +174,14 @@ impl Pools {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped while it connects, the connect goes on, and the next caller gets
-    /// the connection.
+    /// If the future is dropped while connecting, the attempt continues in the background, and the
+    /// next caller can use the connection.
     pub(crate) async fn get(&self, purpose: Purpose) -> Result<Pooled> {
         let mut pool = self.pool()?;
         self.target.confirm_primary().await;
         loop {
             match self.get_from(&pool, purpose).await {
-                // The pool has been retired in the meantime.
+                // The pool was retired in the meantime, so try again with its replacement.
                 Err(error) if is_connection_limit(&error) && !Arc::ptr_eq(&pool, &self.pool()?) => {
                 }
                 result => return result,
@@ -206,7 +208,7 @@ impl Pools {
         };
         let slot = self.permit(&pool.slots, deadline).await?;
 
-        // During a backoff, an idle connection belongs to the callers that already queue for one.
+        // During a backoff, leave any idle connection to the callers that are already queued.
         let idle = if pool.may_grow() {
             pool.reuse().await
         } else {
@@ -224,8 +226,8 @@ impl Pools {
         Ok(pooled)
     }
 
-    /// The slow path of a renewal: opens a connection, but takes one that returns sooner. The new
-    /// connection then joins the idle ones.
+    /// The slow path for renewals. Opens a new connection, but uses an existing one if it is
+    /// returned first. In that case, the new connection is added to the pool as idle.
     async fn open_or_take_next(
         &self,
         pool: &Arc<Pool>,
@@ -259,7 +261,8 @@ impl Pools {
                 turn = Some(ours);
             }
 
-            // Register before the check, so that a connection that returns in between wakes us.
+            // Register for the notification before checking, so that we don't miss a connection
+            // that is returned in between.
             let returned = pool.returned.notified();
             if let Some(open) = pool.reuse().await {
                 return Ok(pool.lend(open, slot));
@@ -301,7 +304,7 @@ impl Pools {
     }
 
     /// Closes each connection as it becomes idle, and waits until its socket is closed. Gives up
-    /// after [`CLOSE_TIMEOUT`], because another lock manager may go on using the store.
+    /// after [`CLOSE_TIMEOUT`], because another lock manager may still be using the store.
     pub(crate) async fn close(&self) {
         if self.target.wakeups.pause() {
             self.evict_listener.send_replace(());
@@ -313,7 +316,8 @@ impl Pools {
                 pool.close_idle();
             }
 
-            // The caller may have no runtime, and so no timer.
+            // Don't wait if the caller is outside a Tokio runtime, because `sleep` needs the
+            // runtime's timer.
             if reconnect::runtime().is_err() {
                 return;
             }
@@ -333,7 +337,7 @@ impl Pools {
         }
     }
 
-    /// Returns the error for a request that got no connection in time.
+    /// Returns the error for a request that timed out waiting for a connection.
     fn busy(&self) -> StoreError {
         StoreError::transient(format!(
             "all connections to {} are busy: the server is slow or waiting for a synchronous \
@@ -342,7 +346,7 @@ impl Pools {
         ))
     }
 
-    /// Does the same as [`open`](Self::open), but takes a connection that becomes idle sooner.
+    /// Like [`open`](Self::open), but uses an existing connection if one becomes idle first.
     async fn open_or_take_idle(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
         // Don't wait for an idle connection in the watchdog's pool. The new connection keeps its
         // slot while it is being opened, so the request would take the second slot, which is
@@ -357,7 +361,7 @@ impl Pools {
         }
     }
 
-    /// Opens a connection in a task, which outlives a cancelled caller.
+    /// Opens a connection in a separate task, which keeps running if the caller is cancelled.
     async fn open(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
         let target = self.target.clone();
         let pool = pool.clone();
@@ -400,7 +404,7 @@ impl Pools {
             .filter(|pool| pool.connections.get() > 1)
         {
             Some(donor) => {
-                // Keep the donor from reopening the connection at once.
+                // Prevent the donor from immediately reopening the connection.
                 donor.back_off(BACKOFF);
                 donor.close_one();
             }

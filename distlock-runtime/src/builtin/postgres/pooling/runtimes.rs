@@ -30,16 +30,16 @@ use crate::builtin::net::link::Task;
 use crate::builtin::net::reconnect;
 use crate::store::StoreError;
 
-/// How many runtimes of the application get a pool of their own. Many programs connect on one
-/// runtime, and do their work on another.
+/// How many of the application's runtimes can have their own pool. We allow two because many
+/// programs connect on one runtime and do their work on another.
 const MAX_OWN_POOLS: usize = 2;
 
 /// How long the connections of a retired pool may still count against the server's limit.
 const MAX_CLOSE_DELAY: Duration = Duration::from_secs(3);
 
-/// The pools of one store, by their runtimes.
+/// Tracks which of a store's pools belongs to each runtime.
 pub(crate) struct Runtimes {
-    /// The `pool_size`: the slots of a runtime's own pool.
+    /// The configured `pool_size`, which is the number of slots in a runtime's own pool.
     size: usize,
     entries: RwLock<Vec<RuntimePool>>,
 }
@@ -48,23 +48,23 @@ pub(crate) struct Runtimes {
 struct RuntimePool {
     id: runtime::Id,
     kind: RuntimeKind,
-    /// A task of the runtime owns the pool, so the pool is gone when the runtime has ended. That
-    /// matters, because another runtime may then get the same id.
+    /// The pool, which is owned by a task on the runtime and is dropped when the runtime shuts
+    /// down. A later runtime may reuse the same ID, and must not inherit this pool.
     pool: Weak<Pool>,
     /// The task that owns the pool. Dropping this aborts it.
     _task: Task,
 }
 
-/// Whose runtime a pool belongs to.
+/// The kind of runtime that a pool belongs to.
 enum RuntimeKind {
     Application,
-    /// A runtime of the application whose pool gets no more requests.
+    /// An application runtime whose pool no longer receives requests.
     Retired {
         /// When the server should have noticed that the pool's connections are closed.
         closed_by: Instant,
     },
     Watchdog,
-    /// The runtime of the shared pool. Dropping this ends its thread.
+    /// The runtime of the shared pool. Dropping this value stops the runtime's thread.
     Shared {
         _thread: IoThread,
     },
@@ -86,14 +86,15 @@ impl Runtimes {
         }
 
         let mut entries = self.entries.write();
-        // Another thread may have created the pool between the two locks.
+        // Check again, because another thread may have created the pool after we released the read
+        // lock.
         if let Some(pool) = find(&entries, &runtime) {
             return Ok(pool);
         }
 
         entries.retain(|entry| entry.pool.strong_count() > 0);
         let (kind, runtime, size) = if task::is_watchdog() {
-            // One slot is reserved for renewals, so the other requests need a second one.
+            // The watchdog needs at least two slots, because one is reserved for renewals.
             (RuntimeKind::Watchdog, runtime, (self.size / 2).max(2))
         } else if has_place(&entries) {
             (RuntimeKind::Application, runtime, self.size)
@@ -125,7 +126,8 @@ impl Runtimes {
     /// Moves the application's runtimes to the shared pool, because the server has no connection
     /// left for the pool `needy`. Returns whether that may free a connection for `needy`.
     ///
-    /// An application with one runtime keeps its pool, since sharing would save no connection.
+    /// An application with only one runtime keeps its pool, because sharing wouldn't save any
+    /// connections.
     pub(crate) fn retire_own_pools(&self, needy: &Arc<Pool>) -> bool {
         let mut entries = self.entries.write();
         let pools: Vec<_> = entries
@@ -164,14 +166,14 @@ impl Runtimes {
             .collect()
     }
 
-    /// Returns the pools of all runtimes that haven't ended.
+    /// Returns the pools of all runtimes that are still running.
     pub(crate) fn all(&self) -> Vec<Arc<Pool>> {
         let entries = self.entries.read();
         entries.iter().filter_map(|it| it.pool.upgrade()).collect()
     }
 }
 
-/// Returns the runtime's own pool or, if it can't get one, the shared pool.
+/// Returns the runtime's own pool, or the shared pool if the runtime isn't allowed its own.
 fn find(entries: &[RuntimePool], runtime: &Handle) -> Option<Arc<Pool>> {
     let mut own = entries.iter().filter(|entry| {
         entry.id == runtime.id() && !matches!(entry.kind, RuntimeKind::Retired { .. })
@@ -190,7 +192,7 @@ fn find(entries: &[RuntimePool], runtime: &Handle) -> Option<Arc<Pool>> {
     shared.find_map(|entry| entry.pool.upgrade())
 }
 
-/// Returns whether a further runtime of the application may have a pool of its own.
+/// Returns whether one more application runtime may have its own pool.
 fn has_place(entries: &[RuntimePool]) -> bool {
     let running = || entries.iter().filter(|entry| entry.pool.strong_count() > 0);
     let own = running().filter(|entry| matches!(entry.kind, RuntimeKind::Application));

@@ -20,13 +20,15 @@ impl Pools {
     /// work never starts under a lock that can't be renewed.
     pub(crate) async fn connect_watchdog(self: &Arc<Self>) -> Result<()> {
         for pool in self.runtimes.disconnected_watchdogs() {
-            // In a task, because a caller whose runtime is blocked would keep the watchdog's slot.
+            // Connect in a task on the watchdog's runtime. Otherwise, a caller whose runtime is
+            // blocked would hold on to a slot in the watchdog's pool.
             let pools = self.clone();
             let connect = async move { pools.get(Purpose::Other).await.map(drop) };
             let task = pool.runtime.spawn(boxed(connect));
             let _cancel_on_drop = Task::of(&task);
 
-            // A watchdog that has ended needs no connection.
+            // Ignore a cancelled task, because a watchdog that has stopped doesn't need a
+            // connection.
             task.await.unwrap_or(Ok(()))?;
         }
         Ok(())
@@ -44,7 +46,7 @@ impl Pools {
         self.close_idle();
     }
 
-    /// Keeps idle connections again, because a new request needs them.
+    /// Stops closing idle connections, because a new request needs them.
     pub(crate) fn stop_yielding(&self) {
         self.is_yielding.store(false, Ordering::Relaxed);
     }
@@ -55,8 +57,8 @@ impl Pools {
         }
     }
 
-    /// Reconnects while there are `leases`, before other clients can take the server's last
-    /// connection. Runs on the watchdog, and never returns.
+    /// Reconnects the watchdog while any locks are held, before other clients can take the server's
+    /// last connection. Runs on the watchdog, and never returns.
     pub(crate) async fn stay_connected(&self, leases: &Leases) {
         loop {
             sleep(2 * IDLE_CHECK).await;
@@ -73,7 +75,8 @@ impl Pools {
                 && !pool.is_connected()
                 && !pool.is_connecting()
             {
-                // After a failure, the pool is still empty, so the next round tries again.
+                // Ignore errors. The pool is still empty after a failure, so the next iteration
+                // tries again.
                 let _ = self.get(Purpose::Renewal).await;
             }
         }

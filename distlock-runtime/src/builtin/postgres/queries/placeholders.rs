@@ -63,21 +63,26 @@ pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
     fill(sql, "<release>", &release)
 }
 
-/// Expands the statement for a batch. Its `$1` is a JSON array of the members, whose fields
-/// `columns` declares. Its `$2` is the length of the longest result that a row may have.
+/// Expands the statement for a batch. In the statement, `$1` is a JSON array of the members, and
+/// `$2` is the maximum length of a result returned in a row. `columns` declares the members'
+/// fields.
 pub(super) fn for_batch(sql: &str, columns: &str) -> String {
     let members = fill(include_str!("../sql/batch.sql"), "<columns>", columns);
-    // The file begins with a comment, which is stripped only if it starts a line. Otherwise it
-    // would swallow the rest of the statement, once the lines are joined.
+    // Add a newline, because `batch.sql` begins with a comment, and comments are stripped only at
+    // the start of a line. A leftover comment would swallow the rest of the statement when the
+    // lines are joined.
     let sql = fill(sql, "<members>", &format!("\n{members}"));
     with_answer(&sql, "m.keys", "$2")
 }
 
-/// Expands `<answer>` to the columns of `distlock_acquire_or_queue`, and `<result>` to two columns:
-/// the result if it has at most `longest` bytes, and its length in any case. `keys` is the array of
-/// the requested keys.
+/// Expands `<answer>` and `<result>`.
+///
+/// `<answer>` becomes the columns of `distlock_acquire_or_queue`. `<result>` becomes two columns:
+/// the result (NULL if it exceeds `longest` bytes) and its length. `keys` is the SQL array of
+/// requested keys.
 pub(super) fn with_answer(sql: &str, keys: &str, longest: impl Display) -> String {
-    // Several versions of distlock share the function, so it can't be changed to report revocations.
+    // Check for a revoked holder here. We can't change the SQL function to do this, because several
+    // versions of distlock share it.
     let holder = format!(
         "CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT '{}' \
          FROM public.distlock_locks r WHERE r.key = {keys}[refused] \
@@ -86,8 +91,8 @@ pub(super) fn with_answer(sql: &str, keys: &str, longest: impl Display) -> Strin
     );
     let answer = format!("fence, contended, refused, {holder}, remaining, is_first, <result>");
 
-    // A reply must fit into the socket's buffers. Otherwise, a client that doesn't read would keep
-    // the statement's rows locked.
+    // Leave out large results, so that the reply fits into the socket's buffers. Otherwise, a
+    // client that stops reading would keep the statement's rows locked.
     let result = format!(
         "CASE WHEN octet_length(result) <= {longest} THEN result END AS result, \
          octet_length(result) AS result_bytes"

@@ -24,7 +24,7 @@ pub(crate) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
         .collect()
 }
 
-/// Returns the error for a column that is missing or has another type.
+/// Returns the error for a column that is missing or has an unexpected type.
 fn unexpected(error: Error) -> StoreError {
     StoreError::permanent(
         "the SQL functions in the database were created by another version of distlock; call \

@@ -28,7 +28,8 @@ pub(crate) const BEYOND_REPAIR: &str = "an automatic repair could lose data, so 
 /// How to repair a function whose body differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Functions {
-    /// `CREATE OR REPLACE`, which keeps the function's privileges, and disturbs no running process.
+    /// `CREATE OR REPLACE`, which preserves the function's privileges and doesn't disturb running
+    /// processes.
     Replace,
     /// `DROP` and `CREATE`, which is needed if the signature has changed.
     Recreate,
@@ -54,7 +55,8 @@ impl<'a> Catalog<'a> {
                 .ask_in_transaction(&query, &[&schema], time)
                 .await?
         } else {
-            // A long `lock_timeout`, because another process may be repairing a table.
+            // Use a long `lock_timeout`, because another process may have locked a table to repair
+            // it.
             let limits = Limits {
                 time,
                 lock_timeout: time,
@@ -78,8 +80,9 @@ impl<'a> Catalog<'a> {
         self.details("schema", "").next().is_some()
     }
 
-    /// Returns the statements that bring the schema up to date, with names in `public`. If a newer
-    /// version of distlock has migrated the schema, they only create missing objects.
+    /// Returns the statements that bring the schema up to date, written for the `public` schema. If
+    /// a newer version of distlock has migrated the schema, the statements only create missing
+    /// objects.
     pub(crate) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
         let found = self
             .details("table", "distlock_locks")
@@ -131,9 +134,9 @@ impl<'a> Catalog<'a> {
             .any(|found| normalize(found) == expected)
     }
 
-    /// Returns the statements that add the columns and constraints that a table lacks, given its
-    /// `CREATE TABLE` statement. Fails if a column has another type, or can't be added in its
-    /// position.
+    /// Compares a table with its `CREATE TABLE` statement, and returns the statements that add any
+    /// missing columns and constraints. Fails if a column has the wrong type, or can't be added in
+    /// the right position.
     fn missing_parts(&self, table: &str, statement: &str) -> Result<Vec<String>> {
         let mut missing = Vec::new();
         let mut keys = Vec::new();
@@ -155,15 +158,15 @@ impl<'a> Catalog<'a> {
             };
             match self.details("column", &format!("{table}.{column}")).next() {
                 _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
-                // Locks work without this index, and building it on a table in use would block
-                // them.
+                // Don't add this index to an existing table. Locks work without it, and building it
+                // would block lock calls.
                 _ if column == "UNIQUE" && missing.is_empty() => {}
                 None => missing.push(line.to_owned()),
                 Some(found) if found != kind => {
                     return refuse(format!("has type {found}, but should have type {kind}"));
                 }
-                // An added column comes last, but the functions insert by position into all tables
-                // except `distlock_locks`.
+                // A missing column can only be added at the end of the table. That would break our
+                // SQL functions, which insert by position into every table except `distlock_locks`.
                 Some(_) if !missing.is_empty() && table != "distlock_locks" => {
                     return refuse(format!(
                         "is in the wrong position, because an earlier column is missing ({})",

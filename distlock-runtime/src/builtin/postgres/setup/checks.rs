@@ -19,7 +19,7 @@ use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, TEXT};
 use crate::store::{Cause, Finding, StoreError};
 
-/// The warnings that may still be logged. Each is logged at most once.
+/// Tracks which warnings may still be logged, so that each is logged at most once.
 pub(crate) struct Checks {
     search_path: AtomicBool,
     roles: AtomicBool,
@@ -31,7 +31,7 @@ pub(crate) struct Checks {
 struct Inspection<'a> {
     pools: &'a Arc<Pools>,
     schema: &'a str,
-    /// A finding for each query that the server has refused.
+    /// A finding for each query that the server rejected.
     unchecked: Vec<Finding>,
 }
 
@@ -45,8 +45,8 @@ impl Checks {
         }
     }
 
-    /// Logs the warnings that apply. Fails if our user may acquire a lock, but lacks a privilege
-    /// that the call needs later.
+    /// Runs the checks, and logs any warnings. Fails if our user can acquire a lock but is missing
+    /// a privilege that the call would need later.
     pub(crate) async fn run(&self, pools: &Arc<Pools>, schema: &str) -> Result<()> {
         let mut inspection = Inspection::new(pools, schema);
         inspection.check_rights().await?;
@@ -92,14 +92,16 @@ impl Checks {
     }
 }
 
-/// Returns the row of `exposure.sql` if the server allows that query, and a finding for each check
-/// that can't run. `doctor` learns of missing privileges when it connects.
+/// Returns the row from `exposure.sql`, if the server allows that query, and a finding for each
+/// check that couldn't run. Missing privileges aren't included, because `doctor` detects them when
+/// it connects.
 pub(crate) async fn inspect(
     pools: &Arc<Pools>,
     schema: &str,
 ) -> Result<(Option<Row>, Vec<Finding>)> {
     let mut inspection = Inspection::new(pools, schema);
-    // The connect reports a missing privilege. Only a refused query matters here.
+    // Ignore the result, because connecting already reports missing privileges. We only need to
+    // record whether the server rejects the query.
     let _ = inspection.check_rights().await;
     let exposure = inspection.exposure().await?;
     Ok((exposure, inspection.unchecked))
@@ -144,8 +146,8 @@ impl<'a> Inspection<'a> {
             .await
     }
 
-    /// Returns the row of a query about `what`. If the server refuses the query, this notes a
-    /// finding for `check`.
+    /// Runs a check's query, and returns its row. If the server rejects the query, records a
+    /// finding under `check` that says that `what` couldn't be checked.
     async fn query(&mut self, check: &'static str, what: &str, sql: &str) -> Result<Option<Row>> {
         let Inspection { pools, schema, .. } = *self;
         let query = Query::new(sql, schema, &[TEXT]);
@@ -162,9 +164,10 @@ impl<'a> Inspection<'a> {
     }
 }
 
-/// Returns the finding for a check whose query has failed.
+/// Returns the finding for a check whose query failed.
 pub(crate) fn unchecked(check: &'static str, what: &str, error: &StoreError) -> Finding {
-    // The advice in the error is about distlock's own tables, and would mislead here.
+    // Use only the server's message. The advice that we add to errors is about distlock's own
+    // tables, and would be misleading here.
     let cause = crate::builtin::postgres::errors::db_error(error)
         .map_or_else(|| error.to_string(), |reply| reply.message().to_owned());
     Finding::unknown(

@@ -36,7 +36,7 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
     findings
 }
 
-/// Checks that only one of the URL's hosts accepts writes, and that the others can be checked.
+/// Checks that only one of the URL's hosts accepts writes, and that we can log in to every host.
 async fn hosts(target: &Arc<Target>) -> Result<Vec<Finding>> {
     let census = target.census().await?;
 
@@ -78,7 +78,8 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
     let settings = MaybeRow(settings.first());
 
     let version = version(&settings)?;
-    // The further queries may fail on an old server, and that would hide the cause.
+    // Stop if the server is too old. The remaining queries might fail, and their errors would hide
+    // the real cause.
     if version.severity == Severity::Error {
         return Ok(vec![version]);
     }
@@ -86,7 +87,7 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
     let mut findings = vec![version, tables(&connection, schema, time).await];
     let pooler = pooler(connection.is_direct());
 
-    // The pool may have only one connection.
+    // Return the connection before the next checks need it, because the pool may have only one.
     drop(connection);
     findings.extend(index::diagnose(pools, schema, time).await?);
 
@@ -245,13 +246,14 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
     ))
 }
 
-/// Checks whether TLS is enforced, and the server verified.
+/// Checks that TLS is required and that the server's certificate is verified.
 fn transport(target: &Target) -> Finding {
     let fix = "set `sslmode=verify-full` in the URL";
     let trust = target.tls.trust;
     let is_required = target.config.get_ssl_mode() == SslMode::Require;
 
-    // The default mode also accepts any certificate, but then nobody has asked for TLS.
+    // Use the trust level's warning only if the user asked for TLS. The default mode also accepts
+    // any certificate, but is handled below.
     let is_requested = is_required || trust == Trust::Authority;
     let uses_tcp = target.hosts.iter().any(|host| !host.is_socket());
     if is_requested

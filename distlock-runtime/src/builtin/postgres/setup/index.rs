@@ -25,16 +25,16 @@ use crate::store::{Finding, StoreError};
 
 const NAME: &str = "distlock_results_listed";
 
-/// The index has the keys that contain this text. `result_keys.sql` repeats the condition.
+/// The index covers the keys that contain this string. `result_keys.sql` repeats the condition.
 const INFIX: &str = "%distlock.";
 
-/// The size up to which a table is scanned or indexed within milliseconds.
+/// A table up to this size can be scanned or indexed within milliseconds.
 const SMALL_TABLE_BYTES: i64 = 1 << 20;
 
 /// The timeout of each request before the build.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the build may take, with its wait for a backup.
+/// How long the build may take, including any time spent waiting for a backup.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// How long `migrate` waits for the build.
@@ -44,7 +44,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3);
 /// runs on the watchdog and delays all calls.
 const MAX_WAIT_AT_START: Duration = Duration::from_millis(100);
 
-/// Returns whether a valid index has all keys that end with `suffix`.
+/// Returns whether the index is valid and covers all keys that end with `suffix`.
 pub(crate) async fn covers(
     pools: &Arc<Pools>,
     schema: &str,
@@ -54,7 +54,7 @@ pub(crate) async fn covers(
     Ok(suffix.contains(INFIX) && State::read(pools, schema, time).await?.is_valid)
 }
 
-/// Returns the advice of `doctor` if a large table lacks the index.
+/// Returns a warning for `doctor` if the table is large and has no valid index.
 pub(crate) async fn diagnose(
     pools: &Arc<Pools>,
     schema: &str,
@@ -74,14 +74,14 @@ pub(crate) async fn diagnose(
     }))
 }
 
-/// Returns SQL that creates the index if the table has at most `max_bytes`, and no open transaction
-/// has written to it. The SQL may run inside a transaction.
+/// Returns SQL that creates the index if the table is no larger than `max_bytes` and no open
+/// transaction has written to it. The SQL can be run inside a transaction.
 pub(crate) fn create_if_small(schema: &str, max_bytes: i64) -> String {
     let [table, index] = names(schema);
     let [table_text, index_text] = [&table, &index].map(|name| quoted(name, '\''));
     let definition = definition(&table);
 
-    // A partitioned table has the size 0, so the rows are counted, too.
+    // Check the number of rows too, because a partitioned table always reports a size of 0.
     format!(
         "-- This optional index speeds up `doubts` and `jobs`. If the table has results already, run
 -- `distlock migrate`, which builds the index without blocking writes.
@@ -97,7 +97,7 @@ END $$;"
     )
 }
 
-/// Builds the index if it is missing or invalid, and our user may do so.
+/// Builds the index if it is missing or invalid, provided that our user has permission.
 pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
     let connection = match prepare(pools, schema).await {
         Ok(Some(connection)) => connection,
@@ -112,7 +112,8 @@ pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
         }
     });
 
-    // If this process exits, the server still finishes the statement.
+    // We don't need to wait for the whole build, because the server finishes the statement even if
+    // this process exits.
     let wait = if task::is_watchdog() {
         MAX_WAIT_AT_START
     } else {
@@ -123,7 +124,8 @@ pub(crate) async fn add(pools: &Arc<Pools>, schema: &str) {
     }
 }
 
-/// Indexes a small table at once. Returns a connection if this process has to build concurrently.
+/// Creates the index immediately if the table is small. If this process needs to build the index
+/// concurrently instead, returns a connection for the build.
 async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>> {
     let read = || State::read(pools, schema, TIMEOUT);
     let state = read().await?;
@@ -149,9 +151,9 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
         ));
     }
 
-    // Don't wait for this lock. A waiting statement would hold a snapshot, and deadlock with the
-    // build. The lock is released when the session ends, and its previous holder may have finished
-    // the index.
+    // Don't wait for the advisory lock, because a waiting statement would hold a snapshot and
+    // deadlock with the build. The lock is released when the session ends. After acquiring it,
+    // check the index again, because the previous holder may have finished the build.
     let lock = "SELECT pg_try_advisory_lock(hashtext('distlock index'), hashtext($1))";
     let lock = Query::new(lock, schema, &[TEXT]);
     let locked = connection
@@ -161,7 +163,8 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
         return Ok(None);
     }
 
-    // The build may keep its connection for hours, so that must not be the server's last one.
+    // Check that the server still accepts another connection. The build may take hours, so it must
+    // not occupy the last available one.
     pools.target.connect().await?;
     Ok(Some(connection))
 }
@@ -170,10 +173,11 @@ async fn build(connection: &Connection, schema: &str) -> Result<()> {
     let [table, index] = names(schema);
     for sql in [
         "SET statement_timeout = 0; SET lock_timeout = 0; SET max_parallel_maintenance_workers = 0",
-        // This check would cancel the build when the process exits. It is new in PostgreSQL 14.
+        // Turn off the client connection check, which would cancel the build when this process
+        // exits. The setting exists only in PostgreSQL 14 and later.
         "SELECT set_config('client_connection_check_interval', '0', false) \
          WHERE current_setting('client_connection_check_interval', true) IS NOT NULL",
-        // An interrupted build leaves an invalid index.
+        // Drop any invalid index that an interrupted build left behind.
         &format!("DROP INDEX CONCURRENTLY IF EXISTS {index}"),
         &format!("CREATE INDEX CONCURRENTLY {}", definition(&table)),
     ] {
@@ -218,7 +222,8 @@ impl State {
             .query(Purpose::Other, &query, &[&table, &index], time)
             .await
         {
-            // Administrators may hide the system catalogs.
+            // Treat a rejected query as an empty result, because administrators may hide the system
+            // catalogs.
             Err(error) if !error.is_transient() => Vec::new(),
             rows => rows?,
         };

@@ -12,15 +12,15 @@ use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
 use crate::builtin::postgres::queries::{in_schema, quoted};
 use crate::store::StoreError;
 
-/// The timeout of each request of a migration, which may wait for other migrations.
+/// The timeout for each request in a migration. It allows time to wait for other migrations.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts the migration's transaction, and overrides the session's timeouts.
 const BEGIN: &str = "BEGIN; SET LOCAL statement_timeout = '55s'; SET LOCAL lock_timeout = 0; \
                      SET LOCAL idle_in_transaction_session_timeout = '30s'";
 
-/// Serializes migrations with an advisory lock, and then sets a short `lock_timeout`: while a
-/// repair waits for a table, renewals queue behind it.
+/// Serializes migrations with an advisory lock, and then sets `lock_timeout`. The timeout is short
+/// because renewals queue behind a repair that is waiting for a table lock.
 ///
 /// This is sent after [`BEGIN`] as a separate request, because on PostgreSQL 12 a new
 /// `statement_timeout` applies only from the next request on.
@@ -32,9 +32,11 @@ const LOCK: &str =
 /// Use this function if you manage your own migrations. The SQL is safe to run more than once, even
 /// while locks are held.
 ///
-/// [`LockManager::migrate`](crate::LockManager::migrate) creates the same tables and functions. It
-/// also adds the index for `doubts` and `jobs` to a table that already contains results. This SQL
-/// skips the index in that case, because building it inside a transaction would block writes.
+/// [`LockManager::migrate`](crate::LockManager::migrate) creates the same tables and functions.
+///
+/// If the results table already contains rows, the returned SQL skips the optional index that
+/// speeds up `doubts` and `jobs`, because building an index inside a transaction would block
+/// writes. Call `LockManager::migrate` to add the index in that case.
 #[must_use]
 pub fn migration(schema: &str) -> String {
     let name = quoted(schema, '"');
@@ -63,8 +65,9 @@ END $$;\n\n"
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
 /// schema is up to date.
 pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
-    // Calls may be waiting for this migration, so a dead connection must not hold it up for long. If
-    // the catalog is merely slow, the attempt below reads it with the full timeout.
+    // Read the catalog with a short timeout first, so that a dead connection doesn't hold up the
+    // calls that are waiting for this migration. If the read is merely slow, the attempt below
+    // repeats it with the full timeout.
     let connection = pools.get(Purpose::Other).await?;
     let catalog = Catalog::read(&connection, schema, pools.target.connect_timeout).await;
     drop(connection);
@@ -78,7 +81,7 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
         Err(error) if has_code(&error, &SqlState::INVALID_FUNCTION_DEFINITION) => {
             attempt(pools, schema, Functions::Recreate).await
         }
-        // The retry reads the catalog again, so it is safe even if the first attempt has committed.
+        // The retry reads the catalog again, so it is safe even if the first attempt committed.
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
         migrated => migrated,
     };
@@ -96,8 +99,8 @@ async fn attempt(pools: &Pools, schema: &str, functions: Functions) -> Result<()
         return Ok(());
     }
 
-    // Several processes may start at the same time, and one may be newer. So the catalog is read
-    // again under a lock.
+    // Read the catalog again under a lock, because several processes may be migrating at the same
+    // time, and one of them may run a newer version of distlock.
     connection.is_in_transaction = true;
     connection.run(BEGIN, TIMEOUT).await?;
     connection.run(LOCK, TIMEOUT).await?;

@@ -65,8 +65,8 @@ impl PostgresStore {
             }
 
             // A caller that is about to queue doesn't need to know the holder, so skip the second
-            // request. Don't skip it if the lock is unanswered, because the row may just have been
-            // locked by a late request from this same call.
+            // request. The exception is a call with an earlier unanswered request, which may have
+            // arrived late and locked the row itself.
             if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
                 return Ok(Acquired::Refused(Refusal::by_another_caller(
                     Duration::ZERO,
@@ -150,7 +150,7 @@ impl PostgresStore {
         Ok(remaining.map(|millis| Duration::from_millis(millis.unsigned_abs())))
     }
 
-    /// Chooses between two equivalent statements, by whether the key is likely to be new.
+    /// Chooses between two equivalent statements, depending on whether the key is likely to be new.
     fn acquire_query(&self, lock: &Lock<'_>) -> &Query {
         let to_skip = self.inserts_to_skip.load(Ordering::Relaxed);
         if to_skip == 0 && !lock.idempotent {

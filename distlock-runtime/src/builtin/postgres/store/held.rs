@@ -36,7 +36,8 @@ use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError}
 use crate::types::options::COMMAND_TIMEOUT;
 
 impl PostgresStore {
-    /// Renews the locks without a result in one statement, and then each lock with a result.
+    /// Renews `locks`. Locks with no result to save are renewed first, in one statement. The rest
+    /// are then renewed one at a time.
     pub(super) async fn renew(&self, locks: &[Lock<'_>], answer: Answer<'_, Renewed>) {
         self.leases.extend(locks);
         self.cleaning.note_use();
@@ -79,8 +80,11 @@ impl PostgresStore {
         }
     }
 
-    /// Renews locks without results, each given with its index for `answer`. A row that another
-    /// transaction has locked delays the other renewals by one `lock_timeout`.
+    /// Renews locks that have no result to save. Each lock is paired with the index to pass to
+    /// `answer`.
+    ///
+    /// If another transaction has locked one of the rows, the remaining renewals are delayed by one
+    /// `lock_timeout`.
     async fn renew_together(
         &self,
         mut locks: Vec<(usize, &Lock<'_>)>,
@@ -114,7 +118,7 @@ impl PostgresStore {
                     .await?;
                 let blocked = HashSet::<i64>::from_iter(column(&blocked)?);
 
-                // `blocked.sql` counts the locks from 1.
+                // `blocked.sql` returns 1-based positions.
                 let mut places = 1..;
                 if blocked.len() == locks.len() {
                     return Err(error);
@@ -143,8 +147,8 @@ impl PostgresStore {
         }
     }
 
-    /// Renews `locks` in one statement with all other pending renewals of the pool. The first
-    /// caller that gets a connection sends it.
+    /// Renews `locks` together with the pool's other pending renewals. The first caller to obtain a
+    /// connection sends them all in one statement.
     async fn renew_merged(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let pool = self.pools.pool()?;
         let (sender, mut reply) = oneshot::channel();
@@ -174,7 +178,7 @@ impl PostgresStore {
     async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
         let mut waiting = std::mem::take(&mut *pool.renewals.lock());
         waiting.retain(|(_, sender)| !sender.is_closed());
-        // Another caller got a connection first, and has taken our renewal.
+        // Another caller obtained a connection first, and is sending our renewal for us.
         if waiting.is_empty() {
             return;
         }
@@ -190,7 +194,8 @@ impl PostgresStore {
             .map(Vec::into_iter);
 
         for (locks, sender) in waiting {
-            // The caller may have been cancelled while the statement ran.
+            // Ignore a failed send, because the caller may have been cancelled while the statement
+            // ran.
             let _ = sender.send(
                 results
                     .as_mut()
@@ -200,7 +205,7 @@ impl PostgresStore {
         }
     }
 
-    /// Renews `locks` without those of other callers.
+    /// Renews `locks` without merging them with other callers' renewals.
     async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
         let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
         self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
@@ -238,8 +243,8 @@ impl PostgresStore {
             )
             .await?;
 
-        // The positions of the renewed locks, counted from 1, and the negated positions of the
-        // revoked locks.
+        // The reply lists the 1-based position of each renewed lock. A negative position means that
+        // the lock was revoked.
         let places = HashSet::<i64>::from_iter(column(&rows)?);
         let result = |place: i64| {
             if places.contains(&place) {
@@ -253,16 +258,16 @@ impl PostgresStore {
         Ok((1..).take(locks.len()).map(result).collect())
     }
 
-    /// Releases the locks without a result in one statement, and concurrently each lock with a
-    /// result.
+    /// Releases `locks`. Locks with no result to save share one statement, and each of the rest has
+    /// its own request. All these requests run concurrently.
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let (saving, plain): (Vec<_>, Vec<_>) = locks
             .iter()
             .enumerate()
             .partition(|(_, lock)| lock.save.is_some());
 
-        // A result has to be flushed before the call goes on. The other releases needn't wait for a
-        // flush, so they don't share its transaction.
+        // A saved result must be flushed to disk before the call continues. Plain releases don't
+        // need to wait for a flush, so they use a separate transaction.
         let saved = join_all(
             saving
                 .iter()
@@ -272,7 +277,7 @@ impl PostgresStore {
         join(saved, boxed(self.release_together(&plain, answer))).await;
     }
 
-    /// Releases locks in one statement, each given with its index for `answer`.
+    /// Releases locks in one statement. Each lock is paired with the index to pass to `answer`.
     async fn release_together(&self, locks: &[(usize, &Lock<'_>)], answer: Answer<'_, Released>) {
         let Some(time) = locks.iter().map(|(_, lock)| lock.timeout).min() else {
             return;
@@ -286,7 +291,8 @@ impl PostgresStore {
 
         for (place, ((index, lock), was_unanswered)) in locks.iter().zip(unanswered).enumerate() {
             let released = released.as_ref().map_err(StoreError::clone);
-            // The server now has a tombstone, so a late acquisition can't take the lock.
+            // Stop tracking the unanswered acquisition. The release left a tombstone, so the server
+            // will reject the acquisition if it arrives late.
             if released.is_ok() && was_unanswered {
                 self.unanswered.change(lock, |entry| *entry = None);
             }
@@ -301,8 +307,8 @@ impl PostgresStore {
         }
     }
 
-    /// Sends the release, and returns whether each lock was held. Only a single lock can have a
-    /// result.
+    /// Sends the release, and returns whether each lock was held. A result can be saved only if
+    /// `locks` contains a single lock.
     async fn release_all(
         &self,
         locks: &[(usize, &Lock<'_>)],
@@ -334,7 +340,8 @@ impl PostgresStore {
         let result = lock.save.map(|save| save.result);
         let keep = lock.save.map(|save| millis(save.keep));
 
-        // `distlock_release` never replaces a saved result.
+        // Replacing a saved result takes a separate query, because `distlock_release` never
+        // overwrites one.
         if result.is_some() && lock.replaces_result {
             let values: Values<'_> = &[&lock.key, &lock.token, &result, &keep];
             self.query(&self.queries.replace_held, values, time).await?;
@@ -355,7 +362,8 @@ impl PostgresStore {
             Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
             Some(_) => (&self.queries.release_saving, plain),
             None if lock.mode.is_shared() => (&self.queries.release_share, plain),
-            // If our own callers have waited lately, this lock probably has waiters, too.
+            // If callers in this process have had to wait recently, this lock probably has waiters
+            // too, so use the query that is faster in that case.
             None if self.waiters.wakeups.is_needed() => (&self.queries.release, plain),
             None => (&self.queries.release_plain, plain),
         };

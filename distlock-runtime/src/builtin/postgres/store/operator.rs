@@ -12,7 +12,7 @@ use crate::builtin::postgres::queries::owner;
 use crate::builtin::postgres::queries::rows::{MaybeRow, column};
 use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
 
-/// The pause before retrying to revoke a holder whose row was locked.
+/// How long to wait before trying again to revoke a holder whose row was locked.
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
@@ -44,7 +44,8 @@ impl PostgresStore {
         let mut pending = revocable(&holders);
         let mut revoked = HashSet::new();
 
-        // `revoke.sql` skips a share whose row is locked, so this may take several rounds.
+        // `revoke.sql` skips any reader or permit holder whose row is locked, so revoking them all
+        // may take several attempts.
         while !pending.is_empty() {
             let tokens: Vec<_> = pending.iter().collect();
             revoked.extend(column::<String>(
@@ -80,7 +81,8 @@ impl PostgresStore {
     }
 }
 
-/// Returns the tokens of the holders that are neither revoked nor kept by a transaction.
+/// Returns the holders' tokens, except for locks that are already revoked or are held by a
+/// transaction.
 fn revocable(holders: &[Holder]) -> HashSet<String> {
     holders
         .iter()

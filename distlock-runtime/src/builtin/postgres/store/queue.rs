@@ -18,8 +18,8 @@ use crate::builtin::wait::waiters;
 use crate::store::{Grant, Lock, LockMode, Refusal};
 
 impl PostgresStore {
-    /// Calls `distlock_acquire_or_queue` for all `locks`. With `waits`, a refused caller joins the
-    /// queue, or refreshes its entry.
+    /// Calls `distlock_acquire_or_queue` for all `locks`. If `waits` is set and the lock is busy,
+    /// the caller joins the queue or refreshes its existing entry.
     pub(super) async fn ask(
         &self,
         locks: &[Lock<'_>],
@@ -56,8 +56,8 @@ impl PostgresStore {
             &patience,
         ];
 
-        // `ask_share.sql` and `batch_ask.sql` have a fast path for plain shares. It issues no
-        // fencing token, and looks for no result.
+        // `ask_share.sql` and `batch_ask.sql` have a fast path for a single reader or permit. We
+        // can use it only if the call doesn't need a fencing token or a saved result.
         let is_plain_share =
             locks.len() == 1 && lock.mode.is_shared() && !lock.fenced && !lock.idempotent;
         let member = || {
@@ -68,8 +68,8 @@ impl PostgresStore {
             })
         };
 
-        // Without notifications, a waiter paces its polls by its position, which `poll.sql`
-        // returns.
+        // Without notifications, a waiter uses its position in the queue to decide how often to
+        // poll. `poll.sql` returns that position.
         let polls = waits && !self.waiters.wakeups.may_come();
         let query = if polls {
             &self.queries.poll
@@ -94,15 +94,15 @@ impl PostgresStore {
             return Ok(waiters::AcquireReply::Done(result));
         }
         if row.get::<i32>("result_bytes")?.is_some() {
-            // The result has expired between the reply and its download.
+            // The result expired before we could download it, so try to acquire the lock again.
             return Box::pin(self.ask(locks, waits)).await;
         }
 
         self.grant_or_refusal(&row, lock, locks, polls)
     }
 
-    /// Reads a reply to [`ask`](Self::ask) that has no result. `lock` is the first of `locks`, and `polls`
-    /// says whether the reply has the caller's position.
+    /// Parses a reply to [`ask`](Self::ask) that contains no saved result. `lock` is the first of
+    /// `locks`, and `polls` says whether the reply includes the caller's position in the queue.
     fn grant_or_refusal(
         &self,
         row: &MaybeRow<'_>,
@@ -119,7 +119,7 @@ impl PostgresStore {
             }));
         }
 
-        // The server counts the locks from 1.
+        // The server returns the 1-based position of the lock that it refused.
         let place: i32 = row.get("refused")?.unwrap_or(1);
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
         let refusal = Refusal {

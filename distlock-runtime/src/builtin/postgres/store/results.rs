@@ -10,8 +10,8 @@ use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::store::{Lock, Replacement, key_is_busy};
 
 impl PostgresStore {
-    /// Returns the saved result in a reply. If the reply has only the length of the result,
-    /// downloads it.
+    /// Returns the saved result from a reply. If the reply contains only the result's length,
+    /// downloads the result.
     pub(super) async fn result_in(
         &self,
         row: &MaybeRow<'_>,
@@ -41,7 +41,7 @@ impl PostgresStore {
         MaybeRow(rows.first()).get("result")
     }
 
-    /// Compares and swaps a result, by group commit.
+    /// Replaces a result with a compare-and-swap, using group commit.
     pub(super) async fn replace(
         &self,
         lock: &Lock<'_>,

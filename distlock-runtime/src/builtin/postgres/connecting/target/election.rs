@@ -26,7 +26,8 @@ use std::cmp::Ordering;
 
 use super::server::Server;
 
-/// The limit on each list in a [`History`]. A server that restarts needs a new entry.
+/// The maximum length of each list in a [`History`]. The lists would otherwise keep growing,
+/// because a server needs a new entry each time it restarts.
 const MAX_ENTRIES: usize = 16;
 
 /// A server that has answered at one address.
@@ -42,7 +43,7 @@ pub(super) struct Sighting {
 #[derive(Default)]
 pub(super) struct History {
     winner: Option<Sighting>,
-    /// The servers that were writable, and that a winner has superseded, oldest first.
+    /// The writable servers that were superseded by a winner, oldest first.
     replaced: Vec<Server>,
     /// Pairs of a read-only server and the server that was the primary at that time, oldest first.
     standbys: Vec<(Server, Server)>,
@@ -57,7 +58,8 @@ pub(super) enum Outcome<'a> {
         winner: &'a Sighting,
         former: Option<&'a Sighting>,
     },
-    /// The best writable server is `former`, and `successor` shows that it was replaced.
+    /// `former` is the best writable server, but the server at `successor` proves that `former` has
+    /// been replaced.
     Stale {
         former: &'a Sighting,
         successor: String,

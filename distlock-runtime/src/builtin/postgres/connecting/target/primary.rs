@@ -41,16 +41,17 @@ use crate::builtin::Result;
 use crate::builtin::net::dial::HEAD_START;
 use crate::builtin::postgres::connecting::connection::Connection;
 
-/// The interval between two checks, while there are requests.
+/// The interval between checks while the store is receiving requests.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
 
-/// The interval if all addresses lead to the same server, as those of a load balancer do.
+/// The interval between checks if all addresses lead to the same server, as with a load balancer.
 const ONE_SERVER_CHECK_PERIOD: Duration = Duration::from_secs(60);
 
 /// How long a check may be overdue before requests wait for it.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(2);
 
-/// How long requests wait for a check. It may be running on a runtime that is blocked.
+/// The maximum time that requests wait for a check. The wait is limited because the check may be
+/// running on a blocked runtime.
 const MAX_CHECK_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a survey that has found a primary waits for the other servers' logins.
@@ -59,7 +60,7 @@ const LOGIN_GRACE: Duration = Duration::from_secs(1);
 /// The interval at which the same error is logged again.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 
-/// The choice of a primary for one store.
+/// Tracks which server a store has chosen as its primary.
 pub(super) struct Primary {
     /// When the next check is due, in nanoseconds. It is never due before the first survey.
     next_check: AtomicU64,
@@ -75,14 +76,14 @@ struct State {
     changed: Time,
     /// When the latest check began, and a channel that closes when requests may stop waiting for it.
     check: Option<(Time, watch::Receiver<()>)>,
-    /// Whether a login hung in the last survey. A frozen standby would otherwise delay every survey
-    /// by [`LOGIN_GRACE`].
+    /// Whether a login hung in the last survey. If so, the next survey uses a shorter grace period,
+    /// so that a frozen standby doesn't delay every survey by [`LOGIN_GRACE`].
     is_stalled: bool,
     /// The last error that was logged, and when.
     report: Option<(String, Time)>,
 }
 
-/// The addresses of a URL that `doctor` has to report.
+/// A URL's writable and unreachable addresses, for `doctor` to report.
 #[derive(Default)]
 pub(crate) struct Census {
     /// One address of each distinct server that accepts writes.
@@ -112,7 +113,7 @@ impl Primary {
         self.next_check.store(time, Ordering::Relaxed);
     }
 
-    /// Plans the check that follows a survey.
+    /// Schedules the next check after a survey.
     fn check_again(&self, survey: &Survey) {
         let is_chosen = |chosen: Server| survey.sightings.iter().all(|it| it.server.is(chosen));
         let has_one_server = survey.is_complete()
@@ -132,7 +133,7 @@ impl Primary {
         self.state.lock().chosen.clone()
     }
 
-    /// Gives the remaining attempts of a survey their grace period.
+    /// Waits up to a grace period for a survey's remaining attempts.
     async fn settle(&self, survey: &mut Survey) {
         let is_stalled = self.state.lock().is_stalled;
         let grace = if is_stalled {
@@ -162,14 +163,16 @@ impl Primary {
 
 impl State {
     fn elect<'a>(&self, survey: &'a Survey) -> Outcome<'a> {
-        // Answers from before the last change can't prove that the chosen server is gone.
+        // Treat a survey as incomplete if it began before the current server was chosen. Its
+        // answers are too old to prove that this server is gone.
         let is_complete = survey.is_complete() && survey.began >= self.changed;
         self.history.elect(&survey.sightings, is_complete)
     }
 }
 
 impl Target {
-    /// Opens a connection to the chosen server, and holds an election if that doesn't work promptly.
+    /// Opens a connection to the chosen server. Holds an election if that server doesn't accept the
+    /// connection promptly.
     pub(super) async fn connect_to_primary(self: &Arc<Self>, config: Config) -> Result<Connection> {
         let mut survey = Survey::new(self, config);
 
@@ -177,7 +180,7 @@ impl Target {
             survey.visit_only(&endpoint);
             let _ = timeout(HEAD_START, survey.finish()).await;
 
-            // The choice may have changed during the login.
+            // Read the chosen server again, because the choice may have changed during the login.
             let state = self.primary.state.lock();
             if let Some((chosen, _)) = &state.chosen
                 && let Some((_, connection)) = survey.take(chosen.server)
@@ -211,14 +214,15 @@ impl Target {
         if survey.is_finished() {
             self.primary.check_again(survey);
         } else {
-            // A check waits longer than this survey did, and so finds a server that is merely slow.
+            // Some servers haven't answered yet, so make the next check due immediately. A check
+            // waits longer than this survey did, so it can find a server that is merely slow.
             self.primary.check_after(Duration::ZERO);
         }
         connection.ok_or_else(|| survey.error(conflict))
     }
 
-    /// Applies the outcome of an election. Returns the connection to the winner, and a message if a
-    /// server accepts writes although it isn't the winner.
+    /// Applies the outcome of an election. Returns the connection to the winner, and a conflict
+    /// message if any other server accepts writes.
     fn choose(&self, survey: &mut Survey) -> (Option<Connection>, Option<String>) {
         let mut state = self.primary.state.lock();
         let outcome = state.elect(survey);
@@ -230,7 +234,7 @@ impl Target {
         };
         let winner = match outcome {
             Outcome::Stale { former, .. } if is_chosen(former) => None,
-            // The open connections to the chosen server may still work.
+            // Keep the chosen server, because our open connections to it may still work.
             Outcome::Nobody | Outcome::Stale { .. } => return (None, conflict),
             Outcome::Undecided(..) => None,
             Outcome::Elected { winner, .. } => Some(winner.clone()),
@@ -260,11 +264,12 @@ impl Target {
         (connection, conflict)
     }
 
-    /// Starts a check if one is due, and waits for it if the last one is too old to rely on. Every
-    /// request calls this before it takes a connection.
+    /// Starts a check if one is due. If the previous check is too old to rely on, also waits for
+    /// the new check. Every request calls this method before it takes a connection.
     pub(crate) async fn confirm_primary(self: &Arc<Self>) {
         if !self.primary.is_needed() {
-            // A standby may join the host's DNS record long after our connections were opened.
+            // Start running checks if the host name now resolves to several servers. A standby may
+            // be added to the DNS record long after our connections were opened.
             if !self.names.has_several_servers() {
                 return;
             }
@@ -301,7 +306,8 @@ impl Target {
     /// Looks for a writable server at the addresses that aren't in use. Drops `done` once the
     /// servers that respond promptly have been handled.
     async fn check(self: Arc<Self>, done: watch::Sender<()>) {
-        // New connections fail with the same error, and report it.
+        // There is no need to report a credentials error here, because new connections will report
+        // the same error.
         let Ok(config) = self.with_credentials().await else {
             return self.primary.check_after(CHECK_PERIOD);
         };
@@ -328,13 +334,15 @@ impl Target {
         }
     }
 
-    /// Holds an election if a check has cast doubt on the chosen server, and returns whether it did.
+    /// Holds an election if a check found another writable server or a later timeline. Returns
+    /// whether an election was held.
     async fn review(&self, survey: &mut Survey, chosen: &Sighting, endpoint: &Endpoint) -> bool {
         let is_rival = |it: &Sighting| {
             it.is_writable && !it.server.is(chosen.server) || it.server.is_ahead_of(chosen.server)
         };
         if survey.sightings.iter().any(is_rival) {
-            // The chosen server may have been demoted or restarted, so it has to answer, too.
+            // Include the chosen server in the survey, because it may have been demoted or
+            // restarted.
             survey.unskip(endpoint);
             let _ = boxed(self.hold_election(survey)).await;
             return true;
@@ -347,7 +355,8 @@ impl Target {
         false
     }
 
-    /// Logs in at every address, for `doctor`. The result is empty if the URL has only one.
+    /// Logs in to every address, for `doctor`. The result is empty if the URL leads to only one
+    /// address.
     pub(crate) async fn census(self: &Arc<Self>) -> Result<Census> {
         if !self.primary.is_needed() {
             return Ok(Census::default());

@@ -7,8 +7,8 @@ use tokio_postgres::{Client, Row};
 
 use crate::base::erased::boxed;
 
-/// The identity of a running server. A field is `None` if our user may not read it, or if a
-/// managed service doesn't support the function behind it.
+/// The identity of a running server. A field is `None` if our user doesn't have permission to read
+/// it, or if a managed service doesn't support the SQL function that provides it.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Server {
     /// When the server started. This is the same through every pooler and address, and it doesn't
@@ -16,11 +16,11 @@ pub(super) struct Server {
     pub(super) started: Option<i64>,
     /// The system identifier, which a primary shares with its physical standbys.
     pub(super) system: Option<i64>,
-    /// The timeline, which each promotion increases.
+    /// The timeline ID, which increases with each promotion.
     pub(super) timeline: Option<i64>,
 }
 
-/// What a server has said about itself after a login.
+/// The identity and read-only status that a server reports after login.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Introduction {
     pub(super) server: Server,
@@ -28,8 +28,8 @@ pub(super) struct Introduction {
 }
 
 impl Introduction {
-    /// Queries a server. The queries share one round trip, and are separate so that a missing
-    /// privilege for one doesn't fail the others.
+    /// Queries a server's identity in one round trip. The queries are separate, so that a
+    /// permission error in one query doesn't fail the rest.
     pub(super) async fn read(client: &Client) -> Introduction {
         let query = |sql| boxed(async move { client.query_typed(sql, &[]).await.ok()?.pop() });
         let (start, timeline, control) = join3(
@@ -53,7 +53,7 @@ impl Introduction {
 }
 
 impl Server {
-    /// Returns whether both describe the same running server.
+    /// Returns whether `self` and `other` describe the same running server.
     pub(super) fn is(self, other: Server) -> bool {
         match (self.started, other.started) {
             (Some(ours), Some(theirs)) => ours == theirs,

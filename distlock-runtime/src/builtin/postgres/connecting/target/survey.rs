@@ -45,7 +45,7 @@ pub(super) struct Survey {
     config: Arc<Config>,
     pub(super) began: Time,
     attempts: FuturesUnordered<Boxed<'static, Event>>,
-    /// The endpoints that have had an attempt, or are skipped.
+    /// The endpoints that were already tried or should be skipped.
     visited: Vec<Endpoint>,
     /// When the latest TCP handshake began.
     last_dial: Time,
@@ -53,7 +53,7 @@ pub(super) struct Survey {
     in_progress: usize,
     /// Whether a lookup or a login has timed out.
     has_timed_out: bool,
-    /// The addresses that have failed without saying which server is behind them.
+    /// The addresses whose attempts failed before we could identify the server.
     pub(super) unreachable: Vec<String>,
     pub(super) sightings: Vec<Sighting>,
     /// The connections to the writable servers, in the order of their replies.
@@ -61,7 +61,7 @@ pub(super) struct Survey {
     errors: Vec<StoreError>,
 }
 
-/// The end of a stage. Its result is `None` after a timeout.
+/// The outcome of one stage of an attempt. The result is `None` if the stage timed out.
 enum Event {
     Resolved(Host, Option<io::Result<Vec<SocketAddr>>>),
     Dialed(Endpoint, Option<io::Result<TcpStream>>),
@@ -87,7 +87,7 @@ impl Survey {
         }
     }
 
-    /// Starts an attempt for each address that hasn't had one.
+    /// Starts an attempt for each address that hasn't been tried yet.
     pub(super) fn visit_all(&mut self) {
         for host in self.target.hosts.clone() {
             self.look_up(host, None);
@@ -113,8 +113,8 @@ impl Survey {
         while self.advance().await {}
     }
 
-    /// Waits for the remaining attempts, but at most `login_grace` for lookups and logins, and
-    /// [`HANDSHAKE_GRACE`] for a host that doesn't respond at all.
+    /// Waits a limited time for the remaining attempts: up to `login_grace` for lookups and logins,
+    /// and up to [`HANDSHAKE_GRACE`] for a host that doesn't respond at all.
     pub(super) async fn settle(&mut self, login_grace: Duration) {
         let logins_end = Time::after(login_grace);
         while !self.is_finished() {
@@ -130,7 +130,7 @@ impl Survey {
         }
     }
 
-    /// Waits for the end of the next stage of any attempt. Returns `false` if there is none.
+    /// Waits until any attempt finishes a stage. Returns `false` if no attempts are left.
     pub(super) async fn advance(&mut self) -> bool {
         match self.attempts.next().await {
             Some(Event::Resolved(host, addresses)) => self.resolved(&host, addresses),
@@ -148,7 +148,7 @@ impl Survey {
         self.attempts.is_empty()
     }
 
-    /// Returns whether every address has said which server is behind it.
+    /// Returns whether the server at every address has been identified.
     pub(super) fn is_complete(&self) -> bool {
         self.is_finished() && self.unreachable.is_empty()
     }
@@ -175,13 +175,13 @@ impl Survey {
         self.connections.clear();
     }
 
-    /// Returns an error that has the `conflict`, if any, and what went wrong at each address.
+    /// Returns an error that describes the `conflict`, if any, and what went wrong at each address.
     pub(super) fn error(&self, conflict: Option<String>) -> StoreError {
         let conflict = conflict.map(StoreError::transient);
         StoreError::of_all(conflict.into_iter().chain(self.errors.clone()).collect())
     }
 
-    /// Starts to resolve a host. With `only`, its other addresses are ignored.
+    /// Starts resolving a host. If `only` is set, the host's other addresses are ignored.
     fn look_up(&mut self, host: Host, only: Option<SocketAddr>) {
         if host.is_socket() {
             let address = None;
@@ -234,7 +234,7 @@ impl Survey {
         }));
     }
 
-    /// Starts to log in over `stream`, or else over the endpoint's Unix socket.
+    /// Starts logging in over `stream`, or over the endpoint's Unix socket if `stream` is `None`.
     fn log_in(&mut self, endpoint: Endpoint, stream: Option<TcpStream>) {
         let (target, config) = (self.target.clone(), self.config.clone());
         self.in_progress += 1;
@@ -273,7 +273,8 @@ impl Survey {
     }
 
     fn not_dialed(&mut self, endpoint: &Endpoint, error: Option<io::Error>) {
-        // A machine without IPv6 never reaches these addresses, so they can't hide a server from it.
+        // An IPv6 address with no route doesn't make the survey incomplete. A machine without IPv6
+        // can never use such an address, so it isn't missing a server that it could connect to.
         let has_no_route = |error: &io::Error| {
             matches!(
                 error.kind(),
@@ -290,7 +291,7 @@ impl Survey {
         }
     }
 
-    /// Records that a host couldn't be reached. Without an `error`, it has timed out.
+    /// Records that a host couldn't be reached. `error` is `None` if the attempt timed out.
     fn fail(&mut self, host: &Host, error: Option<io::Error>) {
         self.unreachable.push(host.label.clone());
         self.errors.push(match error {
@@ -301,7 +302,8 @@ impl Survey {
 }
 
 impl Endpoint {
-    /// Returns the host with a label that tells its addresses apart.
+    /// Returns the host, labeled with this endpoint's IP address to distinguish it from the host's
+    /// other endpoints.
     fn labeled(&self) -> Host {
         match self.address {
             Some(address) => self.host.at(address.ip()),
