@@ -426,13 +426,14 @@ impl Command {
 impl Arguments {
     /// Parses the command line, or exits with a usage error.
     ///
-    /// clap quotes a wrong argument, which may be a misplaced URL with a password. So whatever
-    /// follows `://` in an argument is redacted from the message.
+    /// clap's errors quote the invalid argument, which may be a misplaced URL with a password. To
+    /// avoid leaking it, anything that follows `://` in an argument is redacted from the message.
     pub(crate) fn read() -> Arguments {
         Arguments::try_parse()
             .and_then(Arguments::with_key_checked)
             .unwrap_or_else(|error| {
-                // `--help` and `--version` are errors to clap, too.
+                // clap also returns `--help` and `--version` as errors. Let it print those
+                // unchanged.
                 if !error.use_stderr() {
                     error.exit();
                 }
@@ -454,7 +455,7 @@ impl Arguments {
     }
 
     /// Rejects a key after `--`, unless it begins with `-`. In `run $UNSET -- program argument`,
-    /// clap would take the program for the key.
+    /// clap would otherwise mistake the program for the key.
     fn with_key_checked(mut self) -> Result<Arguments, clap::Error> {
         if let Command::Run(Run { key, program, .. })
         | Command::Schedule(Schedule { key, program, .. }) = &mut self.command
@@ -497,8 +498,8 @@ fn checked_key() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Parses a key or a prefix, and rejects stray characters. With one of them, the key would name
-/// another lock, and exclude nobody.
+/// Parses a key or a prefix, and rejects stray characters. A stray character would select a
+/// different lock, so the command wouldn't exclude holders of the intended lock.
 fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("the value is empty; if it comes from a shell variable, check that the variable is set")
@@ -531,8 +532,8 @@ pub(crate) fn unquoted(text: &str) -> &str {
         .map_or(text, str::trim)
 }
 
-/// Parses `--store-prefix`. A service may use the empty prefix, so that is accepted, and
-/// `connect.rs` warns of it.
+/// Parses `--store-prefix`. An empty prefix is accepted because a service may use one, but
+/// `connect.rs` warns about it.
 fn prefix(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Ok(String::new());
@@ -547,7 +548,8 @@ fn prefix(text: &str) -> Result<String, String> {
     prefix_setting(&prefix).map(|_| prefix)
 }
 
-/// Has the library read a prefix as from a configuration file, where it looks for traces of a paste.
+/// Parses a prefix as if it came from a configuration file, so that the library checks it for
+/// copy-and-paste mistakes.
 pub(crate) fn prefix_setting(prefix: &str) -> Result<Config, String> {
     let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
     serde_json::from_value(serde_json::json!({ "prefix": prefix }))
@@ -580,7 +582,8 @@ fn interval(text: &str) -> Result<Interval, String> {
     duration(text).map(|time| Interval(Some(time)))
 }
 
-/// Parses a time as the command and the log show it: a date with its offset, or seconds since 1970.
+/// Parses a time in a format that `distlock` or the log prints: a date and time with a UTC offset,
+/// or seconds since 1970.
 fn date(text: &str) -> Result<SystemTime, String> {
     let text = unquoted(text);
     let of_date = || {
@@ -601,8 +604,8 @@ fn date(text: &str) -> Result<SystemTime, String> {
         })
 }
 
-/// Parses `--max-hold`, and rejects 0. To `timeout` that means no limit, but here it would stop
-/// every command at once.
+/// Parses `--max-hold`, and rejects 0. The `timeout` command treats 0 as no limit, but here it
+/// would stop every command immediately.
 fn limit(text: &str) -> Result<Duration, String> {
     let time = duration(text)?;
     if time.is_zero() {

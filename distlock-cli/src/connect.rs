@@ -43,7 +43,8 @@ impl Store {
             .ok_or_else(unset)
     }
 
-    /// Returns a builder with the environment's settings, and the options on top of them.
+    /// Returns a builder configured from the environment, with command-line options taking
+    /// precedence.
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
 
@@ -55,8 +56,8 @@ impl Store {
                 );
             }
 
-            // Set the prefix twice. The library warns about a suspicious prefix when it comes from
-            // a configuration file, and setting it in code overrides the variable.
+            // Set the prefix twice: `config` makes the library warn if the prefix looks suspicious,
+            // and `prefix` overrides the environment variable.
             let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
             builder = builder.config(as_text).prefix(prefix);
         }
@@ -78,7 +79,8 @@ impl Store {
             return Ok(builder);
         }
 
-        // The builder takes both files at once, so a missing option comes from its variable here.
+        // The builder needs both files in one call. If only one was passed as an option, read the
+        // other path from its environment variable.
         let file = |option: &Option<PathBuf>, name| {
             option.clone().or_else(|| variable(name).map(PathBuf::from))
         };
@@ -92,7 +94,8 @@ impl Store {
     }
 }
 
-/// Reads an environment variable without quotes and white space. An empty one counts as unset.
+/// Reads an environment variable, and strips surrounding quotes and whitespace. An empty value is
+/// treated as unset.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name)
         .ok()

@@ -1,6 +1,6 @@
 //! Escapes strings from the store, so that they can't control the terminal or hide anything.
 
-/// Escapes the characters that could control the terminal as Rust does, such as `\n` or `\u{1b}`.
+/// Replaces characters that could control the terminal with Rust escapes, such as `\n` or `\u{1b}`.
 pub(crate) fn printable(text: &str) -> String {
     escaped(text, controls_terminal, |text, c| {
         text.extend(c.escape_default());

@@ -8,10 +8,10 @@ use distlock::LockError;
 use crate::escape::printable;
 use crate::quoting::quoted;
 
-/// The exit code if there was nothing to do, or a check has found a problem.
+/// The exit code if there was nothing to do, or a check found a problem.
 pub(crate) const NEGATIVE: u8 = 1;
 pub(crate) const USAGE: u8 = 2;
-/// The exit code for a trigger that no replica has taken: `EX_UNAVAILABLE` of `sysexits.h`.
+/// The exit code for a trigger that no replica picked up: `EX_UNAVAILABLE` of `sysexits.h`.
 const NO_REPLICA: u8 = 69;
 /// The exit code for a busy lock: `EX_TEMPFAIL` of `sysexits.h`.
 pub(crate) const BUSY: u8 = 75;
@@ -74,9 +74,9 @@ pub(crate) struct Failure {
     /// The message, or `None` if the exit code needs no explanation, such as the command's own
     /// code.
     text: Option<String>,
-    /// Whether it is certain that the command has had no effect.
+    /// Whether the command is known to have had no effect.
     pub(crate) is_definite: bool,
-    /// Whether the store has failed, so that the same subcommand may work later.
+    /// Whether the store caused the failure, in which case a retry may succeed.
     pub(crate) is_of_store: bool,
 }
 
@@ -112,7 +112,8 @@ impl Failure {
         }
     }
 
-    /// Marks the failure as definite if `is_definite` is true. Never removes the mark.
+    /// Marks the failure as definite if `is_definite` is true. A failure that is already definite
+    /// stays definite.
     pub(crate) fn definite_if(self, is_definite: bool) -> Failure {
         Failure {
             is_definite: self.is_definite || is_definite,
@@ -124,8 +125,8 @@ impl Failure {
         self.code == BUSY
     }
 
-    /// Returns whether the lock was lost. The command may exit with the same code, but that failure
-    /// has no message.
+    /// Returns whether the lock was lost. The user's command may exit with the same code, so this
+    /// also checks for a message, which the command's own failure doesn't have.
     pub(crate) fn is_lost(&self) -> bool {
         self.code == LOST && self.text.is_some()
     }
@@ -148,8 +149,8 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
 }
 
-/// Writes the library's log to standard error, with the command's names in its advice. Each write
-/// is one whole event.
+/// Writes the library's log to standard error, replacing API names with their command-line
+/// equivalents. Each write contains one complete event.
 pub(crate) struct Log;
 
 impl Write for Log {
@@ -188,7 +189,7 @@ impl From<LockError> for Failure {
         let code = match error {
             LockError::Busy { .. } => BUSY,
             LockError::Lost { .. } => LOST,
-            // The attempt in doubt may have another `--name`.
+            // An in-doubt attempt with a different `--name` is reported as `DifferentRequest`.
             LockError::InDoubt { .. } | LockError::DifferentRequest { in_doubt: true, .. } => {
                 IN_DOUBT
             }
@@ -206,8 +207,7 @@ impl From<LockError> for Failure {
     }
 }
 
-/// Returns the message of `error` in the terms of the command line, with its key quoted for a
-/// shell.
+/// Returns the message of `error` in command-line terms, with its key quoted for a shell.
 fn describe(error: &LockError) -> String {
     let text = printable(&error.to_string());
     let (LockError::Busy { key, .. }
@@ -221,7 +221,8 @@ fn describe(error: &LockError) -> String {
         return in_cli_terms(&text);
     };
 
-    // The key is left out of the translation, because it may contain one of the phrases.
+    // Translate only the text around the key, because the key itself may contain a phrase from
+    // `CLI_TERMS`.
     let Some((before, after)) = text.split_once(&format!("`{}`", printable(key))) else {
         return in_cli_terms(&text);
     };
@@ -231,7 +232,7 @@ fn describe(error: &LockError) -> String {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        // The reader has left, as `head` does. Exit silently with the code of SIGPIPE.
+        // The reader closed the pipe, as `head` does. Exit silently with the code for SIGPIPE.
         if error.kind() == io::ErrorKind::BrokenPipe {
             Failure::silent(128 + 13)
         } else {

@@ -27,8 +27,8 @@ pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     target.output.print(json, || text::list(&jobs)).map(|()| 0)
 }
 
-/// Triggers a run, which with `due` redoes that period. With `wait`, the exit code is the run's
-/// outcome.
+/// Triggers a run, or reruns the period given by `due`. With `wait`, the exit code reflects the
+/// run's outcome.
 pub(crate) async fn trigger(
     target: &Target,
     key: &str,
@@ -80,7 +80,8 @@ async fn describe_trigger(target: &Target, key: &str, run: &JobRunStatus) -> Str
         return format!("the triggered run of `{word}` {}", text::predicate(run));
     }
 
-    // The trigger has succeeded, so a failure to read the status only makes the text less exact.
+    // The trigger already succeeded, so ignore an error here. It only makes the message less
+    // detailed.
     let job = target.locks.job_status(key).await.ok().flatten();
     let other = job
         .and_then(|job| job.running)

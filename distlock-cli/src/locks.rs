@@ -45,12 +45,14 @@ pub(crate) async fn doubts(target: &Target, prefix: &str) -> Outcome {
         .map(|()| 0)
 }
 
-/// Prints the status of a key, with its doubt and its job. `with_result` adds the saved record.
+/// Prints the status of a key, including any in-doubt attempt or job. `with_result` also prints the
+/// saved record.
 pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outcome {
     let locks = &target.locks;
     let status = locks.status(key).await?;
 
-    // A job's status has a key of its own, which an ACL may hide from this user.
+    // Don't fail on an error. A job's status is stored under a separate key, which an ACL may hide
+    // from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
         note("failed to check whether this key belongs to a job");
         None
@@ -111,7 +113,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
     target.output.print(json, text).map(|()| 0)
 }
 
-/// Returns whether the store saves results, and so can have doubts and jobs.
+/// Returns whether the store can save results, which in-doubt keys and jobs both require.
 pub(crate) fn saves_results(locks: &LockManager) -> bool {
     let mut lock = Lock::new("key", "", Duration::from_secs(1));
     lock.idempotent = true;
@@ -135,7 +137,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
-/// Revokes the lock's holders. With `wait`, returns only when none of them holds it any more.
+/// Revokes the lock from its holders. With `wait`, returns only after they no longer hold the lock.
 pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
     let locks = &target.locks;
     let holders = locks.revoke(key).await?;

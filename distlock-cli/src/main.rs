@@ -53,7 +53,8 @@ fn main() -> ExitCode {
         .build();
     let outcome = runtime.map_err(Failure::from).and_then(|runtime| {
         let outcome = runtime.block_on(execute(arguments));
-        // Dropping the runtime would wait for blocking tasks, and a DNS lookup may hang.
+        // Don't just drop the runtime. That would wait for blocking tasks, such as a DNS lookup
+        // that hangs.
         runtime.shutdown_background();
         outcome
     });
@@ -85,7 +86,8 @@ async fn execute(
              on Windows",
         )),
         Command::Doctor => {
-            // Connect lazily, so that an unreachable store is a finding, and not a failure.
+            // Connect lazily, so that an unreachable store is reported as a finding instead of
+            // failing the command.
             let locks = store.builder()?.build_lazy()?;
             let outcome = doctor::doctor(&locks, output).await;
             locks.store().disconnect().await;
@@ -152,7 +154,8 @@ fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
         let has = |field| event.fields().field(field).is_some();
         let is_shown = match *event.level() {
-            // `held_for` marks a lost lock, which `run` reports itself.
+            // Hide lost-lock events, which have a `held_for` field, because `run` reports the loss
+            // itself.
             Level::ERROR => !has("held_for"),
             Level::WARN => {
                 all_warnings || has("advice") || has("skipped") || has("result") && has("error")

@@ -24,7 +24,8 @@ const UNKNOWN: &str = "?";
 #[derive(Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) json: bool,
-    /// Whether each text replaces the one before it, and begins with the time.
+    /// Whether `--watch` is set, so that each text update replaces the previous one and starts with
+    /// a timestamp.
     pub(crate) is_watch: bool,
 }
 
@@ -39,7 +40,8 @@ impl Output {
             return print(&(self.heading() + &text()));
         }
 
-        // `serde_json` escapes only some of the unsafe characters.
+        // Escape the JSON again, because `serde_json` lets through some characters that can control
+        // the terminal.
         print(
             &(escaped(&json().to_string(), controls_terminal, |text, c| {
                 _ = write!(text, "\\u{:04x}", u32::from(c));
@@ -62,8 +64,8 @@ impl Output {
     }
 }
 
-/// Runs a subcommand again and again. Continues through an outage of the store, and ends only if
-/// printing fails or the arguments are wrong.
+/// Runs a subcommand repeatedly, even during a store outage. Returns only if printing fails or the
+/// arguments are invalid.
 pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
         let begin = Instant::now();
@@ -90,7 +92,8 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     }
 }
 
-/// Returns the pause after a round, so that a watch takes at most a tenth of the server's time.
+/// Returns how long to wait between refreshes, so that `--watch` keeps the server busy for at most
+/// a tenth of the time.
 fn pause_after(round: Duration) -> Duration {
     WATCH_INTERVAL.max(round.saturating_mul(9))
 }

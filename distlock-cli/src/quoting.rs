@@ -57,8 +57,8 @@ pub(crate) fn is_plain(c: char) -> bool {
     }
 }
 
-/// Returns whether the shell can't pass `key` on, or the command would read it as an option or
-/// reject it as a mistake in a script.
+/// Returns whether `key` needs markers. Without them, either the shell couldn't pass it intact, or
+/// `distlock` would parse it as an option or reject it as a scripting mistake.
 fn needs_markers(key: &str) -> bool {
     let is_enclosed = |quote: char| key.starts_with(quote) && key.ends_with(quote);
     key.starts_with('-')
@@ -69,7 +69,8 @@ fn needs_markers(key: &str) -> bool {
 }
 
 fn is_ordinary(key: &str) -> bool {
-    // `escape_debug` detects a leading combining mark, which has no width and so can't be selected.
+    // Quote a key that starts with a combining mark, which `escape_debug` detects. The mark has no
+    // width, so the user couldn't otherwise select it to copy the key.
     let starts_well = |first: char| first != '#' && first.escape_debug().len() == 1;
     key.starts_with(starts_well) && key.chars().all(is_plain)
 }

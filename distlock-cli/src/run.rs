@@ -75,10 +75,10 @@ use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 use crate::quoting::quoted;
 
-/// The time that the lock manager gets at exit to retry a failed release.
+/// How long the lock manager may spend retrying a failed release before the process exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The wait after which a terminal shows who holds the lock.
+/// How long to wait for the lock before printing its holder to the terminal.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 
 /// One execution of `run`. The futures that share it run in one task, so cells suffice.
@@ -88,16 +88,17 @@ struct Invocation<'a> {
     phase: Cell<Phase>,
     drain: Drain,
     log: InterruptionLog,
-    /// The signal that terminated the command or cancelled the wait, or a forwarded SIGINT, which
-    /// the command may turn into exit code 130. If the exit code matches this signal, `distlock`
-    /// terminates itself with the same signal.
+    /// The signal that `distlock` terminates itself with, provided that the exit code matches it.
+    ///
+    /// This is the signal that terminated the command or cancelled the wait. It can also be a
+    /// forwarded SIGINT, which the command may turn into exit code 130.
     signal: Cell<Option<i32>>,
-    /// Whether SIGINT arrived after the command had ended. `distlock` then ends by SIGINT after the
-    /// release.
+    /// Whether SIGINT arrived after the command exited. If so, `distlock` releases the lock and
+    /// then terminates itself with SIGINT.
     is_interrupted: Cell<bool>,
 }
 
-/// Runs the subcommand, and returns its exit code. May end the process by a signal instead.
+/// Runs the subcommand, and returns its exit code. May terminate the process with a signal instead.
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let builder = builder(store)?;
     // With `--wait`, connect lazily, so that the wait also covers an outage at startup.
@@ -124,7 +125,8 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         never = call.announce_wait() => match never {},
     };
 
-    // If the result isn't saved, the command will run again. So saving it may take up to a ttl.
+    // Allow up to one `ttl` for saving the result, because the command will run again if the result
+    // isn't saved.
     let has_result =
         run.idempotent.is_some() && matches!((call.phase.get(), &outcome), (Phase::Ended, Ok(0)));
     let timeout = if has_result {
@@ -194,8 +196,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Records SIGINT during the shutdown. Returns only if a result is being saved and a signal
-    /// cancels the wait for that.
+    /// Records any SIGINT during shutdown. Returns only if a signal cancels the wait for the result
+    /// to be saved.
     async fn listen_during_shutdown(&self, signals: &mut Signals, has_result: bool) {
         loop {
             let signal = signals.next().await;
@@ -240,9 +242,10 @@ impl Invocation<'_> {
         };
 
         match (held.get().map(Lease::ensure_held), outcome) {
-            // The job's message is preferred, because it also says how the command was stopped.
+            // Prefer the error from `Job`, because it also says how the command was stopped.
             (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
-            // With `OnLost::Finish` the call returns the work's outcome even after a loss.
+            // With `OnLost::Finish`, the call returns the work's outcome even if the lock was lost,
+            // so report the loss here.
             (Some(Err(lost @ LockError::Lost { reason, .. })), _)
                 if reason != LostReason::Released =>
             {
@@ -284,8 +287,8 @@ impl Invocation<'_> {
             .await
             .map_err(|failure| failure.definite_if(self.phase.get() == Phase::Waiting))?;
 
-        // SIGPIPE is the normal way for a command to end when its reader, such as `head`, has
-        // exited.
+        // Don't report SIGPIPE, which is the normal way for a command to terminate when its reader,
+        // such as `head`, has exited.
         if let Some(interruption) = interruption {
             self.log.ended(&interruption.to_string());
         } else if status
@@ -306,7 +309,8 @@ impl Invocation<'_> {
             self.signal.set(Some(signal));
         }
 
-        // After an interruption, the code may come from a step that the signal has killed.
+        // Ignore `--definite` after an interruption, because the exit code may come from a step
+        // that the signal killed.
         let is_exit_code = |code: &u8| status.code() == Some(i32::from(*code));
         let is_definite = interruption.is_none() && self.run.definite.iter().any(is_exit_code);
         if self.run.at_most_once && !status.success() && !is_definite {
@@ -320,8 +324,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Returns the failure for a command that exited with 0 after an interruption. It keeps that
-    /// exit code.
+    /// Returns the failure for a command that exited with 0 after an interruption. The failure's
+    /// exit code is also 0.
     fn interrupted(&self, interruption: Interruption) -> Failure {
         if self.run.idempotent.is_none() {
             return Failure::silent(0);
@@ -342,7 +346,8 @@ impl Invocation<'_> {
     fn request(&self) -> LockRequest {
         let Invocation { locks, run, .. } = self;
 
-        // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
+        // Use `OnLost::Finish`, because `Job` stops the command itself if the lock is lost. If its
+        // future were cancelled, we wouldn't wait for the command to exit.
         let mut request = locks
             .lock(&run.key)
             .ttl(run.program.ttl)

@@ -16,21 +16,21 @@ use crate::{jobs, locks};
 /// The number of locks that the overview keeps.
 const LONGEST_HOLDS: usize = 5;
 
-/// What a store has at one moment.
+/// A snapshot of the store's locks, in-doubt keys and jobs.
 #[derive(Default)]
 struct Overview {
-    /// The number of held locks, and of those that have a waiter.
+    /// The number of held locks. `contended` is how many of them have a waiter.
     held: usize,
     contended: usize,
-    /// The locks that have been held for the longest time, in that order.
+    /// The longest-held locks, oldest first.
     longest: Vec<LockStatus>,
-    /// The oldest first.
+    /// The in-doubt keys, oldest first.
     doubts: Vec<Doubt>,
     /// Sorted by key.
     jobs: Vec<JobStatus>,
 }
 
-/// Prints the overview. The exit code is [`NEGATIVE`] if something needs a person.
+/// Prints the overview. The exit code is [`NEGATIVE`] if something needs an operator's attention.
 pub(crate) async fn status(target: &Target) -> Outcome {
     let overview = Overview::read(&target.locks).await?;
     let text = || text::overview(target, &overview);
@@ -54,7 +54,7 @@ impl Overview {
             }
         };
 
-        // On Redis, listings that begin together share one scan.
+        // Run the listings concurrently, so that they share a single scan on Redis.
         let ((doubts, jobs), possible_runs) = tokio::join!(records, overview.count_locks(locks));
         overview.doubts = doubts?;
         overview.jobs = jobs?;
@@ -67,7 +67,7 @@ impl Overview {
         Ok(overview)
     }
 
-    /// Counts the locks, except those that may belong to the run of a job. Returns those.
+    /// Counts the held locks. Locks that may belong to a job's run are returned instead of counted.
     async fn count_locks(&mut self, locks: &LockManager) -> Result<Vec<LockStatus>, LockError> {
         let mut possible_runs = Vec::new();
         let mut list = locks.list("");
@@ -81,12 +81,12 @@ impl Overview {
         Ok(possible_runs)
     }
 
-    /// Counts a lock. The list may be huge, so only the longest holds are kept.
+    /// Counts a lock. The list may be huge, so only the longest-held locks are kept.
     fn count(&mut self, lock: LockStatus) {
         self.held += 1;
         self.contended += usize::from(!lock.waiters.is_empty());
 
-        // A lock whose holder hasn't stored its time comes last.
+        // Sort a lock last if its holder didn't store the acquisition time.
         let order = |lock: &LockStatus| (held_since(lock).is_none(), held_since(lock));
         let place = self
             .longest
@@ -95,7 +95,7 @@ impl Overview {
         self.longest.truncate(LONGEST_HOLDS);
     }
 
-    /// Returns whether a run holds `key` beside its job's own key.
+    /// Returns whether `key` is the extra lock that a run holds in addition to its job's key.
     fn is_lock_of_run(&self, key: &str) -> bool {
         job_of_run(key).is_some_and(|job| {
             let find = |known: &JobStatus| known.key.as_str().cmp(job);
@@ -103,7 +103,7 @@ impl Overview {
         })
     }
 
-    /// Returns each key that needs a person, with the kind of its problem.
+    /// Returns each key that needs an operator's attention, with the kind of its problem.
     fn problems(&self) -> impl Iterator<Item = (&str, &'static str)> {
         let doubts = self.doubts.iter().map(|doubt| (&*doubt.key, "in doubt"));
         let jobs = self
@@ -141,7 +141,7 @@ fn job_of_run(key: &str) -> Option<&str> {
     is_time.then_some(job)
 }
 
-/// Returns when the oldest holder of a lock has acquired it.
+/// Returns when the oldest holder of a lock acquired it.
 fn held_since(lock: &LockStatus) -> Option<SystemTime> {
     lock.holders.iter().filter_map(|holder| holder.since).min()
 }

@@ -19,7 +19,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Returns the store's own description, which has no secret.
+    /// Returns the store's own description, which contains no secrets.
     fn store(&self) -> String {
         format!("{:?}", self.locks.store())
     }
@@ -42,8 +42,8 @@ impl Target {
         self.output.print(|| json!([]), || text + "\n").map(|()| 0)
     }
 
-    /// Returns the sentence for an empty list. A wrong store or prefix gives the same list, so it
-    /// names both.
+    /// Returns the message for an empty list. It names the store and the prefix, because a mistake
+    /// in either would also produce an empty list.
     fn empty_list(&self, what: &str, key_prefix: &str) -> String {
         if key_prefix.is_empty() {
             return format!("no {what} in {self}");

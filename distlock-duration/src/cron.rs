@@ -100,9 +100,10 @@ fn nickname(name: &str) -> Result<Expression, &'static str> {
 /// In a crontab, a date must match either the day or the weekday. If either field starts with `*`,
 /// the date must match both.
 ///
-/// Other schedulers apply that rule only to `*` and `*/1`. A step that spans the whole field, as in
-/// `1-7 * */7`, has no purpose other than to invoke the crontab rule. Only the steps in between are
-/// ambiguous, and they are interpreted as "or", with a warning.
+/// Other schedulers require both to match only for `*` and `*/1`. We also require both if a step
+/// spans the whole field, as in `1-7 * */7`, because its only purpose is to invoke the crontab
+/// rule. Step sizes between those extremes are ambiguous, so they are interpreted as "or", with a
+/// warning.
 fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
     let [.., day, _, weekday] = fields;
     let steps = [(step_of_star(day), 31), (step_of_star(weekday), 7)];
@@ -133,7 +134,8 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
                 .to_owned(),
         )
     } else {
-        // A long step in the day or weekday is intended if it is what makes a date match both.
+        // Don't warn about a long step in the day or weekday if its purpose is to require that both
+        // fields match.
         let asks_for_both = |name| {
             needs_both
                 && steps.iter().all(|(step, _)| *step != Some(1))
@@ -192,8 +194,8 @@ fn read(text: &str, date_match: DateMatch) -> Option<Cron> {
         .year(Year::Disallowed)
         .sloppy_ranges(true);
 
-    // As in cronie, only a minute or an hour that begins with `*` follows real time when the
-    // clocks change. croner's own rule would also count `2-10/4`.
+    // As in cronie, a job follows elapsed time across a clock change only if its minute or hour
+    // begins with `*`. `croner`'s own rule would also treat `2-10/4` as a wildcard.
     let mut minute_and_hour = text.split(' ').skip(1).take(2);
     let has_wildcard = text.starts_with('@') || minute_and_hour.any(|field| field.starts_with('*'));
     let rule = if has_wildcard {

@@ -43,8 +43,8 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Returns whether `text` is just `1y` or `12months`. humantime treats these as a few hours longer
-/// than 365 days, which is the limit for most options.
+/// Returns whether `text` is just `1y` or `12months`. We treat these as exactly 365 days, because
+/// `humantime`'s year is a few hours longer and would exceed the limit for most options.
 fn is_one_year(text: &str) -> bool {
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(0));
     let unit = unit.trim_start().to_ascii_lowercase();
@@ -59,7 +59,7 @@ pub(crate) fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
-/// Completes `1h30` to `1h30m`, with the next smaller unit.
+/// Adds the next smaller unit to a trailing number, so that `1h30` becomes `1h30m`.
 fn with_last_unit(text: &str) -> Option<String> {
     let before = text.trim_end_matches(|c: char| c.is_ascii_digit());
     let unit = match before.trim_end().chars().next_back()? {
@@ -120,7 +120,7 @@ fn iso_part(part: &str, units: &str) -> Result<Duration, String> {
     }))
 }
 
-/// Splits `1h 30m` into `1h ` and `30m`. The empty text is one term.
+/// Splits `1h 30m` into `1h ` and `30m`. An empty string produces one empty term.
 fn terms(mut text: &str) -> Vec<&str> {
     let mut terms = Vec::new();
     loop {
@@ -159,7 +159,8 @@ fn term(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Adds the terms. humantime can do that, too, but panics if the sum is exactly 2^64 seconds.
+/// Adds up the terms. We don't let `humantime` do this, because it panics if the sum is exactly
+/// 2^64 seconds.
 fn sum(mut terms: impl Iterator<Item = Result<Duration, String>>) -> Result<Duration, String> {
     terms.try_fold(Duration::ZERO, |sum, term| {
         sum.checked_add(term?)

@@ -20,8 +20,8 @@ pub(crate) struct Lower {
     pub(crate) args: TokenStream,
 }
 
-/// Expands an attribute. After an error the item is emitted, too, so that its callers get no
-/// follow-up errors.
+/// Expands an attribute. If there is an error, the item is still emitted, so that calls to it don't
+/// cause more errors.
 pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> TokenStream {
     let failed =
         |error: syn::Error, item| error.into_compile_error().into_iter().chain(item).collect();
@@ -32,13 +32,14 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
     let lower = take_locks(&mut function);
 
     if editor::is_rust_analyzer() {
-        // The lower attributes stay on the item there, so each reports its own errors.
+        // In rust-analyzer, the lower attributes stay on the item and report their own errors, so
+        // check only this attribute.
         let error = check_all(kind, args.clone(), Vec::new(), &function).err();
         return editor::expand(editor::Attribute::Lock(kind), args, &item, error);
     }
 
-    // The lower attributes are checked here. Left on the item, they would report their errors
-    // again.
+    // After an error, emit the item without the lower attributes. They are checked here, so leaving
+    // them in place would report their errors twice.
     let kept = if lower.is_empty() {
         item.clone()
     } else {
@@ -85,14 +86,16 @@ fn kind_of(attr: &Attribute) -> Option<Kind> {
         return Some(Kind::Lock);
     }
 
-    // The crate `cached` has a `#[once]`, too. That one takes no key.
+    // The `cached` crate also has a `#[once]`, but it takes no key. Only treat `#[once]` as ours if
+    // it has a key.
     let is_key = |token| matches!(token, TokenTree::Ident(it) if it == "key" || it == "keys");
     let has_key = arguments(attr).into_iter().any(is_key);
     (is_called(attr, Kind::Once.name()) && has_key).then_some(Kind::Once)
 }
 
-/// Generates a use of each lower attribute of another kind than `top`. The compiler never sees
-/// those attributes, and would report their imports as unused.
+/// Generates a `use` statement for each lower attribute whose kind differs from `top`. We remove
+/// those attributes before the compiler sees them, so it would otherwise report their imports as
+/// unused.
 fn use_imports(lower: &[Lower], top: Kind) -> TokenStream {
     let others = lower.iter().filter(|lower| lower.kind != top);
     let names = others.filter_map(|lower| lower.path.get_ident());

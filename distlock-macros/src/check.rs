@@ -50,7 +50,7 @@ const OPTIONS: &[&str] = &[
 /// The validated arguments of one attribute.
 pub(crate) struct Spec {
     pub(crate) kind: Kind,
-    /// The path of the crate `distlock`.
+    /// The path of the `distlock` crate.
     pub(crate) krate: Path,
     pub(crate) keys: Keys,
     pub(crate) manager: Option<Expr>,
@@ -67,12 +67,13 @@ pub(crate) struct Spec {
     /// The parameters that are left out of the fingerprint on purpose.
     pub(crate) skipped: Vec<Ident>,
     pub(crate) at_most_once: Option<AtMostOnce>,
-    /// The token `on_drop`, if its value is `finish`. Errors about it are reported there.
+    /// The `on_drop` token of `on_drop = finish`, if present. Errors about the option point to it.
     pub(crate) finish_on_drop: Option<Ident>,
-    /// Whether the function borrows, and so needs a future around it that finishes after a drop.
+    /// Whether the function borrows, and therefore relies on an enclosing future to finish the call
+    /// if its caller is dropped.
     pub(crate) relies_on_caller: bool,
-    /// The specs of further lock attributes below this one, outermost first. Only the top spec has
-    /// any.
+    /// The specs of any other lock attributes below this one, outermost first. Only the top spec
+    /// has any.
     pub(crate) lower: Vec<Spec>,
 }
 
@@ -117,7 +118,7 @@ impl Spec {
     }
 }
 
-/// Validates the arguments of one attribute. The error combines all that were found.
+/// Validates the arguments of one attribute, and returns all errors together.
 pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Result<Spec> {
     // This comes first, so that `key::check` doesn't also report the key as missing.
     name_in_place_of_key(&mut args);
@@ -177,7 +178,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
 }
 
 /// Rejects the options that conflict with a shared lock. A conflict is reported even if a value is
-/// invalid, too, so that the user sees both errors at once.
+/// also invalid, so that the user sees both errors at once.
 fn sharing(args: &mut Args) {
     let mode = args.value("mode");
     if mode.is_some() {
@@ -207,7 +208,8 @@ fn is_idempotent(options: &[(Ident, Value)]) -> bool {
     options.iter().any(|(name, _)| name == "idempotent")
 }
 
-/// Checks the arguments that need a saved result, and the Cargo feature for it.
+/// Checks that the `idempotent` argument has its Cargo feature enabled, and that `name`,
+/// `fingerprint` and `skip` are only used together with `idempotent`.
 fn saving(args: &mut Args) {
     if !cfg!(feature = "idempotent") {
         args.reject(
@@ -230,7 +232,8 @@ fn saving(args: &mut Args) {
     }
 }
 
-/// Reports `name` without a key as one error, because other libraries call the key `name`.
+/// Suggests `key` if the user wrote `name` and no key, because other libraries call the key `name`.
+/// Suppresses the other errors that this mistake would cause.
 fn name_in_place_of_key(args: &mut Args) {
     if args.name("name").is_some() && !args.is_present("key") && !args.is_present("keys") {
         args.reject(
@@ -327,7 +330,8 @@ pub(crate) fn binding(args: &mut Args, name: &str, function: &Function) -> Optio
     None
 }
 
-/// Rejects a return type such as `JoinHandle`, whose work would go on after the release.
+/// Rejects a return type such as `JoinHandle`, whose work would continue after the lock is
+/// released.
 pub(crate) fn returned(function: &Function, errors: &mut Errors) {
     if let Some(work) = returning::output(&function.sig).and_then(types::unfinished_work) {
         let message = format!(
@@ -357,7 +361,8 @@ pub(crate) fn bindings<'a>(
     }
 }
 
-/// Returns whether `ident` can name a variable, unlike the keywords that parse as a path.
+/// Returns whether `ident` is a valid variable name. Keywords such as `self` also parse as a path,
+/// so they have to be excluded here.
 fn is_name(ident: &Ident) -> bool {
     ["self", "Self", "super", "crate"]
         .iter()

@@ -37,8 +37,10 @@ pub(crate) enum Attribute {
     Scheduled,
 }
 
-/// Returns whether rust-analyzer has loaded this macro. A macro can't read `cfg(rust_analyzer)`,
-/// and code under that condition would cost time in every build.
+/// Returns whether this macro is running in rust-analyzer.
+///
+/// We check the executable's name because a macro can't read `cfg(rust_analyzer)`, and emitting
+/// extra code behind that `cfg` would slow down every build.
 pub(crate) fn is_rust_analyzer() -> bool {
     static IS_RUST_ANALYZER: LazyLock<bool> = LazyLock::new(|| {
         let program = std::env::current_exe().unwrap_or_default();
@@ -102,7 +104,7 @@ pub(crate) fn expand(
     quote!(#function #error)
 }
 
-/// Generates the code in which the arguments' names are completed.
+/// Generates the code that lets rust-analyzer complete argument names.
 fn names(attribute: Attribute, arguments: &[Argument]) -> TokenStream {
     let (mut offered, page): (Vec<_>, _) = match attribute {
         Attribute::Lock(_) => (LOCK.all().collect(), LOCK_PAGE),
@@ -142,7 +144,7 @@ fn hidden_patterns(function: &Function) -> TokenStream {
     bindings.collect()
 }
 
-/// Generates the code in which an argument's value is completed.
+/// Generates the code that lets rust-analyzer complete an argument's value.
 fn value(
     attribute: Attribute,
     argument: &Argument,
@@ -192,14 +194,15 @@ fn definite(value: &TokenStream, output: &TokenStream) -> TokenStream {
     }
 }
 
-/// Returns the elements of `[a, b]`. Those of `keys` may have different types, unlike an array's.
+/// Returns the elements of `[a, b]` without the brackets. The elements of `keys` may have different
+/// types, so they can't be emitted as an array.
 fn list_elements(value: &TokenStream) -> Option<TokenStream> {
     let list: Group = syn::parse2(value.clone()).ok()?;
     let is_repetition = syn::parse2::<syn::ExprRepeat>(value.clone()).is_ok();
     (list.delimiter() == Delimiter::Bracket && !is_repetition).then(|| list.stream())
 }
 
-/// Generates an expression that has any type, and doesn't make the code after it unreachable.
+/// Generates an expression that type-checks as any type, without making later code unreachable.
 fn any_value() -> TokenStream {
     quote_mixed!(::core::option::Option::None.unwrap())
 }

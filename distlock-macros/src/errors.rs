@@ -14,8 +14,8 @@ impl Errors {
         self.push(Error::new_spanned(tokens, message.as_ref()));
     }
 
-    /// Adds an error at the whole attribute, for something that has no tokens because it is
-    /// missing.
+    /// Adds an error about something that is missing. There are no tokens to point to, so the error
+    /// spans the whole attribute.
     pub(crate) fn missing(&mut self, message: impl AsRef<str>) {
         self.push(Error::new(Span::call_site(), message.as_ref()));
     }

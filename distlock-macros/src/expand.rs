@@ -60,13 +60,14 @@ use crate::syntax::types;
 //
 /// Generates the locked function.
 ///
-/// A function that returns its future doesn't await: see [`begin`]. A blocking one calls
-/// `run_blocking`, with `synchronous(move || { .. })` in place of the async block.
+/// If the function returns a future, the generated code doesn't await the call (see [`begin`]). A
+/// blocking function calls `run_blocking`, with `synchronous(move || { .. })` in place of the async
+/// block.
 ///
-/// Generated variables begin with `__distlock_`. Hygiene alone wouldn't do, because a pattern still
-/// resolves to a unit struct or a constant of the same name.
+/// Generated variables begin with `__distlock_`. Hygiene alone isn't enough, because a pattern
+/// still resolves to a unit struct or a constant of the same name.
 pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream) -> TokenStream {
-    // These need the user's patterns, which `neighbours::params` may replace with names.
+    // Inspect the user's patterns first, because `neighbours::params` may replace them with names.
     let used = spec.used(&function);
     let on_drop = detach::requested(spec);
     let warnings = warnings::of_function(&function, spec);
@@ -97,7 +98,8 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
 
     inner = with_results(inner, &function, spec, &mut leases);
 
-    // The gates are inside all locks, so a failed acquisition leaves no key in doubt.
+    // Run the gates only after all locks are acquired, so that a failed acquisition can't leave a
+    // key in doubt.
     inner = with_gates(inner, &function, &seen, spec, &mut leases);
 
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
@@ -134,11 +136,11 @@ struct Layer<'a> {
     spec: &'a Spec,
     /// The attribute's position, counted from the top.
     index: usize,
-    /// The variables that need a `LeaseSource` from its call.
+    /// The variables that need a `LeaseSource` from this attribute's call.
     leases: &'a [Ident],
-    /// Whether the function has further attributes.
+    /// Whether the function has more than one lock attribute.
     is_stacked: bool,
-    /// Whether the call may go on in a task of its own.
+    /// Whether the call may continue in its own task after it is dropped.
     may_detach: bool,
 }
 
@@ -148,8 +150,11 @@ struct Layer<'a> {
 // Output:
 //     __distlock_result0.saving(BODY, Returned::<Result<Receipt, PayError>>::new().saving())
 //
-/// Makes each idempotent attribute above another one save what the body returns. Its own call
-/// would see only the lower call's output, which is an error if the lower lock was lost.
+/// Passes the body's result directly to each idempotent attribute that has another lock attribute
+/// below it.
+///
+/// Otherwise, the upper attribute could only save the lower call's output, which is an error if the
+/// lower lock was lost.
 fn with_results(
     mut body: TokenStream,
     function: &Function,
@@ -202,7 +207,8 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
         return None;
     };
 
-    // An `impl Trait` can't be named. If it is a future, the function isn't `blocking`.
+    // Skip types that contain `impl Trait`, because the check can't name them. A function that
+    // returns `impl Future` isn't `blocking` anyway.
     let is_named = matches!(**ty, Type::Path(_) | Type::Group(_))
         && returned(function)?.to_token_stream().to_string() == ty.to_token_stream().to_string();
 
@@ -225,7 +231,7 @@ fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
 //     let (__distlock_started, __distlock_start) = Started::pair();
 //     finish_on_drop(__distlock_started, run(..))
 //
-/// Wraps `run` so that it goes on in a task if it is dropped after the body has started.
+/// Wraps `run` so that it continues in its own task if it is dropped after the body has started.
 fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> TokenStream {
     let Some(on_drop) = on_drop else { return run };
 
@@ -237,11 +243,11 @@ fn finish_on_drop(run: TokenStream, on_drop: Option<&Ident>, krate: &Path) -> To
     }
 }
 
-/// Wraps `code` in the function's original braces. Their span makes the block count as the user's
-/// code, whatever is inside, so the user's lints apply to it.
+/// Wraps `code` in the function's original braces. Their span makes the compiler treat the block as
+/// the user's code, regardless of its contents, so the user's lints apply to it.
 ///
-/// The closure or async block around the user's code needs them, too. Coverage counts only the code
-/// that is located between its braces.
+/// The closure or async block around the user's code also needs these braces, because coverage
+/// tools only count code whose location is between the enclosing braces.
 pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
     let mut block = TokenStream::new();
     function
@@ -252,8 +258,8 @@ pub(crate) fn braces(function: &Function, code: TokenStream) -> TokenStream {
 
 /// Returns the `LeaseSource` variables from which the body gets its lease and its fencing token.
 ///
-/// For a function that returns its future, this also binds both inside the body's async blocks. For
-/// any other, [`block`] binds them.
+/// If the function returns a future, this also binds the lease and the token inside the body's
+/// async blocks. Otherwise, [`block`] binds them.
 fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     let lease = spec.lease.as_ref();
     let token = spec.fencing_token.as_ref();
@@ -283,8 +289,8 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     sources
 }
 
-/// Returns the `LeaseSource` variable for the user's variable `name`. It can't be `name` itself,
-/// which may begin with `_` to mark it as unused.
+/// Returns the `LeaseSource` variable for the user's variable `name`. We can't reuse `name`,
+/// because it may be marked as unused with a leading `_`.
 fn source(name: &Ident) -> Ident {
     format_ident!("__distlock_{}", name.unraw(), span = Span::mixed_site())
 }
@@ -347,7 +353,7 @@ fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStre
         or_else
     };
 
-    // Report an unsatisfied bound of the closure at the closure.
+    // Use the closure's span, so that errors about its trait bounds point to the closure.
     let place = Span::mixed_site().located_at(or_else.span());
     let asking = call::private(&spec.krate, place);
     let paired = if spec.at_most_once.is_some() {
@@ -381,11 +387,12 @@ pub(crate) fn returned(function: &Function) -> Option<Type> {
     Some(ty)
 }
 
-/// Returns the span of the return type, at which an unsatisfied bound of the runtime is reported.
+/// Returns the span of the return type, where the compiler should report an error if the runtime's
+/// trait bounds aren't satisfied.
 pub(crate) fn output_span(function: &Function) -> Span {
     let span = match returning::output(&function.sig) {
-        // On stable Rust, the span of several tokens is that of the first. The last segment of a
-        // path says more.
+        // On stable Rust, a path's span covers only its first token. Point to the last segment
+        // instead, which is more informative.
         Some(Type::Path(ty)) => ty
             .path
             .segments
@@ -399,8 +406,8 @@ pub(crate) fn output_span(function: &Function) -> Span {
 
 /// Generates the body as a future that owns the parameters and has the declared type.
 ///
-/// The user's braces stay around the user's code. Their edition decides when the temporaries of the
-/// tail expression are dropped, which must be before the parameters are.
+/// The user's code stays in its original braces, because their edition determines when the tail
+/// expression's temporaries are dropped. That must happen before the parameters are dropped.
 fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) -> TokenStream {
     let Function { sig, body, .. } = function;
     let moves = params::move_all(sig, params, used);
@@ -419,8 +426,9 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
     });
 
     let block = braces(function, two_statements(body));
-    // The middle braces have our edition, which drops the remaining temporaries of the tail
-    // expression before the parameters, as every edition does in the plain function.
+    // Add a pair of braces with this crate's edition, so that any remaining temporaries of the tail
+    // expression are dropped before the parameters. A plain function drops them in that order in
+    // every edition.
     let block = quote_mixed!({ #declared #(#leases)* #moves #block });
     let block = braces(function, block);
 
@@ -436,10 +444,11 @@ fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
     quote_mixed!(#krate::__private::synchronous(move || #block))
 }
 
-/// Prefixes the body with an empty statement. Around a lone expression, the compiler would warn of
-/// unnecessary braces.
+/// Prefixes the body with an empty statement, so that the compiler doesn't warn about unnecessary
+/// braces if the body is a single expression.
 pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
-    // If the body begins with a redundant `;`, ours would hide the compiler's warning about it.
+    // Don't add a `;` if the body already starts with one, because that would hide the compiler's
+    // warning about the user's redundant `;`.
     let first = body.clone().into_iter().next();
     let starts_empty = matches!(first, Some(TokenTree::Punct(punct)) if punct.as_char() == ';');
     let empty = (!starts_empty).then(|| quote_mixed!(;));
@@ -457,12 +466,12 @@ pub(crate) fn two_statements(body: &TokenStream) -> TokenStream {
 //     }})
 //
 /// Generates the body of a function that returns its future. The body runs when the function is
-/// called, as in the plain function. It is a closure, because a `return` in it would otherwise
-/// bypass the lock.
+/// called, as in the plain function. We wrap the body in a closure, because a `return` would
+/// otherwise bypass the lock.
 ///
-/// `#[track_caller]` doesn't reach into a closure. So with that attribute, and if the future needs
-/// no coercion to a boxed type, the body is a block. A `return` in it then has another type than
-/// our future, which is a compile error.
+/// `#[track_caller]` has no effect inside a closure, so a function with that attribute uses a block
+/// instead, unless its future must be coerced to a boxed type. A `return` in that block fails to
+/// compile, because its type differs from our future's.
 fn begin(
     function: &Function,
     params: &[Param],
@@ -508,7 +517,8 @@ fn begin(
 pub(crate) fn return_type_hint(output: Option<&Type>, krate: &Path) -> TokenStream {
     let ty = match output {
         None => quote!(()),
-        // `!` can't be a type argument on stable Rust, and nothing is coerced to it.
+        // `!` can't be a type argument on stable Rust. It needs no hint, because nothing coerces to
+        // `!`.
         Some(Type::Never(_)) => return TokenStream::new(),
         Some(ty) => {
             let mut ty = ty.clone();

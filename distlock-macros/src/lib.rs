@@ -34,8 +34,8 @@ mod kind;
 use crate::attribute::attribute;
 use crate::kind::Kind;
 
-// `tests/documents.rs` runs the examples of this page. As doc tests of this crate, they would need
-// another build of the runtime.
+// Hide this page from doc tests, which would need another build of the runtime.
+// `tests/documents.rs` runs its examples instead.
 #[cfg_attr(not(doctest), doc = include_str!("attribute.md"))]
 #[proc_macro_attribute]
 pub fn distributed_lock(

@@ -37,8 +37,8 @@ enum Times {
     },
 }
 
-/// Expands `#[scheduled]`. After an error the item is emitted, too, so that its callers get no
-/// follow-up errors.
+/// Expands `#[scheduled]`. If there is an error, the item is still emitted, so that calls to it
+/// don't cause more errors.
 pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     let checked = checked(args.clone(), item.clone());
     if editor::is_rust_analyzer() {
@@ -48,7 +48,8 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
     match checked {
         Ok((function, spec, schedule)) => {
             let krate = &spec.krate;
-            // Around our expansion, `#[instrument]` would make one span for all runs.
+            // Expand `#[instrument]` first if possible. If it wrapped our output, all runs would
+            // share one span.
             let ours = quote!(#krate::scheduled);
             let reordered = neighbours::reordered(item, ours, args, |function, _| {
                 expand::runs_can_move_self(function)
@@ -61,7 +62,8 @@ pub(crate) fn attribute(args: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Parses and validates the function and the arguments.
 fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec, Schedule)> {
-    // In an editor, the body may not parse while it is being typed. `Function` accepts any body.
+    // Ignore a parse error here, because the user may still be typing the body in an editor.
+    // `Function` accepts any body.
     if let Ok(ItemFn { sig, .. }) = syn::parse2(item.clone()) {
         signature(&sig)?;
     }
@@ -119,7 +121,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
         &mut errors,
     );
 
-    // A part is `None` only after an error, so this is a fallback that avoids a panic.
+    // `spec` and `schedule` are only `None` if an error was already reported. This fallback just
+    // avoids a panic.
     let incomplete = || {
         Error::new(
             Span::call_site(),
@@ -161,7 +164,8 @@ fn signature(sig: &Signature) -> syn::Result<()> {
 }
 
 fn schedule(args: &mut Args, function: &Function) -> Option<Schedule> {
-    // These come before `times`, whose error returns early, so that their errors are reported, too.
+    // Check these arguments first, so that their errors are reported even if `times` fails and we
+    // return early.
     let options = options::check(args, &["start_within", "attempts"]);
     let due = check::binding(args, "due", function);
 

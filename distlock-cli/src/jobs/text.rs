@@ -78,7 +78,7 @@ fn history_row(run: &JobRunStatus) -> [String; 5] {
     ]
 }
 
-/// Returns the word for what is wrong with a job. Scripts find it in the JSON.
+/// Returns a one-word name for the job's problem. Scripts read this name from the JSON output.
 pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
     job.problem.map(|problem| match problem {
         JobProblem::Hanging => "hangs",
@@ -88,7 +88,7 @@ pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
     })
 }
 
-/// Returns the job's problem, its pause and its open runs, or `idle`.
+/// Describes the job's problem, pause and unfinished runs, or returns `idle` if there are none.
 pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
         problem(job).map(str::to_uppercase),
@@ -125,7 +125,7 @@ fn will_be_retried(job: &JobStatus) -> bool {
     is_idle && job.last_error.is_some()
 }
 
-/// Returns whether the last run waits for a replica to repeat it.
+/// Returns whether the last run was interrupted and is waiting for a replica to repeat it.
 fn is_interrupted(job: &JobStatus) -> bool {
     let last = job.history.first().map(|run| run.outcome);
     job.running.is_none() && last == Some(JobOutcome::Interrupted)
@@ -142,7 +142,8 @@ pub(super) fn progress(run: &JobRunStatus) -> String {
     format!("running for {time} on {}", or_unknown(run.owner.clone()))
 }
 
-/// Returns the end of a sentence whose subject is a run that has left the queue.
+/// Describes what happened to a run that is no longer queued. The result completes a sentence that
+/// starts with "the run".
 pub(super) fn predicate(run: &JobRunStatus) -> String {
     let owner = or_unknown(run.owner.clone());
     let time = or_unknown(run.duration.map(brief));

@@ -9,15 +9,15 @@ use crate::output::brief;
 use crate::quoting::quoted;
 use crate::target::Target;
 
-/// Deletes the saved result, the doubt or the job of a key, and prints what it has deleted.
+/// Deletes a key's saved result, in-doubt attempt or job, and prints what was deleted.
 pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let Target { locks, output, .. } = target;
     let key = &what.key;
     let doubt = match locks.doubt(key).await {
         Ok(doubt) => doubt,
         Err(error) if what.in_doubt => return Err(error.into()),
-        // The store may not save results, or may hide marks from this user. `forget` reports any
-        // error that matters.
+        // Ignore the error, because the store may not save results or may hide marks from this
+        // user. `locks.forget` below reports any error that matters.
         Err(_) => None,
     };
 
@@ -85,8 +85,10 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
-/// Clears the in-doubt attempt that was `seen`, even if its `settle` hasn't passed. Fails if the
-/// key is held, even if it isn't in doubt, because its holder may leave it in doubt.
+/// Clears the in-doubt attempt `seen`, even if its `settle` time hasn't passed.
+///
+/// Fails if the lock is held. This applies even to a key that isn't in doubt yet, because the
+/// holder may still leave it in doubt.
 async fn forget_if_unchanged(
     locks: &LockManager,
     key: &str,
@@ -94,7 +96,7 @@ async fn forget_if_unchanged(
 ) -> Result<bool, LockError> {
     let attempt = |doubt: &Doubt| (doubt.token.clone(), doubt.since);
 
-    // Under the lock, no call can save a result between the check and the deletion.
+    // Hold the lock, so that no call can save a result between the check and the deletion.
     let forget = async {
         let found = locks.doubt(key).await?;
         let is_unchanged = seen.is_some() && seen.map(attempt) == found.as_ref().map(attempt);
@@ -103,7 +105,7 @@ async fn forget_if_unchanged(
     locks.lock(key).run(forget).await
 }
 
-/// Turns the refusal before the end of `settle` into advice for the command line.
+/// Adds command-line advice to the error that is returned if the `settle` time hasn't passed yet.
 fn explain(error: LockError) -> Failure {
     let LockError::InDoubt {
         key,

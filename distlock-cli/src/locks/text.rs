@@ -66,7 +66,7 @@ pub(super) fn doubt(doubt: &Doubt) -> String {
     format!("\n{advice}\n{}", attempt(doubt))
 }
 
-/// Describes the attempt that has left a key in doubt.
+/// Describes the attempt that left a key in doubt.
 pub(super) fn attempt(doubt: &Doubt) -> String {
     let table = doubts(std::slice::from_ref(doubt));
     let error = doubt
@@ -81,7 +81,7 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
 }
 
 /// Returns the main section of `show`. `record` is the saved result, if it is to be printed.
-/// `place` ends the first sentence.
+/// `place` is appended to the first sentence.
 pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> String {
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(

@@ -39,8 +39,8 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Returns whether the process has the same standard output or error as this one, other than
-    /// `/dev/null`. A daemon closes or redirects both.
+    /// Returns whether the process shares our standard output or standard error, ignoring
+    /// `/dev/null`. A daemon closes or redirects both streams.
     pub(super) fn shares_output(&self) -> bool {
         let target = |process: &dyn Display, stream| {
             fs::read_link(format!("/proc/{process}/fd/{stream}")).ok()
@@ -59,19 +59,21 @@ pub(super) struct Descendants {
     /// Processes that the walk skips, with their subtrees: those that existed before `adopt`, and
     /// the witness.
     excluded: Vec<Pid>,
-    /// Whether this process becomes the parent of orphans. Only Linux has that, and QEMU's user
-    /// mode refuses it.
+    /// Whether this process adopts orphaned descendants. Only Linux supports this, and QEMU's user
+    /// mode rejects the request.
     pub(super) is_subreaper: bool,
-    /// The processes that were last signalled, if there is no subreaper. They are further roots of
-    /// the walk, because a process leaves the tree if the same signal kills its parent.
+    /// The most recently signalled processes, if this process isn't a subreaper. The walk also
+    /// starts from each of them, because a process drops out of our tree if the signal kills its
+    /// parent.
     signalled: RefCell<Vec<Pid>>,
-    /// The thread that prints the warning. A write to a full pipe must not delay the killing.
+    /// The thread that prints the warning, so that a write to a full pipe can't delay killing the
+    /// work.
     warning: OnceCell<io::Result<JoinHandle<()>>>,
 }
 
 impl Descendants {
-    /// Makes this process a child subreaper, so that a double fork hides no descendant. Descendants
-    /// that exist already are excluded.
+    /// Makes this process a child subreaper, so that a double fork can't hide a descendant.
+    /// Descendants that exist already are excluded.
     pub(super) fn adopt() -> Descendants {
         let mut descendants = Descendants::default();
         #[cfg(target_os = "linux")]
@@ -93,9 +95,9 @@ impl Descendants {
 
     /// Lists the descendants. Warns and returns `None` if the process table can't be read.
     ///
-    /// Parents come first, so a script is killed before it can react to the death of its child. A
-    /// child is listed until it is reaped, so a concurrent fork may be missed, but never makes the
-    /// list empty.
+    /// Parents come first, so a script is killed before it can react to the death of its child. The
+    /// list may miss a process that is forked during the walk. However, that can't leave the list
+    /// empty, because a child is listed until it is reaped.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
         let listed = self.walk();
         if let Err(error) = &listed {
@@ -154,7 +156,8 @@ impl Descendants {
             return has_child(WaitId::All);
         };
         if all.is_empty() {
-            // A child that isn't listed was missed, unless it may be an excluded one.
+            // If the kernel still reports a child, the walk missed it. We can only conclude this if
+            // none of the excluded processes is still our child.
             return has_child(WaitId::All)
                 && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
@@ -201,14 +204,15 @@ pub(super) fn reap(wanted: Pid) -> Option<i32> {
     found
 }
 
-/// Reads the whole process table. That is slow on a busy machine, so this returns `None` if
-/// [`children_of`] works.
+/// Reads the whole process table, or returns `None` if [`children_of`] can be used instead. Reading
+/// the whole table is slow on a busy machine.
 fn table() -> io::Result<Option<Vec<Process>>> {
     if cfg!(not(target_os = "linux")) {
         return from_ps().map(Some);
     }
 
-    // The `/proc` of another PID namespace shows other processes under the same pids.
+    // Reject a `/proc` from another PID namespace, where the same pids refer to different
+    // processes.
     if fs::read_link("/proc/self")? != Path::new(&std::process::id().to_string()) {
         return Err(io::Error::other("`/proc` belongs to another PID namespace"));
     }
@@ -229,8 +233,8 @@ fn children_of(parent: Pid) -> io::Result<Vec<Process>> {
         let ids = if_visible(fs::read_to_string(thread.path().join("children")))?;
         children.extend(ids.split_whitespace().filter_map(|id| {
             let id = Pid::from_raw(id.parse().ok()?)?;
-            // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this
-            // PID namespace.
+            // SAFETY: `getpgid` only returns a number. We use libc because the result is 0 for a
+            // group outside this PID namespace, which rustix can't represent.
             let group = unsafe { libc::getpgid(id.as_raw_pid()) };
             (group >= 0).then_some(Process {
                 id,
@@ -251,7 +255,8 @@ fn from_proc() -> io::Result<Vec<Process>> {
         };
 
         let stat = if_visible(fs::read(format!("/proc/{id}/stat")))?;
-        // The format is `pid (name) state ppid pgrp ..`. The name may contain any bytes, also `) `.
+        // The format is `pid (name) state ppid pgrp ..`. The name may contain any bytes, including
+        // `) `.
         let stat = String::from_utf8_lossy(&stat);
         if let Some((_, fields)) = stat.rsplit_once(") ")
             && let Some((_, ids)) = fields.split_once(' ')
@@ -264,7 +269,7 @@ fn from_proc() -> io::Result<Vec<Process>> {
 }
 
 /// Turns a read from `/proc` into an empty value if the process has exited or is hidden by
-/// `hidepid`. Other errors are kept, because they would leave a gap in the list.
+/// `hidepid`. Other errors are returned, because ignoring them would leave a gap in the list.
 fn if_visible<T: Default>(read: io::Result<T>) -> io::Result<T> {
     match read.as_ref().map_err(io::Error::raw_os_error) {
         Err(Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM)) => Ok(T::default()),

@@ -19,7 +19,7 @@ enum State {
     Off,
     /// The next SIGTERM begins the drain.
     Ready,
-    /// The first SIGTERM has arrived at this time.
+    /// The first SIGTERM arrived at this time.
     Begun(Instant),
 }
 
@@ -47,7 +47,8 @@ impl Drain {
                 }
                 true
             }
-            // `timeout` signals its child and then its process group, so one request arrives twice.
+            // Treat a quick second SIGTERM as a duplicate. `timeout` signals its child and then its
+            // process group, so a single request arrives twice.
             (State::Begun(first), Signal::TERM) => first.elapsed() < SETTLE_TIME,
             (State::Ready, Signal::INT | Signal::QUIT) => {
                 self.0.set(State::Off);

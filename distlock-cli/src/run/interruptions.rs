@@ -23,7 +23,8 @@ pub(super) struct InterruptionLog {
 
 impl InterruptionLog {
     pub(super) fn for_run(run: &Run) -> InterruptionLog {
-        // In a terminal, the shell reports the signal, as it does for `flock`. PID 1 has no shell.
+        // In a terminal, we can leave it to the shell to report the signal, as `flock` does. PID 1
+        // has no parent shell to do that.
         let has_shell = io::stderr().is_terminal() && std::process::id() != 1;
         InterruptionLog {
             has_drain: run.program.drain,

@@ -31,8 +31,8 @@ use crate::arguments::Program;
 use crate::failure::{Failure, LOST, note};
 use crate::output::brief;
 
-/// The maximum time between two rounds. Tokio's timers stop while the machine is suspended, so one
-/// long sleep could overshoot.
+/// The maximum time between two checks of the lease. Tokio's timers stop while the machine is
+/// suspended, so one long sleep could overshoot.
 const TICK: Duration = Duration::from_secs(1);
 
 /// One run of the command under a lease.
@@ -48,7 +48,7 @@ pub(super) struct Job<'a> {
 pub(super) enum Phase {
     /// The supervisor hasn't been started.
     Waiting,
-    /// The supervisor with this pid is running. Signals for the command go there.
+    /// The supervisor with this pid is running. Signals for the command are sent to the supervisor.
     Running(Pid),
     /// The supervisor has exited.
     Ended,
@@ -57,8 +57,8 @@ pub(super) enum Phase {
 /// The outcome of a command that didn't have to be stopped.
 pub(super) struct Exit {
     pub(super) status: ExitStatus,
-    /// The signal that has cut the work short, if any. The exit code then proves neither a success,
-    /// nor that the command had no effect.
+    /// The signal that interrupted the work, if any. After an interruption, the exit code doesn't
+    /// prove that the command succeeded or that it had no effect.
     pub(super) interruption: Option<Interruption>,
 }
 
@@ -69,7 +69,7 @@ enum StopCause {
     Lost,
     /// Renewals are late because this process was paused for this long.
     Suspended(Duration),
-    /// `--max-hold` is over.
+    /// `--max-hold` has elapsed.
     HeldTooLong,
 }
 
@@ -78,13 +78,14 @@ impl Job<'_> {
     ///
     /// Fails if the command can't be started, or had to be stopped.
     pub(super) async fn run(&self, phase: &Cell<Phase>) -> Result<Exit, Failure> {
-        // These come before the spawn: no signal is missed, and if the supervisor is killed, its
-        // orphans become children of this process.
+        // Install the handlers and become a subreaper before spawning the supervisor. That way, we
+        // miss no signals, and inherit the supervisor's children if it is killed.
         let children = signal(SignalKind::child())?;
         let descendants = Descendants::adopt();
         let mut signals = Signals::listen()?;
         if self.program.drain {
-            // The first SIGTERM is no interruption, and the supervisor reports a second one.
+            // Ignore SIGTERM here. The first one doesn't interrupt the command, and the supervisor
+            // reports any later one.
             signals.remove(Signal::TERM);
         }
 
@@ -116,16 +117,17 @@ impl Job<'_> {
         phase.set(Phase::Ended);
 
         let (status, interruption) = match supervisor.report() {
-            // `pkill -f` signals both this process and the command, and the command may exit before
-            // the supervisor learns of the signal. This check misses a signal that another thread
-            // is still handling.
+            // Also check the signals that this process received. `pkill -f` signals both this
+            // process and the command, and the command may exit before the supervisor learns of the
+            // signal. This check misses a signal that another thread is still handling.
             Some(Report::Ended(status)) => (status, signals.into_interruption().await),
             Some(Report::Interrupted(status, interruption)) => (status, Some(interruption)),
             Some(Report::Killed) => {
                 return Err(self.stopped(cause.unwrap_or_else(|| pauses.cause()), "killed"));
             }
             Some(Report::Failed(code, text)) => {
-                // The supervisor fails only before it has started the command, which had no effect.
+                // The supervisor only reports a failure if it never started the command, so the
+                // command can't have had any effect.
                 return Err(Failure::with(code, text).definite());
             }
             // The supervisor died without a report. Kill its orphans before the lock is released.
@@ -159,7 +161,8 @@ impl Job<'_> {
         ];
 
         if let Some(due) = self.due {
-            // The time of a trigger has milliseconds, so that it differs from every other run's.
+            // Include any milliseconds, which distinguish a triggered run's due time from that of
+            // every other run.
             let due = humantime::format_rfc3339_millis(due)
                 .to_string()
                 .replace(".000Z", "Z");
@@ -168,7 +171,7 @@ impl Job<'_> {
         variables
     }
 
-    /// Runs the loop of the module's documentation until the supervisor exits. Returns the
+    /// Runs the loop described in the module documentation until the supervisor exits. Returns the
     /// supervisor's wait status, and the cause if the command was asked to stop.
     async fn watch(
         &self,
@@ -197,13 +200,15 @@ impl Job<'_> {
             if !is_lost {
                 deadline = deadline.max(self.kill_deadline());
             } else if self.lease.lost().await != LostReason::Revoked {
-                // Only a revoked lock is certain to stay ours for the rest of its lease.
+                // Kill the command now, because another process may already hold the lock. Only a
+                // revoked lock is certain to stay ours for the rest of its lease.
                 deadline = Duration::ZERO;
             }
             supervisor.kill_at(deadline.min(end_of_grace));
 
-            // Successful renewals keep more than half of the ttl. With a quarter left they have
-            // failed, and the command needs the rest to shut down. A lost lock has no time left.
+            // While renewals succeed, more than half of the `ttl` remains. Less than a quarter
+            // means that they are failing, and the command needs the remaining time to shut down.
+            // This check also covers a lost lock, whose remaining time is zero.
             let is_late = self.lease.remaining() < ttl / 4;
             if cause.is_none() && (is_late || now() >= end_of_hold) {
                 cause = Some(if is_late {
@@ -214,11 +219,12 @@ impl Job<'_> {
                 end_of_grace = now().saturating_add(kill_after);
                 supervisor.stop();
 
-                // Send the deadline that `end_of_grace` has shortened before sleeping.
+                // `end_of_grace` may have shortened the deadline, so send it again before sleeping.
                 continue;
             }
 
-            // A supervisor that somebody has paused with SIGSTOP couldn't enforce the deadline.
+            // Resume the supervisor in case someone paused it with SIGSTOP, because it can't
+            // enforce the deadline while paused.
             let _ = kill_process(supervisor.id, Signal::CONT);
 
             let hold_left = if cause.is_none() {
@@ -234,10 +240,11 @@ impl Job<'_> {
         }
     }
 
-    /// Returns when the command must be killed if no further renewal succeeds: the end of the
-    /// lease, minus a margin for the killing.
+    /// Returns when the command must be killed if no further renewal succeeds: shortly before the
+    /// lease expires, to leave time for the kill to take effect.
     fn kill_deadline(&self) -> Duration {
-        // The clock is read first, so that a pause in between makes the result earlier.
+        // Read the clock before the remaining time, so that a pause between the two reads can only
+        // make the deadline earlier.
         (now() + self.lease.remaining())
             .saturating_sub((self.program.ttl / 20).min(Duration::from_secs(1)))
     }
@@ -282,7 +289,8 @@ impl PauseDetector {
         }
     }
 
-    /// Returns why the renewals are late: a pause if one has just ended, or else a loss.
+    /// Returns why renewals are late: `Suspended` if this process just resumed from a pause, and
+    /// `Lost` otherwise.
     fn cause(&mut self) -> StopCause {
         self.sample();
         match self.latest {

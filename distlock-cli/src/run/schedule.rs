@@ -34,7 +34,7 @@ use crate::failure::{Failure, Outcome, note};
 /// signal, and decides how much time it needs.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The state that the handling of signals shares with the runs, within one task.
+/// The state shared by the signal handling code and the runs, which all execute in one task.
 struct Replica<'a> {
     program: &'a Program,
     phase: Cell<Phase>,
@@ -74,7 +74,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         shutdown: Notify::new(),
     };
 
-    // `Job` stops the command after a loss. Cancelling its future would skip the wait for that.
+    // Use `OnLost::Finish`, because `Job` stops the command itself if the lock is lost. If its
+    // future were cancelled, we wouldn't wait for the command to exit.
     let request = locks
         .lock(&arguments.key)
         .ttl(arguments.program.ttl)
@@ -88,14 +89,15 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         locks.shutdown(SHUTDOWN_TIMEOUT).await;
     });
     loop {
-        // The signal and the shutdown come first, so that a command that the signal ends counts as
-        // interrupted, and not as failed.
+        // Poll the shutdown and the signals first, so that a run that a signal terminates is
+        // recorded as interrupted rather than failed.
         tokio::select! {
             biased;
             () = &mut shutdown => return Ok(0),
             signal = signals.next() => replica.handle(signal),
             ended = &mut schedule => break ended?,
-            // A run's daemons become children of this process. During a run, `Job` reaps them.
+            // This process inherits a run's daemons, so reap them between runs. During a run, `Job`
+            // reaps them.
             _ = children.recv() => {
                 if !matches!(replica.phase.get(), Phase::Running(_)) {
                     reap(getpid());
@@ -104,8 +106,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         }
     }
 
-    // If the outcome of the last run isn't saved, it will run again. So saving may take up to a
-    // ttl.
+    // Allow up to one `ttl` for saving the last run's outcome, because the run will be repeated if
+    // its outcome isn't saved.
     let saving = tokio::time::timeout(arguments.program.ttl, shutdown);
     if saving.await.is_err() {
         note("timed out while saving the outcome of the last run, so the run may be repeated");
@@ -160,8 +162,8 @@ fn times(arguments: &arguments::Schedule) -> Result<Schedule, LockError> {
     })
 }
 
-/// Returns `"UTC"`. Warns if `CRON_TZ`, `TZ` or the machine has another zone, because a crontab
-/// would use that.
+/// Returns `"UTC"`. Warns if `CRON_TZ`, `TZ` or the machine specifies a different zone, because a
+/// crontab would use that zone.
 fn default_zone<'a>() -> &'a str {
     let variable = |name: &'static str| Some((name, env::var(name).ok()?));
     let machine = machine_zone().map(|zone| ("this machine's time zone", zone));
@@ -184,7 +186,7 @@ fn default_zone<'a>() -> &'a str {
     "UTC"
 }
 
-/// Returns the name of the machine's time zone, if it tells one.
+/// Returns the name of the machine's time zone, if it can be determined.
 fn machine_zone() -> Option<String> {
     match fs::read_link("/etc/localtime") {
         Ok(link) => Some(link.to_str()?.rsplit_once("zoneinfo/")?.1.to_owned()),
@@ -205,7 +207,8 @@ fn is_executable(program: &OsStr) -> bool {
 }
 
 impl Replica<'_> {
-    /// Forwards a signal to a running command, and starts the shutdown if the signal asks for that.
+    /// Forwards a signal to a running command, and starts the shutdown if it is a termination
+    /// signal.
     fn handle(&self, signal: Signal) {
         let phase = self.phase.get();
         let is_intercepted = self.drain.intercept(signal, phase);
@@ -223,8 +226,8 @@ impl Replica<'_> {
         }
     }
 
-    /// Runs the command for one due time. Restarts it if it was stopped for late renewals and the
-    /// lease has survived.
+    /// Runs the command for one due time. If the command is stopped because renewals are late, but
+    /// the lease survives, the command is restarted.
     async fn run(&self, run: JobRun) -> Result<(), String> {
         let job = Job {
             program: self.program,
@@ -259,8 +262,8 @@ impl Replica<'_> {
                 "{failure}; the run will be repeated unless it is skipped in the meantime"
             ));
 
-            // The lease is about to end, and then any machine repeats the run. But a late renewal may
-            // still succeed.
+            // Wait to see whether the lease expires, in which case any machine can repeat the run.
+            // If a late renewal succeeds instead, restart the command here.
             if tokio::time::timeout(self.program.ttl / 3, run.lease.stopping())
                 .await
                 .is_ok()
@@ -270,8 +273,8 @@ impl Replica<'_> {
         }
     }
 
-    /// Returns `why` as the run's error. The library logs a failed run, but not one that it treats
-    /// as interrupted because its lease is stopping.
+    /// Returns `why` as the run's error, and logs it if the lease is stopping. The library treats
+    /// such a run as interrupted, so it doesn't log the failure itself.
     fn failed(&self, run: &JobRun, why: String) -> String {
         if run.lease.is_stopping() {
             let text = format!("the run was interrupted, so it may be repeated: {why}");
@@ -280,9 +283,11 @@ impl Replica<'_> {
         why
     }
 
-    /// Runs the command once, unless a drain has begun. Starts the shutdown if one begins meanwhile.
+    /// Runs the command once, unless a drain has begun. Starts the shutdown afterwards if a drain
+    /// began during the run.
     async fn execute(&self, job: &Job<'_>) -> Result<Exit, Failure> {
-        // The signal may have arrived while the store recorded the start. Another machine takes over.
+        // SIGTERM may have arrived while the store was recording the start of this run. In that
+        // case, leave the run to another machine.
         if self.drain.has_begun() {
             job.lease.stopping().await;
             return Err(LockError::ShuttingDown.into());
@@ -293,8 +298,9 @@ impl Replica<'_> {
             return ended;
         }
 
-        // The shutdown begins when this task next waits. A finished run returns before that, and so
-        // counts by its exit code. An unfinished run has to return during the shutdown.
+        // The shutdown doesn't begin until this task next yields. A finished run returns before
+        // then, so its exit code determines its outcome. An unfinished run waits for the shutdown
+        // to begin, so that the library treats it as interrupted.
         self.shutdown.notify_one();
         let is_unfinished = match &ended {
             Ok(exit) => exit.interruption.is_some(),

@@ -27,14 +27,14 @@ pub(super) const FORWARDED: [Signal; 8] = [
 /// The signals that ask a program to terminate.
 pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
-/// The time that a signal's sender gets to reach the other processes.
+/// How long we allow for the sender of a signal to send it to the other processes too.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// The exit code of `timeout` after it has stopped its command.
 pub(super) const TIMED_OUT: u8 = 124;
 
-/// A signal that cuts the work short. A shell script with a trap goes on after the signal has killed
-/// its running step, so the exit code 0 no longer proves a success.
+/// A signal that cuts the work short. A shell script with a trap continues after the signal kills
+/// its current step, so exit code 0 no longer proves that the script succeeded.
 #[derive(Clone, Copy)]
 pub(super) struct Interruption {
     pub(super) number: i32,
@@ -42,8 +42,8 @@ pub(super) struct Interruption {
 }
 
 impl Interruption {
-    /// Returns `None` for a signal that isn't in [`ENDING`]. SIGHUP counts, because a request to
-    /// reload looks the same as a closed terminal.
+    /// Returns `None` for a signal that isn't in [`ENDING`]. SIGHUP is treated as an interruption,
+    /// because a request to reload looks the same as a closed terminal.
     pub(super) fn of(number: i32) -> Option<Interruption> {
         let name = match number {
             libc::SIGHUP => "SIGHUP",
@@ -70,8 +70,8 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    /// Installs the handlers. An ignored signal, as under `nohup`, gets none, so the command
-    /// inherits it as ignored.
+    /// Installs the handlers. Skips any signal that is already ignored, for example under `nohup`,
+    /// so that the command also inherits it as ignored.
     pub(super) fn listen() -> io::Result<Signals> {
         let listen =
             |signal: Signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
@@ -99,7 +99,8 @@ impl Signals {
 
     /// Returns the first interruption since [`Signals::listen`], whether it has been read or not.
     pub(super) async fn into_interruption(mut self) -> Option<Interruption> {
-        // Tokio hands a signal to its streams only between two polls of this task.
+        // Yield so that pending signals reach the streams. Tokio only delivers them between polls
+        // of this task.
         tokio::task::yield_now().await;
 
         let mut cx = Context::from_waker(Waker::noop());
@@ -119,8 +120,8 @@ impl Signals {
 }
 
 pub(super) fn is_ignored(signal: Signal) -> bool {
-    // SAFETY: all zeros are a valid `sigaction`, and without a new action the call only fills that
-    // in.
+    // SAFETY: a zeroed `sigaction` is valid. The new action is null, so the call only writes to
+    // `action`.
     unsafe {
         let mut action: libc::sigaction = mem::zeroed();
         libc::sigaction(signal.as_raw(), ptr::null(), &raw mut action) == 0
@@ -128,12 +129,13 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
     }
 }
 
-/// Whether this process inherited SIGPIPE as ignored, as from systemd. Rust's runtime ignores
-/// SIGPIPE before `main` and resets it in a child, so a constructor reads the original setting.
+/// Whether this process inherited SIGPIPE as ignored, as it does under systemd. Rust's runtime
+/// ignores SIGPIPE before `main` and resets it in a child, so a constructor reads the original
+/// setting.
 static IGNORES_SIGPIPE: AtomicBool = AtomicBool::new(false);
 
-// SAFETY: the function makes one system call and sets an atomic, which needs nothing that is set up
-// later.
+// SAFETY: the function only makes one system call and sets an atomic, so it doesn't depend on any
+// later initialization.
 #[cfg(target_os = "linux")]
 #[unsafe(link_section = ".init_array")]
 #[used]
@@ -154,8 +156,8 @@ pub(super) fn pass_on_sigpipe() {
 
 /// Terminates this process by `signal`, without a core dump.
 ///
-/// An exit code wouldn't do: a shell aborts its script on Ctrl-C only if the child died of SIGINT,
-/// and systemd takes death by SIGTERM as a clean stop, but not the code 143.
+/// An exit code isn't enough. A shell aborts its script on Ctrl-C only if SIGINT terminated the
+/// child. Similarly, systemd treats termination by SIGTERM as a clean stop, but not exit code 143.
 pub(super) fn end_by(signal: i32) {
     // A core dump of this process would overwrite the command's. Linux ignores the limit if it
     // pipes dumps to a program, so the process is also marked as not dumpable.

@@ -17,10 +17,12 @@ use super::signals::{ENDING, Signals, is_ignored};
 
 static EXITS_WITH_SUCCESS: AtomicBool = AtomicBool::new(false);
 
-/// Turns the handler off. It can't be removed, because Tokio's handler calls the previous one.
+/// Disables our handler when set. We can't uninstall the handler, because Tokio's handler calls
+/// whichever one was installed before it.
 static IS_LISTENING: AtomicBool = AtomicBool::new(false);
 
-/// If this process is PID 1, as in a container, makes it exit with 128 plus the signal's number.
+/// If this process is PID 1, as in a container, installs a handler that exits with 128 plus the
+/// signal's number.
 pub(crate) fn exit_on_signal_as_pid_1() {
     if std::process::id() == 1 {
         install();
@@ -35,7 +37,7 @@ pub(super) fn succeed_on_signal() {
 
 /// Hands the signals over to the returned stream. Call this before acquiring a lock.
 pub(super) fn listen() -> io::Result<Signals> {
-    // In this order, there is no moment at which a signal would be lost.
+    // Start listening before disabling the startup handler, so that no signal is lost in between.
     let signals = Signals::listen()?;
     IS_LISTENING.store(true, Ordering::SeqCst);
     Ok(signals)

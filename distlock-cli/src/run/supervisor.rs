@@ -46,8 +46,8 @@ const ARGUMENT: &str = "--supervise";
 /// The message that asks the supervisor to send SIGTERM to all descendants.
 const STOP: u64 = 0;
 
-/// The first message. The command is sent here, because `pkill -9 -f backup.sh` would kill a
-/// supervisor that had it in its arguments.
+/// The first message to the supervisor. It includes the command, because if the command were in the
+/// supervisor's arguments, `pkill -9 -f backup.sh` would kill the supervisor too.
 pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     pub(super) deadline: Duration,
@@ -59,11 +59,11 @@ pub(super) struct Start {
 pub(super) enum Report {
     /// The command ended before the deadline, with this wait status.
     Ended(i32),
-    /// The same, for a command that had been interrupted.
+    /// Like `Ended`, but a signal interrupted the command.
     Interrupted(i32, Interruption),
     /// The deadline passed, and the command was killed or never started.
     Killed,
-    /// The command couldn't be started. Has the exit code and the message for `distlock`.
+    /// The command couldn't be started. Contains the exit code and the message for `distlock`.
     Failed(u8, String),
 }
 
@@ -76,8 +76,8 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Spawns the supervisor and sends it `start`. The command inherits `variables`; `None` removes
-    /// one.
+    /// Spawns the supervisor and sends it `start`. The command inherits `variables`; a `None` value
+    /// unsets the variable.
     pub(super) fn start(
         start: &Start,
         variables: &[(&str, Option<String>)],
@@ -102,9 +102,10 @@ impl Supervisor {
         unsafe {
             supervisor.pre_exec(move || {
                 if has_own_group {
-                    // A signal to the group of `distlock` misses the command, so it must also miss
-                    // the witness, and a supervisor that has no handlers yet. And without a
-                    // controlling terminal, reading the terminal doesn't stop the command with SIGTTIN.
+                    // Start a new session. A signal to the group of `distlock` doesn't reach the
+                    // command, so it must not reach the witness either, or the supervisor before it
+                    // has handlers. The new session also has no controlling terminal, so reading
+                    // from the terminal can't stop the command with SIGTTIN.
                     setsid()?;
                 }
 
@@ -116,12 +117,13 @@ impl Supervisor {
         }
         let id = Pid::from_child(&supervisor.spawn()?);
 
-        // The `pre_exec` closure owns the other end of the socket. With that closed, the write
-        // fails and doesn't block if the supervisor has exited. The caller then reaps it.
+        // Close our copy of the supervisor's end of the socket, which the `pre_exec` closure owns.
+        // If the supervisor has exited, the write then fails instead of blocking, and the caller
+        // reaps the supervisor.
         drop(supervisor);
         let _ = start.write(&socket);
 
-        // A supervisor that doesn't read must not block `distlock`.
+        // Don't let writes block `distlock` if the supervisor stops reading.
         socket.set_nonblocking(true)?;
         Ok(Supervisor {
             id,
@@ -142,14 +144,16 @@ impl Supervisor {
 
     /// Asks the supervisor to send SIGTERM to the command and its descendants.
     pub(super) fn stop(&self) {
-        // If the write fails, the supervisor has exited, or still kills the work at its deadline.
+        // A failed write is safe to ignore. Either the supervisor has exited, or it will still kill
+        // the work at its deadline.
         let _ = send(&self.socket, STOP);
     }
 
     /// Reads the report of a supervisor that has exited. Returns `None` if it was killed.
     pub(super) fn report(mut self) -> Option<Report> {
         let mut text = Vec::new();
-        // The read fails after the report if the supervisor exited with a deadline unread.
+        // Ignore errors. If the supervisor exited without reading our last deadline, the read
+        // fails, but only after delivering the report.
         let _ = self.socket.read_to_end(&mut text);
         Report::decode(str::from_utf8(&text).ok()?)
     }
@@ -159,7 +163,7 @@ impl Supervisor {
 fn this_program() -> Command {
     let as_called = std::env::args_os().next().unwrap_or_default();
     match std::env::current_exe() {
-        // The dynamic loader was started, with this program as its argument.
+        // This program was started through the dynamic loader, so start it the same way again.
         Ok(loader)
             if loader
                 .file_name()

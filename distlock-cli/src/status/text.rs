@@ -14,12 +14,12 @@ use crate::target::Target;
 
 const MAX_DOUBTS: usize = 3;
 
-/// The number of rows for jobs. They also get the rows that locks and doubts leave.
+/// The total number of rows for locks, in-doubt keys and jobs. Jobs use whatever rows are left.
 const MAX_ROWS: usize = 18;
 
 const MAX_NAME_CHARS: usize = 28;
 
-/// The width that a long key leaves for the other columns, unless the screen is narrow.
+/// The width reserved for the columns other than the key, unless the screen is narrow.
 const OTHER_COLUMNS: usize = 60;
 
 const LEGEND: &str =
@@ -89,7 +89,7 @@ fn locks(overview: &Overview) -> String {
     format!("{count}, {contended} with waiters{hint}\n{table}")
 }
 
-/// Returns the first name, and the number of the others.
+/// Returns the first name, followed by a count of the remaining names.
 fn names<'a>(mut all: impl ExactSizeIterator<Item = &'a String>) -> String {
     match (all.next(), all.len()) {
         (None, _) => "-".to_owned(),
@@ -138,7 +138,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
         )
     });
 
-    // The advice takes the place of a row, so that the screen doesn't grow.
+    // The advice takes the place of a row, so that the overview still fits on one screen.
     let is_overdue = |job: &JobStatus| job.problem == Some(JobProblem::Overdue);
     let (advice, rows) = if jobs.iter().any(is_overdue) {
         (OVERDUE_ADVICE, rows - 1)
@@ -186,7 +186,7 @@ fn counted(count: usize, one: &str, many: &str) -> String {
     }
 }
 
-/// Points to `command` if a table leaves out rows or shortens a key.
+/// Suggests running `command` if a table leaves out rows or shortens a key.
 fn rest(all: usize, shown: &Keys<'_>, command: &str) -> String {
     if all > shown.keys.len() {
         format!("; run `{command}` to see them all")
@@ -233,7 +233,7 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// Points to `command` if a key is shortened.
+    /// Suggests running `command` if a key is shortened.
     fn hint(&self, command: &str) -> String {
         if self.keys.iter().all(|key| self.fits(key)) {
             String::new()
@@ -246,8 +246,8 @@ impl<'a> Keys<'a> {
         quoted(key).chars().count() <= self.limit
     }
 
-    /// Shortens a key to `limit` characters. It keeps the part in which it first differs from the
-    /// most similar key, so that two tenants don't look alike.
+    /// Shortens a key to `limit` characters. Preserves the part where the key first differs from
+    /// the most similar key, so that the keys of two tenants don't look alike.
     fn shortened(&self, key: &str, limit: usize) -> String {
         let key = masked(key);
         let all = self.keys.iter().map(|other| masked(other));
@@ -272,7 +272,7 @@ fn masked(key: &str) -> Vec<char> {
     key.chars().map(mask).collect()
 }
 
-/// Escapes a text, and truncates it to `limit` characters.
+/// Escapes a string, and truncates it to `limit` characters.
 fn cut(text: &str, limit: usize) -> String {
     truncated(&printable(text), limit)
 }

@@ -7,7 +7,7 @@ pub(super) const NO_DATE: &str = "doesn't match any date";
 pub(super) const WRONG_COUNT: &str = "needs five fields (minute, hour, day, month and weekday, as \
                                       in `0 2 * * *`), or six with the seconds first";
 
-/// Returns the error message for the first invalid field. `fields` begins with the second.
+/// Returns the error message for the first invalid field. `fields` begins with the seconds field.
 pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
     let mut fields = fields.iter().enumerate();
     let (index, field) = fields.find(|(index, field)| read_field(*index, field).is_none())?;
@@ -29,7 +29,8 @@ pub(super) fn wrong_field(fields: &[&str]) -> Option<String> {
     }))
 }
 
-/// Returns the error message for an invalid sixth word. That may be a command, so it isn't quoted.
+/// Returns the error message for an invalid sixth word. The message doesn't quote the word, because
+/// it may be the command from a crontab line.
 pub(super) fn wrong_sixth_word(word: &str) -> String {
     if word == "L" {
         return "has a bare `L` as its weekday; write `SAT` for every Saturday (which is what `L` \
@@ -79,8 +80,9 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
         [first, ..] if first.starts_with('@') || !words.iter().skip(6).all(|it| is_numeric(it)) => {
             "remove the trailing command or comment"
         }
-        // AWS has `?` as its day or its weekday. With a leading second, those would be the hour and
-        // the month, where `?` is invalid. So no expression is valid in both formats.
+        // Detect the AWS format, which has `?` as its day or weekday. In our six-field format,
+        // those positions hold the hour and the month, where `?` is invalid, so no expression is
+        // valid in both formats.
         [_, _, day, _, weekday, year]
             if [*day, *weekday].contains(&"?") || year.len() >= 4 && year.starts_with("20") =>
         {

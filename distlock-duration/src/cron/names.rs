@@ -26,7 +26,7 @@ const LONG_NAMES: [&str; 20] = [
     "SATURDAY",
 ];
 
-/// Cuts each long name in `text`, which is in capitals, to its first three letters.
+/// Abbreviates each long name in `text` to three letters. `text` must be uppercase.
 pub(super) fn shortened(text: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphabetic();
     let mut shortened = String::with_capacity(text.len());

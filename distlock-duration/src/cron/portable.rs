@@ -21,11 +21,11 @@ pub(super) fn rewrite(text: &str) -> Option<String> {
 }
 
 fn rewrite_entry(entry: &str) -> Option<String> {
-    // No weekday's name contains an `L`.
+    // An `L` must be part of the suffix, because no weekday name contains that letter.
     let start_of_suffix = entry.find('#').or_else(|| entry.find('L'));
     let (days, mut suffix) = entry.split_at(start_of_suffix.unwrap_or(entry.len()));
 
-    // 5.1.0 ignores these characters before a final `L`.
+    // Accept the characters that `croner` 5.1.0 ignores before a final `L`.
     if !suffix.chars().all(|c| "#L*?0123456789".contains(c)) {
         return None;
     }

@@ -21,7 +21,7 @@ struct Fields<'a> {
     hour: &'a str,
     day: &'a str,
     month: &'a str,
-    /// The `+` or `|` before the weekday, or an empty text.
+    /// The `+` or `|` before the weekday, or an empty string.
     operator: &'a str,
     weekday: &'a str,
 }
@@ -57,7 +57,7 @@ impl<'a> Fields<'a> {
             return Err(mistakes::WRONG_COUNT.to_owned());
         };
 
-        // The sixth word is checked first, because it tells whether this is a line of a crontab.
+        // Check the sixth word first, because it reveals whether the input is a whole crontab line.
         let (operator, weekday) = sixth.split_at(usize::from(sixth.starts_with(['+', '|'])));
         if weekday.contains('+') || weekday.is_empty() || read_field(5, weekday).is_none() {
             return Err(mistakes::wrong_sixth_word(weekday));
@@ -121,7 +121,8 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Returns the error message that has an expression for each reading with a due time.
+    /// Returns the error message for an ambiguous expression. It suggests a replacement for each
+    /// reading that matches at least one date.
     fn ambiguity(&self, readings: &[(Reading<'_>, Vec<Dialect>)]) -> String {
         let mut choices = Vec::new();
         for (reading, dialects) in readings {
@@ -174,8 +175,8 @@ impl<'a> Fields<'a> {
         let commas = names.len().saturating_sub(2);
         let names = names.join(" and ").replacen(" and ", ", ", commas);
 
-        // `tokio-cron-scheduler` is built on `croner`, so without this note its users would choose
-        // this form.
+        // `tokio-cron-scheduler` is built on `croner`, but requires both fields to match. Without
+        // this note, its users would wrongly choose the `croner` form.
         let exception = if form.operator == "|" && self.operator.is_empty() {
             " by default (but not in `tokio-cron-scheduler`, which requires both to match)"
         } else {
@@ -184,14 +185,15 @@ impl<'a> Fields<'a> {
         format!("`{}`{rule} as in {names}{exception}", form.text())
     }
 
-    /// Returns whether the weekday has `L` or `#`, which the crate `cron` refuses.
+    /// Returns whether the weekday has `L` or `#`, which the `cron` crate rejects.
     fn has_nth_weekday(&self) -> bool {
         self.weekday.contains(['L', '#'])
     }
 
-    /// Translates the fields to those of a crontab, and parses these.
+    /// Translates the fields to crontab syntax, and parses the result.
     fn expression(&self) -> Result<Expression, String> {
-        // A crontab means "either" without an operator, unless one of the fields begins with `*`.
+        // A crontab already matches either field, unless one of them begins with `*`. To express
+        // `|`, drop the operator and replace any leading `*` with a range.
         let (day, weekday) = if self.operator == "|" {
             (
                 without_star(self.day, "1-31"),
@@ -217,8 +219,8 @@ impl<'a> Fields<'a> {
         Ok(expression)
     }
 
-    /// Warns of a `W` that can fall on a Sunday at the end of a month. Spring then moves it to the
-    /// next month, which no expression of ours can say.
+    /// Warns about a `W` day that can fall on a Sunday at the end of a month. Spring moves such a
+    /// run to the next month, which our syntax can't express.
     fn warning(&self) -> Option<String> {
         let mut days = self.day.split(',');
         let day = days.find(|day| ["28W", "29W", "30W", "31W"].contains(day))?;
@@ -252,7 +254,7 @@ fn is_unset(field: &str) -> bool {
     matches!(field.split(',').next(), Some("*" | "?"))
 }
 
-/// Replaces a leading `*` or `?` by `range`, which has all values of the field.
+/// Replaces a leading `*` or `?` with `range`, which covers all values of the field.
 fn without_star(field: &str, range: &str) -> String {
     match field.strip_prefix(['*', '?']) {
         Some(step) => format!("{range}{step}"),

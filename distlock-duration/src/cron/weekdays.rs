@@ -19,14 +19,14 @@ use super::names::WEEKDAYS;
 /// A way to read the day and the weekday of an expression with seconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Dialect {
-    /// The crate `cron`, and Quartz.
+    /// The `cron` crate and Quartz.
     Cron,
     Spring,
     Croner,
 }
 
-/// The days of a weekday field, from 0 to 6. Each is stored after its suffix, which is `#1` to
-/// `#5`, `L` or empty.
+/// The days in a weekday field, as `(suffix, day)` pairs. The suffix is `#1` to `#5`, `L` or empty,
+/// and the day is 0 to 6.
 #[derive(PartialEq, Eq)]
 pub(super) struct Weekdays<'a>(BTreeSet<(&'a str, usize)>);
 
@@ -35,14 +35,15 @@ pub(super) struct Weekdays<'a>(BTreeSet<(&'a str, usize)>);
 enum SingleDay {
     /// Only that day, as in `MON`.
     Alone,
-    /// The days from it to the end of the week, as before the step in `MON/2`.
+    /// The range from that day to the end of the week, as in `MON/2`.
     StartsRange,
 }
 
 impl Dialect {
     pub(super) const ALL: [Dialect; 3] = [Dialect::Cron, Dialect::Spring, Dialect::Croner];
 
-    /// Reads a field that `croner` accepts. Returns `None` if this dialect has no such number.
+    /// Interprets a field that `croner` accepts. Returns `None` if it contains a weekday number
+    /// that is invalid in this dialect.
     pub(super) fn weekdays(self, field: &str) -> Option<Weekdays<'_>> {
         let mut weekdays = BTreeSet::new();
         for entry in field.split(',') {
@@ -98,7 +99,7 @@ impl Dialect {
     }
 }
 
-/// Returns whether a field has a step from one weekday, as in `MON/2`.
+/// Returns whether a field has a step that starts from a single weekday, as in `MON/2`.
 pub(super) fn has_open_step(field: &str) -> bool {
     field
         .split(',')

@@ -14,8 +14,8 @@ pub(crate) struct AtMostOnce {
     pub(crate) definite: Option<Definite>,
 }
 
-/// Checks these arguments against each other. Returns `None` if the function has neither
-/// `at_most_once` nor `recover`, which implies it.
+/// Checks that the at-most-once arguments are consistent. Returns `None` if the function has
+/// neither `at_most_once` nor `recover` (which implies `at_most_once`).
 pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     let is_asked_for = args.is_present("at_most_once") || args.is_present("recover");
     if !args.is_present("recover") {
@@ -74,7 +74,7 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
     })
 }
 
-/// Returns whether `value` is one of the usual mistakes in place of a call.
+/// Returns whether `value` is something that users commonly write by mistake instead of a call.
 fn is_no_call(value: &Expr) -> bool {
     Literal::of(value).is_some()
         || matches!(value, Expr::Path(_) | Expr::Closure(_) | Expr::Await(_))

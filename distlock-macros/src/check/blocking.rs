@@ -63,8 +63,8 @@ fn cannot_be_stopped(args: &mut Args) {
     }
 }
 
-/// Returns whether the return type looks like a future. `Shape` has recognized none, so this only
-/// selects the error message.
+/// Returns whether the return type looks like a future that `Shape` didn't recognize. This is only
+/// used to choose the error message.
 fn seems_future(output: &ReturnType) -> bool {
     let text = output.to_token_stream().to_string();
     ["Fut", "Pin <", "Ready <", "JoinHandle <"]

@@ -53,8 +53,8 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
 
 /// Returns whether the function's future borrows, or is generic over a type that may.
 pub(crate) fn borrows(function: &Function) -> bool {
-    // A function that returns its future creates that future after the gate, so the call holds on
-    // to all parameters.
+    // These checks also apply to a function that returns a future. It creates that future after the
+    // gate, so the call holds on to all parameters.
     let sig = &function.sig;
     borrows_receiver(sig)
         || params::typed(sig).any(|typed| may_borrow(&typed.ty, sig))
@@ -103,7 +103,7 @@ fn is_open_generic(name: &Ident, sig: &Signature) -> bool {
 
     let mut bounds = Vec::from_iter(&declared.bounds);
     for predicate in generics.where_clause.iter().flat_map(|it| &it.predicates) {
-        // A bound on `Box<T>` or `T::Item` may say something about `T`, too.
+        // Include bounds on types such as `Box<T>` or `T::Item`, which may also constrain `T`.
         if let WherePredicate::Type(predicate) = predicate
             && has_ident(predicate.bounded_ty.to_token_stream(), name)
         {
@@ -123,8 +123,8 @@ fn allows_a_borrow(bound: &TypeParamBound) -> bool {
         return false;
     };
 
-    // A trait such as sqlx's `Executor<'_>` is made for references. With `for<'a>`, the lifetime
-    // says nothing about the type.
+    // A trait with a lifetime argument, such as sqlx's `Executor<'_>`, is meant to be implemented
+    // for references. A `for<'a>` lifetime says nothing about the type, so it is ignored.
     let is_for_references = bound.lifetimes.is_none()
         && types::arguments(last).any(
             |argument| matches!(argument, GenericArgument::Lifetime(it) if it.ident != "static"),

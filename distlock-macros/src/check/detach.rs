@@ -15,14 +15,14 @@ use crate::syntax::{params, types};
 const WHY: &str = "with `on_drop = finish`, the function may outlive its caller, so it can't \
                    borrow";
 
-/// Returns the first `on_drop = finish` among the attributes of a function. It applies to all its
-/// locks.
+/// Returns the first `on_drop = finish` among a function's attributes. The option applies to all of
+/// the function's locks.
 pub(crate) fn requested(spec: &Spec) -> Option<&Ident> {
     spec.all().find_map(|spec| spec.finish_on_drop.as_ref())
 }
 
-/// Reports each parameter that visibly borrows, if the function has `on_drop = finish`. The
-/// compiler finds the others.
+/// Reports each parameter that visibly borrows, if the function has `on_drop = finish`. Hidden
+/// borrows are left to the compiler.
 pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
     let Some(spec) = top.all().find(|spec| spec.finish_on_drop.is_some()) else {
         return;

@@ -11,29 +11,29 @@ use crate::parse::function::{Binding, Function};
 use crate::parse::suggest;
 use crate::syntax::mentions::Mentions;
 
-/// Words in the names of card data and of other short secrets.
+/// Words that suggest that a parameter holds card data or another short secret.
 const SECRETS: &[&str] = &[
     "card", "csc", "cvc", "cvc2", "cvv", "cvv2", "exp", "expiry", "iban", "pan", "passcode",
     "password", "pin", "secret", "ssn",
 ];
 
-/// The values that make two calls with the same key the same request.
+/// The values that are compared to decide whether two calls with the same key are the same request.
 pub(crate) enum Fingerprint {
     /// `fingerprint = expression`
     Expression(Expr),
-    /// The default of `#[once]`.
+    /// The function's parameters, which `#[once]` compares by default.
     Parameters(Vec<Parameter>),
 }
 
-/// A function's parameter, with the way in which the default fingerprint compares it.
+/// A function parameter, and how the default fingerprint compares it.
 pub(crate) struct Parameter {
     pub(crate) binding: Binding,
-    /// The name in saved records.
+    /// The parameter's name in saved records.
     pub(crate) name: String,
     pub(crate) comparison: Comparison,
 }
 
-/// How a parameter is compared with that of a retry.
+/// How a parameter is compared between the original call and a retry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Comparison {
     /// The parameter is compared, so its type has to be serializable.
@@ -44,7 +44,8 @@ pub(crate) enum Comparison {
     InKey,
     /// Like `InKey` without the warning, because the parameter's type is named like an id.
     IdInKey,
-    /// The key has the parameter's whole value, or the parameter is the lock manager.
+    /// No comparison is needed, because the key contains the parameter's whole value, or the
+    /// parameter is the lock manager.
     Needless,
     Skipped,
 }
@@ -68,7 +69,7 @@ impl Parameter {
 }
 
 impl Fingerprint {
-    /// Returns the user's code that the fingerprint consists of.
+    /// Returns the user's expression, or the names of the parameters that the fingerprint reads.
     pub(crate) fn tokens(&self) -> TokenStream {
         match self {
             Fingerprint::Expression(expr) => expr.to_token_stream(),

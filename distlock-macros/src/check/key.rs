@@ -64,7 +64,7 @@ impl Keys {
         mentions
     }
 
-    /// Returns the keys that are written one by one. An expression for all keys has none.
+    /// Returns the individually written keys, or an empty slice for `keys = expression`.
     pub(crate) fn each(&self) -> &[Key] {
         match self {
             Self::One(key) => std::slice::from_ref(key),
@@ -110,7 +110,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
         }
         Expr::Array(list) => {
             repeated(&list, &mut args.errors);
-            // Go on after an invalid key, so that all errors are reported.
+            // Continue after an invalid key, so that all errors are reported.
             let check = |key| check_one("keys", key, args, function);
             Some(Keys::Listed(
                 list.elems.into_iter().filter_map(check).collect(),
@@ -130,7 +130,8 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
     }
 }
 
-/// Rejects a key that is listed twice. It is most likely a copy that should name another parameter.
+/// Rejects a key that is listed twice. The user most likely copied it and forgot to change the
+/// parameter.
 fn repeated(keys: &ExprArray, errors: &mut Errors) {
     let mut seen = Vec::new();
     for key in &keys.elems {
@@ -146,12 +147,13 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
     }
 }
 
-/// Checks an expression for one key or several: it must contain no template, and must vary by call
-/// unless `global` is given.
+/// Checks an expression given for `key` or `keys`. It must not contain a template, and must vary
+/// between calls unless `global` is set.
 fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.errors);
 
-    // An unfilled template may be why the key names no parameter, and it has its own error.
+    // Skip this check after reporting an unfilled template. That mistake can make the key look
+    // constant, which would cause a second error.
     if !args.allows_constant_key()
         && !unfilled
         && let Some(error) = Varying::of(key, function)
@@ -163,7 +165,8 @@ fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
 
 /// Checks one key of the argument `name`, which is `key` or `keys`.
 ///
-/// A single template that varies by call conflicts with `global`. A list may mix both kinds.
+/// With `key`, a template that varies between calls can't be combined with `global`. With `keys`,
+/// the list may mix constant and varying keys.
 fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Option<Key> {
     let Some(literal) = Literal::of(&key) else {
         check_expression(&key, args, function);
@@ -190,7 +193,8 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
         .flat_map(|placeholder| unknown_names(placeholder, function))
         .collect();
 
-    // A wrong placeholder may be why the key names no parameter, and it has its own error.
+    // Skip this check if a placeholder is invalid. That mistake is reported separately, and can
+    // make the key look constant.
     if problems.is_empty() && unknown.is_empty() && !args.allows_constant_key() {
         let varying = placeholders(&pieces)
             .map(|placeholder| Varying::of(&placeholder.expr, function))
@@ -256,7 +260,7 @@ fn too_long_or_empty(pieces: &[Piece]) -> Option<String> {
     }
 }
 
-/// Returns an error message for each variable in the placeholder that is no parameter, or is
+/// Returns an error message for each variable in the placeholder that isn't a parameter or is
 /// ambiguous.
 fn unknown_names(placeholder: &Placeholder, function: &Function) -> Vec<String> {
     let shown = &placeholder.shown;
@@ -306,8 +310,10 @@ fn unknown_name(name: &str, shown: &str, function: &Function) -> String {
     )
 }
 
-/// Returns the last parameter that may have fields, or else `self`. Handles such as pools and clients
-/// usually come first, and the request last.
+/// Guesses which parameter an unknown name might be a field of.
+///
+/// Picks the last parameter that may have fields, because handles such as pools and clients usually
+/// come before the request. Falls back to `self`.
 fn possible_struct(function: &Function) -> Option<String> {
     let parameters = function.parameters();
     let may_have_fields = |ty: &Type| !types::is_plain_value(ty) && !types::is_displayed_whole(ty);

@@ -15,7 +15,7 @@ use crate::parse::words::{MODE, Word};
 use crate::syntax::returning::Shape;
 use crate::syntax::types;
 
-/// Validates the arguments of `#[once]`, after it has added those that the user has left out.
+/// Fills in the defaults of `#[once]`, and then validates its arguments.
 pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     reject_conflicts(&mut args);
 
@@ -24,8 +24,8 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     args.or_default("idempotent", parse_quote!("24h"));
     args.or_default("keep_doubt", parse_quote!("365d"));
 
-    // A blocking call can't be dropped. A call that borrows can't outlive its caller, so only an
-    // enclosing future can finish it.
+    // Default to `on_drop = finish`, with two exceptions. A blocking call can't be dropped. A call
+    // that borrows can't outlive its caller, so only an enclosing future can finish it.
     let should_finish = function.shape != Shape::Blocking && !args.is_present("on_drop");
     let relies_on_caller = should_finish && borrowing::borrows(function);
     if should_finish && !relies_on_caller {
@@ -41,8 +41,8 @@ pub(crate) fn check(mut args: Args, function: &Function) -> syn::Result<Spec> {
     Ok(spec)
 }
 
-/// Rejects the arguments that conflict with a saved result. The usual errors would name
-/// `idempotent`, which the user hasn't written.
+/// Rejects the arguments that conflict with a saved result. `#[once]` needs its own messages,
+/// because the usual ones mention `idempotent`, which the user didn't write.
 fn reject_conflicts(args: &mut Args) {
     let is_read = args
         .value("mode")
@@ -66,12 +66,13 @@ fn reject_conflicts(args: &mut Args) {
     }
 }
 
-/// Decides for each parameter how a retry is compared.
+/// Decides how the default fingerprint compares each parameter.
 fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
     let manager = spec.manager.as_ref().and_then(variable);
     let in_key = whole_placeholders(spec);
     let parameter = |(index, binding): (usize, Binding)| {
-        // A macro may give several parameters one name, which only its hygiene tells apart.
+        // A macro can generate several parameters with the same name, which differ only in their
+        // hygiene. Append the position to make the saved names unique.
         let mut name = binding.name.unraw().to_string();
         if function.is_ambiguous(&binding.name.to_string()) {
             name = format!("{name}#{index}");
@@ -103,7 +104,7 @@ fn parameters(function: &Function, spec: &Spec) -> Vec<Parameter> {
     bindings.enumerate().map(parameter).collect()
 }
 
-/// Returns the variables that are a whole key, or a whole placeholder of one.
+/// Returns the variables that make up an entire key or placeholder, as `id` does in `"order:<id>"`.
 fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
     let mut variables = Vec::new();
     for key in spec.keys.each() {
@@ -111,7 +112,8 @@ fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
             Key::Expression(expr) => variables.extend(variable(expr)),
             Key::Template(pieces) => variables.extend(
                 placeholders(pieces)
-                    // A precision cuts off a part of the value.
+                    // Skip formats such as `{:.3}`, which may leave part of the value out of the
+                    // key.
                     .filter(|placeholder| !placeholder.format.value().contains('.'))
                     .filter_map(|placeholder| variable(&placeholder.expr)),
             ),
@@ -120,7 +122,7 @@ fn whole_placeholders(spec: &Spec) -> Vec<&Ident> {
     variables
 }
 
-/// Returns the variable if `expr` is nothing but one, or a reference to one.
+/// Returns the variable's name if `expr` is a plain variable or a reference to a variable.
 fn variable(expr: &Expr) -> Option<&Ident> {
     match expr {
         Expr::Path(path) => path.path.get_ident(),

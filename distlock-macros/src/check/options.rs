@@ -28,7 +28,7 @@ pub(crate) enum Value {
     Expression(Expr),
 }
 
-/// Parses those of the options `names` that are given, and returns the valid ones with their names.
+/// Parses each option in `names` that is present, and returns the valid values with their names.
 pub(crate) fn check(args: &mut Args, names: &[&str]) -> Vec<(Ident, Value)> {
     names
         .iter()
@@ -74,7 +74,7 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
         ("retry", _) => retry(literal),
         ("permits", _) => permits(literal),
         ("backoff", _) => backoff(literal),
-        // `watchdog` and `reentrant` are left.
+        // The only remaining options are `watchdog` and `reentrant`, which are booleans.
         (_, Lit::Bool(flag)) => Ok(Value::Flag(flag.value)),
         _ => Err(format!("`{name}` must be `true` or `false`")),
     }

@@ -13,7 +13,7 @@ use crate::parse::template::{self, Piece, Placeholder, placeholders};
 use crate::syntax::mentions::{flat, macro_name};
 
 /// Reports an error at each string literal whose placeholder names a parameter and isn't filled in.
-/// Returns whether there was one.
+/// Returns whether any error was reported.
 pub(crate) fn check(key: &Expr, function: &Function, errors: &mut Errors) -> bool {
     let mut texts = Vec::new();
     read(&flat(key.to_token_stream()), Position::Value, &mut texts);
@@ -83,8 +83,8 @@ fn read(tokens: &[TokenTree], position: Position, texts: &mut Vec<StringLiteral>
     }
 }
 
-/// Returns whether `before` ends with `replace` or `replacen`, whose argument is a placeholder on
-/// purpose.
+/// Returns whether `before` ends with `replace` or `replacen`. A placeholder in such a call is
+/// intentional, because the user is filling it in.
 fn fills_in(before: &[TokenTree]) -> bool {
     matches!(before, [.., TokenTree::Ident(name)] if name == "replace" || name == "replacen")
 }
@@ -94,7 +94,8 @@ impl StringLiteral {
     /// in.
     fn error(&self, function: &Function) -> Option<String> {
         let text = self.literal.value();
-        // A format string fills in its braces, so escape them, and look only for `<..>`.
+        // The macro fills in the `{..}` of a format string, so escape the braces and look only for
+        // `<..>` placeholders.
         let template = if self.position == Position::Format {
             text.replace('{', "{{").replace('}', "}}")
         } else {
@@ -104,8 +105,8 @@ impl StringLiteral {
         // The literal need not be a valid template, so its syntax errors are ignored.
         let (pieces, _) = template::parse(&template, self.literal.span());
 
-        // In `"<id>{id}</id>"` and `"<{id}>"` the brackets are text, and the macro fills in the
-        // rest.
+        // Accept format strings such as `"<id>{id}</id>"` and `"<{id}>"`. Their angle brackets are
+        // literal text, and the macro fills in `id`.
         let is_filled = |placeholder: &&Placeholder| {
             let name = placeholder.value();
             self.position == Position::Format

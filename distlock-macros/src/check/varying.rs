@@ -35,8 +35,8 @@ impl Varying {
         }
     }
 
-    /// Returns the error message for such a key without `global`, if it needs that flag. `show`
-    /// formats a parameter as the key would name it.
+    /// Returns an error message if the key varies too little to be used without `global`. `show`
+    /// formats the suggested parameter as it would be written in the key.
     pub(crate) fn error(
         self,
         function: &Function,
@@ -62,8 +62,8 @@ impl Varying {
     }
 }
 
-/// Returns the parameter that looks like an id, by its name or type. An amount or a pool doesn't
-/// belong in a key, so this suggests none if it is unsure.
+/// Returns a parameter whose name or type looks like an ID, to suggest for the key. Other
+/// parameters are never suggested, because an amount or a pool doesn't belong in a key.
 fn likely_id(function: &Function) -> Option<String> {
     let by_name = function
         .names()

@@ -14,11 +14,12 @@ use super::choice::blank;
 /// An argument that begins with a name.
 pub(super) struct Argument {
     pub(super) name: Ident,
-    /// The tokens after the `=`, or the parentheses of `skip(..)`. There may be none.
+    /// The tokens after the `=`, or the parentheses of `skip(..)`. May be empty.
     pub(super) value: TokenStream,
 }
 
-/// Returns the arguments in their order. An empty one, as after a trailing comma, gets a [`blank`].
+/// Returns the arguments in order. An empty argument, such as the one after a trailing comma, is
+/// given the name that [`blank`] returns.
 pub(super) fn split(args: TokenStream) -> Vec<Argument> {
     let tokens: Vec<TokenTree> = args.into_iter().collect();
     let mut rest = tokens.as_slice();
@@ -49,7 +50,7 @@ fn first_length(tokens: &[TokenTree]) -> usize {
     ends.find(is_complete).unwrap_or(first_comma)
 }
 
-/// Returns whether the tokens are nothing, an expression, or a pattern with an optional guard.
+/// Returns whether the tokens are empty, an expression, or a pattern with an optional guard.
 fn is_value(tokens: &TokenStream) -> bool {
     tokens.is_empty()
         || syn::parse2::<Expr>(tokens.clone()).is_ok()
@@ -64,7 +65,8 @@ fn argument(tokens: &[TokenTree]) -> Option<Argument> {
         });
     };
 
-    // A `macro_rules!` may pass the name in an invisible group, which syn looks into.
+    // Parse the name with syn, which sees through the invisible group that a `macro_rules!` macro
+    // may wrap it in.
     let name = Ident::parse_any.parse2(name.clone().into()).ok()?;
     let value = match rest {
         [TokenTree::Punct(sign), value @ ..] if sign.as_char() == '=' => quote!(#(#value)*),

@@ -17,8 +17,8 @@ use super::any_value;
 //         struct Names { cancel: (), fi: (), finish: () }
 //     };
 //
-/// Generates a struct literal, in which rust-analyzer completes the `offered` names that aren't
-/// `written` yet, and nothing else. `describe` returns the hover of a name.
+/// Generates a struct literal in which rust-analyzer suggests exactly those `offered` names that
+/// aren't `written` yet. `describe` returns the hover text for a name.
 pub(super) fn choice(
     offered: &[&str],
     written: impl IntoIterator<Item = Ident>,
@@ -29,7 +29,8 @@ pub(super) fn choice(
         .filter_map(|name| field(&name.unraw().to_string(), name.span()))
         .collect();
 
-    // An unknown name becomes a field too, because we already report our own error for it.
+    // Declare a field for each unknown name too. We already report such names, so rust-analyzer
+    // shouldn't add a second error.
     let offered = offered
         .iter()
         .filter_map(|name| field(name, Span::mixed_site()));
@@ -49,13 +50,16 @@ pub(super) fn choice(
     }
 }
 
-/// Returns the placeholder for a name that hasn't been written yet. rust-analyzer offers no
-/// completions if the literal has more fields with its marker word than without it.
+/// Returns the placeholder for a name that hasn't been typed yet.
+///
+/// Without it, inserting rust-analyzer's marker word would add a field to the struct literal, and
+/// rust-analyzer would then offer no completions.
 pub(super) fn blank() -> Ident {
     Ident::new("__distlock_blank", Span::mixed_site())
 }
 
-/// Returns `name` as the name of a field. It may be a keyword, such as `mod` on the way to `mode`.
+/// Converts `name` to a field name. A partly typed name may be a keyword that needs `r#`, such as
+/// `mod` while the user is typing `mode`.
 fn field(name: &str, span: Span) -> Option<Ident> {
     if matches!(name, "crate" | "self" | "Self" | "super" | "_") {
         return None;

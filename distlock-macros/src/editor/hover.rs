@@ -2,7 +2,8 @@
 
 use crate::parse::names::example;
 
-/// The reference pages. Their tables of arguments are the source of the hovers, so the two agree.
+/// The reference pages. Hover text is taken from their argument tables, so it always matches the
+/// documentation.
 pub(super) const LOCK_PAGE: &str = include_str!("../attribute.md");
 pub(super) const JOB_PAGE: &str = include_str!("../scheduled.md");
 

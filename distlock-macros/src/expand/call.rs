@@ -61,11 +61,13 @@ pub(crate) fn bind(
         .as_ref()
         .map(|values| fingerprint(values, krate));
 
-    // The acquisition must not write the mark if further locks come between it and the body.
+    // Flag the call as stacked, because the mark must not be written during the acquisition if more
+    // locks have to be acquired before the body runs.
     let stacked =
         (usage.is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
 
-    // Only a function with a lease can leave its lock to a transaction.
+    // A function needs `lease` to hand its lock over to a transaction, so there is no need to
+    // record the transaction otherwise.
     let transaction = if let Some(name) = borrowed_transaction(function)
         && spec.lease.is_some()
     {
@@ -105,16 +107,16 @@ fn borrowed_transaction(function: &Function) -> Option<&Ident> {
         let Pat::Ident(PatIdent { ident, .. }) = &*typed.pat else {
             return None;
         };
-        // The parameter may be missing by `cfg`, or be marked as unused.
+        // Skip a parameter that a `#[cfg]` might remove, or that is marked as unused.
         let is_usable = typed.attrs.is_empty() && !ident.to_string().starts_with('_');
         (is_usable && types::is_transaction_reference(&typed.ty)).then_some(ident)
     })
 }
 
-/// Returns the class of each key, such as `order:*`, for the check of the lock order.
+/// Returns the class of each key, such as `order:*`, which is used to check the lock order.
 ///
-/// A key without literal text gets a class that is unique to its source line, because nothing shows
-/// that two functions lock the same kind of key.
+/// A key without literal text gets a class that is unique to its source line, because we can't tell
+/// whether two functions lock the same kind of key.
 fn classes(keys: &Keys) -> Vec<TokenStream> {
     let unique = |text: String| {
         quote_mixed!(::core::concat!(#text, " at ", ::core::file!(), ":", ::core::line!()))
@@ -152,9 +154,9 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
 /// Generates the call that sets the fingerprint. Each element of a tuple is borrowed, so that none
 /// is moved.
 ///
-/// In addition to their names, parameters are passed in the form that a user would write: a single
-/// one on its own, and several as a tuple. This lets the two attributes replay each other's
-/// results.
+/// Parameters are passed both by name and in the form that a user would write in `fingerprint`: a
+/// single value, or a tuple of several. This lets `#[once]` and `#[distributed_lock]` replay each
+/// other's results.
 fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
     match values {
         Fingerprint::Expression(expr) => {
@@ -189,8 +191,8 @@ fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
 // Output:
 //     Parameter::of(&cents).required(Argument::new("cents", Role::Compared))
 //
-/// Generates one parameter's part of the default fingerprint. The compiler reports a type that
-/// can't be serialized at the parameter.
+/// Generates one parameter's part of the default fingerprint. If the type isn't serializable, the
+/// compiler's error points to the parameter.
 fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     let Binding {
         name,
@@ -225,8 +227,8 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     let argument = quote_spanned!(place=> #private::Parameter::of(#value).#method(#argument));
 
     if parameter.comparison == Comparison::InKey {
-        // The warning remains a warning under `#![deny(warnings)]`, and respects the parameter's
-        // `#[allow]`.
+        // Stop `#![deny(warnings)]` from turning the warning about a missing `Serialize` into an
+        // error, and let an `#[allow]` on the parameter silence it.
         let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
         return quote_mixed!(#(#conditions)* #[warn(warnings)] #(#allowed)* #argument);
     }
@@ -234,8 +236,8 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     quote_mixed!(#(#conditions)* #argument)
 }
 
-/// Returns the path `distlock::__private`, located at `place`. The compiler reports an error in a
-/// call at the start of its path.
+/// Returns the path `distlock::__private`, located at `place`. The compiler reports errors in a
+/// call at the start of the function's path, so this makes them point to `place`.
 pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
     let krate = krate.to_token_stream().into_iter().map(|mut token| {
         token.set_span(token.span().located_at(place));
@@ -244,7 +246,8 @@ pub(crate) fn private(krate: &Path, place: Span) -> TokenStream {
     quote_spanned!(place=> #(#krate)*::__private)
 }
 
-/// Generates the lock manager's argument. `None` selects the one that is in scope at run time.
+/// Generates the lock manager argument. If the user didn't set `manager`, the argument is `None`,
+/// which selects the lock manager that is in scope at run time.
 fn manager(Spec { krate, manager, .. }: &Spec) -> TokenStream {
     let Some(manager) = manager else {
         return quote_mixed!(#krate::__private::Option::None);

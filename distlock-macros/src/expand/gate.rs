@@ -34,14 +34,14 @@ struct GateCode {
     closing: TokenStream,
 }
 
-/// Returns the `LeaseSource` variable through which the gates reach the call of the attribute with
-/// this index.
+/// Returns the `LeaseSource` variable that gives the gates access to the call made by the attribute
+/// at `index`.
 pub(crate) fn source(index: usize) -> Ident {
     format_ident!("__distlock_source{index}", span = Span::mixed_site())
 }
 
-/// Returns the two `SharedOrElse` variables of the attribute with this index: the call's, and the
-/// gate's.
+/// Returns the two `SharedOrElse` variables for the attribute at `index`. The call uses the first,
+/// and the gate uses the second.
 pub(crate) fn or_else_pair(index: usize) -> [Ident; 2] {
     ["or_else", "refusal"]
         .map(|name| format_ident!("__distlock_{name}{index}", span = Span::mixed_site()))
@@ -84,7 +84,8 @@ impl Gated<'_> {
             .collect();
 
         let declared = &self.declared;
-        // `open` records that the body starts, so it follows the marks and `recover` of all gates.
+        // `open` records that the body is starting, so call it only after every gate has written
+        // its mark and run any `recover`.
         let marking = gates.iter().map(|gate| &gate.marking);
         let opening = gates.iter().map(|gate| &gate.opening);
         let closing = gates.iter().map(|gate| &gate.closing);
@@ -100,7 +101,7 @@ impl Gated<'_> {
         }
     }
 
-    /// Generates the gate of `spec`, which has this index among the attributes of `top`.
+    /// Generates the gate for `spec`, which is at position `index` in `top.all()`.
     fn gate(&self, top: &Spec, index: usize, spec: &Spec, options: &AtMostOnce) -> GateCode {
         let private = private(&spec.krate, Span::mixed_site());
         let gate = format_ident!("__distlock_gate{index}", span = Span::mixed_site());
@@ -147,8 +148,9 @@ impl Gated<'_> {
         }
     }
 
-    /// Generates the comparisons with the marks of the attributes below the one with the index
-    /// `upper`. Their gates haven't run when its `recover` finds a result.
+    /// Generates checks that the marks of the attributes below index `upper` belong to the same
+    /// request. If the upper attribute's `recover` finds a result, the function returns before the
+    /// lower gates can check this themselves.
     fn lower_checks(&self, top: &Spec, upper: usize) -> TokenStream {
         let check = |(index, spec): (usize, &Spec)| {
             let private = private(&spec.krate, Span::mixed_site());
@@ -170,7 +172,7 @@ impl Gated<'_> {
     }
 
     /// Generates the statements that return `__distlock_error` in the same way that the attribute
-    /// with this index returns any other lock error. No attribute saves that value as a result.
+    /// at `index` returns any other lock error. No attribute saves that value as a result.
     fn refuse(&self, top: &Spec, index: usize, spec: &Spec) -> TokenStream {
         let others = top
             .all()
@@ -193,8 +195,8 @@ impl Gated<'_> {
         }
     }
 
-    /// Returns the statements that bind the variables that `recover` uses, and those that call it
-    /// once.
+    /// Returns two groups of statements. The first binds the variables that `recover` uses, and the
+    /// second calls `recover` once.
     fn recover(
         &self,
         recover: &Expr,

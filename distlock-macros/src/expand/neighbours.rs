@@ -60,7 +60,8 @@ pub(crate) fn reordered(
     is_needed(&function, &instrument).then(|| quote!(#instrument #[#ours] #function))
 }
 
-/// Returns whether `instrument` can't work on the expansion of the lock attribute `spec`.
+/// Returns whether `instrument` must be expanded before the lock attribute `spec`, because it
+/// wouldn't work on our output.
 pub(crate) fn must_come_first(function: &Function, instrument: &Attribute, spec: &Spec) -> bool {
     // `#[instrument]` finds a returned future only in a final `async` block, which our output
     // doesn't have.
@@ -90,8 +91,8 @@ fn pattern_that_cannot_stay(function: &Function, needs_whole: NeedsWhole) -> Opt
         .map(|typed| typed.pat.span())
 }
 
-/// Rewrites the signature, and returns the parameters that move into the body. Also returns the
-/// code of a warning if a foreign attribute will see generated names in place of patterns.
+/// Rewrites the signature, and returns the parameters that move into the body. Also returns code
+/// that emits a warning if a foreign attribute will see generated names in place of patterns.
 pub(crate) fn params(
     function: &mut Function,
     krate: &Path,

@@ -22,7 +22,8 @@ use crate::parse::template::placeholders;
 use crate::syntax::mentions::Mentions;
 use crate::syntax::{params, returning, types};
 
-/// A `settle` below this is more likely a wrong unit than a provider's delay.
+/// A shorter `settle` triggers a warning, because it is more likely to be a mistake in the unit
+/// than a provider's real delay.
 const MIN_SETTLE_MILLIS: u64 = 1_000;
 
 /// Functions, macros and modules whose value differs in each call.
@@ -39,7 +40,8 @@ const FRESH_VALUES: &[&str] = &[
     "random",
 ];
 
-/// Methods that round a time, as for a key that is meant to change each day.
+/// Methods that round a time. They suppress the warning about `now()`, because such a key is meant
+/// to change periodically, for example once a day.
 const ROUNDINGS: &[&str] = &["date", "date_naive", "format"];
 
 /// Common names of other values that describe a single attempt rather than the work.
@@ -81,7 +83,7 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
     warnings
 }
 
-/// Generates the warning `name` at `place`. It obeys the `#[allow]` among `attrs`.
+/// Generates the warning `name` at `place`. An `#[allow]` in `attrs` can silence it.
 pub(crate) fn warning(krate: &Path, name: &str, place: Span, attrs: &[Attribute]) -> TokenStream {
     let private = private(krate, place);
     let name = Ident::new(name, place);
@@ -104,7 +106,7 @@ pub(crate) fn lenient_warning(
 }
 
 /// Warns about each number, string or ID that is in neither the key nor the fingerprint. `#[once]`
-/// compares all parameters by default, so there the warning applies to any type.
+/// compares all parameters by default, so for that attribute the warning applies to any type.
 fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
     if compares_nothing(spec) {
         return TokenStream::new();
@@ -143,7 +145,7 @@ fn compared(spec: &Spec) -> Mentions {
     Mentions::of(spec.fingerprint.iter().map(Fingerprint::tokens).collect())
 }
 
-/// Warns of each compared parameter whose name says that a retry has another value.
+/// Warns about each compared parameter whose name suggests that its value changes on a retry.
 fn varying_parameters(function: &Function, spec: &Spec) -> TokenStream {
     let compared = compared(spec);
     let in_key = spec.keys.mentions();
@@ -163,8 +165,8 @@ fn varying_parameters(function: &Function, spec: &Spec) -> TokenStream {
     warnings
 }
 
-/// Finds a `self` that `#[once]` doesn't compare, although it may be the request: the
-/// method consumes it, or the key names it.
+/// Finds a `self` that `#[once]` doesn't compare, even though it may hold the request's data. We
+/// suspect this if the method consumes `self` or the key uses it.
 fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
     let receiver = function.sig.receiver()?;
     let is_stated = compared(spec).contains("self") || compares_nothing(spec);
@@ -199,7 +201,8 @@ fn fresh_value(keys: &Keys) -> Option<Span> {
 
     keys.each().iter().find_map(|key| match key {
         Key::Expression(expr) => fresh_call(expr.to_token_stream()),
-        // The tokens of a placeholder count as generated code, for which lints may be silent.
+        // Use a call-site span. A placeholder's tokens are treated as generated code, where the
+        // compiler may suppress the warning.
         Key::Template(pieces) => placeholders(pieces)
             .find_map(|placeholder| fresh_call(placeholder.expr.to_token_stream()))
             .map(|place| Span::call_site().located_at(place)),
@@ -218,7 +221,8 @@ fn fresh_call(tokens: TokenStream) -> Option<Span> {
             None
         }
         [TokenTree::Ident(name), next, ..] if is_one_of(name, FRESH_VALUES) => {
-            // `now()`, `nanoid!()` and `fastrand::u64(..)`, but no variable or field of that name.
+            // Match `now()`, `nanoid!()` and `fastrand::u64(..)`, but not a variable or field with
+            // the same name.
             let is_called = match next {
                 TokenTree::Group(group) => group.delimiter() == Delimiter::Parenthesis,
                 TokenTree::Punct(punct) => {

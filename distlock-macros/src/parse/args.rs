@@ -18,7 +18,7 @@ use crate::errors::Errors;
 use crate::parse::duration::{millis, seems_cron};
 use crate::parse::names::{LOCK, Names, example};
 
-/// The arguments of one attribute, each under its name in `names.rs`.
+/// The arguments of one attribute, keyed by the names in `names.rs`.
 #[derive(Default)]
 pub(crate) struct Args {
     /// Each argument that is present, with the token of its name. `None` if the argument is
@@ -89,8 +89,8 @@ impl Args {
         self.values.remove(name);
     }
 
-    /// Adds an argument unless the user has written it. Errors about it are reported at the
-    /// attribute.
+    /// Adds a default for an argument that the user left out. Errors about the default point to the
+    /// whole attribute.
     pub(crate) fn or_default(&mut self, name: &str, value: Expr) {
         if !self.is_present(name) {
             let token = Ident::new(name, Span::call_site());
@@ -112,8 +112,8 @@ impl Args {
             Ok(())
         };
 
-        // syn reports unparsed tokens inside brackets only at the end. After another error, that
-        // may be a duplicate.
+        // syn only reports leftover tokens inside brackets once parsing has finished. Ignore that
+        // error if we already have one, because both may describe the same mistake.
         if let Err(error) = read.parse2(with_precedence(tokens))
             && args.errors.is_empty()
         {
@@ -130,7 +130,7 @@ impl Args {
                 skip_argument(input);
             }
 
-            // Each argument ends at a comma or at the end of the input, where no comma is needed.
+            // Ignore a missing comma, which can only mean that this was the last argument.
             let _ = input.parse::<Token![,]>();
         }
 
@@ -175,7 +175,7 @@ impl Args {
             _ if !names.has(&text) => return Err(Error::new_spanned(name, names.unknown(&text))),
             "global" | "blocking" | "at_most_once" => {
                 // Record the flag even if it has a value. Otherwise `global = true` would cause a
-                // second error, that the key lacks a placeholder.
+                // second error about the key having no placeholder.
                 if let Err(error) = self.insert_name(name) {
                     self.errors.push(error);
                 }
@@ -215,8 +215,8 @@ impl Args {
         Ok(())
     }
 
-    /// Marks the argument that `name` probably means as present, so that a misspelled argument
-    /// isn't also reported as missing.
+    /// Marks the argument that the user probably meant by `name` as present, so that a misspelled
+    /// argument isn't also reported as missing.
     fn mark_present(&mut self, names: &Names, name: &str) {
         self.names
             .entry(names.meant(name).unwrap_or(name).to_owned())
@@ -323,7 +323,7 @@ fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
         return Ok(());
     }
 
-    // Leaving `at_most_once` out doesn't turn it off in `#[once]`.
+    // Don't suggest simply removing `at_most_once`, because it would stay enabled in `#[once]`.
     let message = if name == "at_most_once" {
         "`at_most_once` doesn't take a value; write it on its own to enable it. It is always \
          enabled in `#[once]`, so if the work is safe to repeat after a failure, use \

@@ -1,10 +1,10 @@
 //! Parses the durations in an attribute, such as `"30s"`, `"1m 30s"` and `"50ms..800ms"`.
 
-/// One day, which is the maximum of a ttl, a wait and a backoff delay.
+/// One day, which is the upper limit for `ttl`, `wait` and a backoff delay.
 pub(crate) const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;
 
-/// Parses a duration with units into milliseconds. The error is the end of a sentence whose subject
-/// is the argument.
+/// Parses a duration with units into milliseconds. Error messages are phrased to follow the
+/// argument's name, as in "is out of range".
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
     let duration = distlock_duration::parse(text)?;
     if duration.subsec_nanos() % 1_000_000 != 0 {

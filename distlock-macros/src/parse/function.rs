@@ -33,7 +33,7 @@ pub(crate) struct Binding {
     pub(crate) ty: Option<Type>,
     /// The attributes of the parameter.
     pub(crate) attrs: Vec<Attribute>,
-    /// Those of them that are `#[cfg]`.
+    /// The `#[cfg]` attributes among `attrs`.
     pub(crate) conditions: Vec<Attribute>,
 }
 
@@ -117,7 +117,7 @@ impl Function {
                 .iter()
                 .filter(|attr| attr.path().is_ident("cfg"));
             let mut names = params::certain_bindings(&typed);
-            // `#[async_trait]` gives such a name to `_`.
+            // Skip the names that `#[async_trait]` generates for `_` parameters.
             names.retain(|name| !name.to_string().starts_with("__arg"));
 
             bindings.extend(names.into_iter().map(|name| Binding {
@@ -158,7 +158,7 @@ impl Function {
     /// Returns whether several parameters have this name, so that only macro hygiene tells them
     /// apart.
     pub(crate) fn is_ambiguous(&self, name: &str) -> bool {
-        // Parameters under `#[cfg]` may be alternatives to each other.
+        // Ignore parameters with `#[cfg]`, which may share a name because only one is compiled in.
         let kept = params::typed(&self.sig)
             .filter(|typed| !typed.attrs.iter().any(|attr| attr.path().is_ident("cfg")));
         kept.flat_map(params::certain_bindings)
@@ -210,8 +210,8 @@ fn outer(attr: Attribute) -> Attribute {
     }
 }
 
-/// Returns whether the attribute may be a macro, which can add code. One above ours has already
-/// been expanded.
+/// Returns whether the attribute may be a macro that adds code. We only see the macros below our
+/// attribute, because those above it have already been expanded.
 fn is_foreign(attr: &Attribute) -> bool {
     const BUILT_IN: &[&str] = &[
         "allow",
@@ -281,8 +281,8 @@ fn lockable(sig: &Signature, rest: ParseStream<'_>) -> syn::Result<Shape> {
 /// method's attributes to the items that it generates.
 pub(crate) fn mocked(item: &TokenStream) -> Option<Error> {
     let text = item.to_string();
-    // `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation` and
-    // `mod __pay { use ::mockall::..; .. }`
+    // Look for items such as `fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation`
+    // and `mod __pay { use ::mockall::..; .. }`
     if !text.contains("__mock_") && !text.contains("mockall") {
         return None;
     }

@@ -2,14 +2,14 @@
 
 use syn::{Expr, Lit, LitStr, UnOp};
 
-/// A literal with the `-` that may stand before it.
+/// A literal with an optional leading `-`.
 pub(crate) struct Literal<'a> {
     pub(crate) negative: bool,
     pub(crate) lit: &'a Lit,
 }
 
 impl<'a> Literal<'a> {
-    /// Returns the literal that `expr` is, apart from parentheses and a sign.
+    /// Returns the literal in `expr`, looking through parentheses and a minus sign.
     pub(crate) fn of(expr: &'a Expr) -> Option<Self> {
         match expr {
             Expr::Lit(literal) => Some(Self {

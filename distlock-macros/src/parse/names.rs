@@ -101,7 +101,7 @@ pub(crate) const JOB: Names = Names {
     advice: JOB_ADVICE,
 };
 
-/// Each argument with the names that other libraries use for it. Aliases are only suggested, never
+/// The names that other libraries use for each argument. Aliases are only suggested, never
 /// accepted.
 const ALIASES: &[(&str, &[&str])] = &[
     ("key", &["id", "lock", "lock_name", "resource"]),
@@ -245,8 +245,8 @@ impl Names {
         self.all().any(|known| known == name)
     }
 
-    /// Guesses the argument that `name` means: by an alias, as a lock mode, or by the nearest
-    /// spelling.
+    /// Guesses which argument the user meant by `name`. Tries the aliases first, then the lock
+    /// modes, and then the closest spelling.
     pub(crate) fn meant(&self, name: &str) -> Option<&'static str> {
         match self
             .aliases

@@ -1,7 +1,9 @@
 //! Suggests a correction for a misspelled name.
 
-/// Returns the candidate with the smallest edit distance to `name`, if that is at most a third of
-/// its length, or 1. A swap of two adjacent letters counts as one edit.
+/// Returns the candidate with the smallest edit distance to `name`, if it is close enough.
+///
+/// The limit is a third of the length of `name`, but at least 1. Swapping two adjacent letters
+/// counts as one edit.
 pub(crate) fn nearest<'a>(
     name: &str,
     candidates: impl Iterator<Item = &'a str>,

@@ -25,7 +25,8 @@ pub(crate) enum Piece {
 pub(crate) struct Placeholder {
     /// The trimmed text between the brackets.
     pub(crate) text: String,
-    /// The text with its brackets. Messages quote it, because a part of a literal has no span.
+    /// The text including its brackets. Error messages quote this text, because a span can't point
+    /// to part of a literal.
     pub(crate) shown: String,
     pub(crate) expr: Expr,
     /// The format string, such as `{}` or `{:04}`.
@@ -34,7 +35,7 @@ pub(crate) struct Placeholder {
 
 /// Parses a template. Returns its pieces, with adjacent literals merged, and all error messages.
 ///
-/// The expressions are located at `span`, but count as generated code: see [`hygiene`].
+/// The expressions are located at `span`, but are treated as generated code: see [`hygiene`].
 pub(crate) fn parse(template: &str, span: Span) -> (Vec<Piece>, Vec<String>) {
     let mut parser = Parser {
         rest: template,
@@ -91,8 +92,10 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Parses a placeholder from `tail`, which follows its opening bracket. Tries each `close` in
-    /// turn. If none fits, reports the error of the first, and resumes after it.
+    /// Parses a placeholder from `tail`, the text after the opening bracket.
+    ///
+    /// Tries each occurrence of `close` as the end of the placeholder. If none of them works,
+    /// reports the error for the first occurrence and resumes parsing there.
     fn placeholder(&mut self, tail: &'a str, open: char, close: char) {
         let mut first_failure = None;
         for (end, _) in tail.match_indices(close) {
@@ -149,7 +152,7 @@ impl<'a> Parser<'a> {
 
     fn expression(&self, text: &str) -> syn::Result<Expr> {
         match syn::parse2(hygiene::as_generated(LitStr::new(text, self.span).parse()?))? {
-            // In `format_args!`, `a = b` would be a named argument, and not a value.
+            // Reject `a = b`, which `format_args!` would treat as a named argument.
             Expr::Assign(_) => Err(syn::Error::new(
                 self.span,
                 "assignments are not allowed here",
@@ -207,7 +210,7 @@ fn no_format(shown: &str, format: &str) -> String {
     )
 }
 
-/// Splits at the last `:` that has no other next to it.
+/// Splits at the last `:` that isn't part of a `::`.
 fn split_format(text: &str) -> Option<(&str, &str)> {
     let single = |at: &usize| !text[..*at].ends_with(':') && !text[at + 1..].starts_with(':');
     let at = text.rmatch_indices(':').map(|(at, _)| at).find(single)?;

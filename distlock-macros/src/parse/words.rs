@@ -24,7 +24,7 @@ pub(crate) enum Word {
 /// The keywords of one option.
 pub(crate) struct Words {
     pub(crate) option: &'static str,
-    /// The keywords as an error message lists them.
+    /// The list of keywords, formatted for error messages.
     listed: &'static str,
     /// Each keyword with its variant, and with the aliases for which it is suggested.
     known: &'static [(&'static str, Word, &'static [&'static str])],
@@ -112,7 +112,7 @@ impl Words {
             return Ok(*word);
         }
 
-        // For the suggestion, also understand the runtime's `OnLost::Finish`, and a quoted keyword.
+        // For the suggestion, also recognize the runtime's `OnLost::Finish`, and a quoted keyword.
         let last = path
             .and_then(|path| path.segments.last())
             .map(|last| last.ident.to_string());
@@ -131,7 +131,7 @@ impl Words {
         })
     }
 
-    /// Returns the keyword that `name` is, or is an alias of.
+    /// Returns the keyword for `name`, which may be the keyword itself or an alias.
     pub(crate) fn canonical(&self, name: &str) -> Option<&'static str> {
         let canonical = self
             .known

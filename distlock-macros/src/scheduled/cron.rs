@@ -20,16 +20,19 @@ pub(super) fn check(args: &mut Args) {
         ("cron", expression as fn(&str) -> Result<(), String>),
         ("tz", zone),
     ] {
-        // A literal that is no string counts as the empty text, which both checks reject.
+        // Treat a non-string literal as an empty string, which both checks reject.
         args.checked(name, |_, value| {
             Literal::of(value).map_or(Ok(()), |text| parse(&text.text().unwrap_or_default()))
         });
     }
 }
 
-/// Returns the name of a warning if a literal matches every minute of specific hours, as
-/// `"* 2 * * *"` does, or every second of specific minutes. Its author almost always meant one run
-/// in each of them. A range such as `9-17` doesn't trigger the warning.
+/// Returns the name of a warning if a literal cron expression probably runs more often than
+/// intended.
+///
+/// This applies if it matches every minute of specific hours, as `"* 2 * * *"` does, or every
+/// second of specific minutes. The author almost always meant a single run in each of those hours
+/// or minutes. A range such as `9-17` doesn't trigger the warning.
 pub(super) fn too_often(expression: &Expr) -> Option<&'static str> {
     let text = Literal::of(expression)?.text()?;
     let fields: Vec<_> = text.split_whitespace().collect();
@@ -57,8 +60,8 @@ fn expression(text: &str) -> Result<(), String> {
         .map_err(|problem| format!("`cron` {problem}"))
 }
 
-/// Checks the name of a time zone. The error suggests the zone of that city, or the nearest
-/// spelling.
+/// Checks the name of a time zone. If `name` is just a city, the error suggests that city's zone.
+/// Otherwise, it suggests the closest spelling.
 #[cfg(feature = "cron")]
 fn zone(name: &str) -> Result<(), String> {
     let zones = jiff::tz::TimeZoneDatabase::bundled();

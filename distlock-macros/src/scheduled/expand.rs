@@ -41,7 +41,7 @@ use crate::syntax::{returning, types};
 pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -> TokenStream {
     let krate = &spec.krate;
 
-    // This needs the user's patterns, which `neighbours::params` may replace with names.
+    // Inspect the user's patterns first, because `neighbours::params` may replace them with names.
     let mut used = spec.used(&function);
     let (params, warning) = neighbours::params(&mut function, krate, params::borrows_mutably);
 
@@ -95,8 +95,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     });
     let block = braces(&function, block);
 
-    // With the user's `async`, coverage counts the closing brace after each run, and not only at
-    // shutdown.
+    // Reuse the user's `async` token, so that coverage tools count the closing brace after each run
+    // instead of only at shutdown.
     let asyncness = function.sig.asyncness;
     let run = quote_mixed! {
         |__distlock_run| {
@@ -109,7 +109,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let place = output_span(&function);
     let private = private(krate, place);
     let functions = if let Some(or_else) = &spec.or_else {
-        // The runs borrow the parameters meanwhile, so the closure owns what it uses.
+        // Make `or_else` own its captures, because the runs borrow the parameters at the same time.
         let or_else = returning::owning(or_else);
         quote_spanned!(place=> #private::job_or_else(#or_else))
     } else {
@@ -126,8 +126,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
 /// The statements that give each run of a job its own arguments.
 #[derive(Default)]
 struct Clones {
-    /// `let mut db = db;`, before the closure. A closure that borrows mutably is `Send` even if the
-    /// argument isn't `Sync`.
+    /// `let mut db = db;`, before the closure. This lets the closure borrow the argument mutably,
+    /// which makes the closure `Send` even if the argument isn't `Sync`.
     before: TokenStream,
     /// `let db = Owned::clone_of(&mut db);`, in the closure.
     in_closure: TokenStream,
@@ -158,8 +158,8 @@ fn clone_all(params: &[Param], krate: &Path) -> Clones {
 }
 
 /// Returns whether the whole body compiles inside an `async move` block, such as the one that
-/// `#[instrument]` creates. If it doesn't, the first run would take `self` away from the other
-/// runs.
+/// `#[instrument]` creates. The body won't compile if the first run moves a `self` that later runs
+/// need.
 pub(super) fn runs_can_move_self(function: &Function) -> bool {
     let Some(receiver) = function.sig.receiver() else {
         return true;
@@ -177,8 +177,8 @@ fn is_shared(receiver: &Receiver) -> bool {
     tokens.any(|token| matches!(token, TokenTree::Ident(it) if it == "Arc" || it == "Rc"))
 }
 
-/// Returns whether [`rename_moved_self`] finds each `self`. It stops at a nested `fn`, and doesn't
-/// look into a format string.
+/// Returns whether [`rename_moved_self`] would find every `self`. That function stops at a nested
+/// `fn`, and doesn't look inside format strings.
 fn can_rename_self(tokens: TokenStream) -> bool {
     tokens.into_iter().all(|token| match token {
         TokenTree::Group(group) => can_rename_self(group.stream()),
@@ -195,8 +195,8 @@ fn can_rename_self(tokens: TokenStream) -> bool {
 //     async fn report(self: Arc<Self>) { spawn(async move { __distlock_self.write() }); }
 //
 /// Renames `self` in `move` closures and blocks if the receiver is an `Arc` or an `Rc`, so that
-/// each run can move its own clone. `self` itself can't be rebound. Returns the receiver's token if
-/// anything was renamed.
+/// each run can move its own clone. The clone needs a new name because `self` can't be rebound.
+/// Returns the receiver's token if anything was renamed.
 fn own_self(function: &mut Function) -> Option<Ident> {
     let receiver = function.sig.receiver()?;
     let name = Ident::new("self", receiver.self_token.span);
@@ -220,7 +220,7 @@ fn rename_moved_self(tokens: TokenStream, is_in_move: bool, is_renamed: &mut boo
         let is_path = matches!(rest.peek(), Some(TokenTree::Punct(next)) if next.as_char() == ':');
         match token {
             TokenTree::Ident(word) if word == "fn" => break,
-            // The `self` of `use std::io::{self, Write};` is a module.
+            // Don't rename the `self` in `use std::io::{self, Write};`, which refers to a module.
             TokenTree::Ident(word) if word == "use" => is_moved = false,
             TokenTree::Ident(word) if word == "move" => is_moved = true,
             TokenTree::Ident(word) if word == "self" && is_moved && !is_path => {
@@ -257,7 +257,7 @@ fn make_schedule(Schedule { times, options, .. }: &Schedule, krate: &Path) -> To
     };
 
     let options = options.iter().map(|(name, value)| {
-        // Coverage ignores a closure whose tokens all have the same location.
+        // Give all of the closure's tokens the same location, so that coverage tools ignore it.
         let place = Span::mixed_site().located_at(name.span());
         let name = Ident::new(&name.to_string(), place);
         let value = option_value(krate, value);

@@ -25,11 +25,12 @@ pub(crate) fn as_generated(tokens: TokenStream) -> TokenStream {
     })
 }
 
-/// Makes identifiers refer to the parameters in `names`, even if only one of the two comes from a
-/// macro.
+/// Makes identifiers refer to the parameters in `names`, even if a macro generated the identifier
+/// but not the parameter, or vice versa.
 ///
-/// Such an identifier counts as the user's code again. Within a larger expression it is located at
-/// `place`, so that a suggestion about a move or a type isn't written over the literal.
+/// The compiler treats a resolved identifier as the user's code again. If it is part of a larger
+/// expression, it is given the location `place`, so that a suggested fix for a move or a type can't
+/// overwrite the string literal.
 pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> TokenStream {
     let alone = tokens.clone().into_iter().nth(1).is_none();
     each(tokens, &mut |token| match token {
@@ -40,7 +41,8 @@ pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> Tok
             }
             word.into()
         }
-        // A format string resolves the names that it captures in the scope of its own span.
+        // A format string's span determines where its captured names are looked up, so give it the
+        // parameter's hygiene too.
         TokenTree::Literal(mut text) => {
             let captured = |name: &&Ident| text.to_string().contains(&format!("{{{name}"));
             if let Some(name) = names.iter().find(captured) {

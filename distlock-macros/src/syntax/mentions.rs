@@ -12,7 +12,7 @@
 use proc_macro2::{Delimiter, Group, Literal, Spacing, TokenStream, TokenTree};
 use syn::ext::IdentExt;
 
-/// The names that may be variables in some tokens, without `r#`.
+/// The possible variable names found in a token stream, without any `r#` prefix.
 #[derive(Default)]
 pub(crate) struct Mentions(Vec<String>);
 
@@ -80,7 +80,8 @@ impl Mentions {
                 TokenTree::Punct(_) if is(token, '|') && starts_operand(before) => {
                     at += self.read_closure(after, context);
                 }
-                // The second half of an `||` starts no closure.
+                // Skip the second half of `||`, so that it isn't mistaken for the start of a
+                // closure.
                 TokenTree::Punct(_) if is(token, '|') && starts_with(after, "|") => at += 1,
                 _ => {}
             }
@@ -102,7 +103,7 @@ impl Mentions {
         let fields = group.delimiter() == Delimiter::Brace && (is_named || ends_with(before, ">"));
 
         match macro_name(before).as_deref() {
-            // These macros evaluate no variable.
+            // These macros don't evaluate variables.
             Some("concat" | "stringify") => {}
             Some("format" | "format_args") => self.read_format(&inner, context),
             Some(name) => {
@@ -258,7 +259,7 @@ fn is_variable(before: &[TokenTree], after: &[TokenTree], context: Context<'_>) 
 pub(crate) fn macro_name(before: &[TokenTree]) -> Option<String> {
     match before {
         [.., TokenTree::Ident(name), sign] if is(sign, '!') => {
-            // After these, the `!` is an operator.
+            // After these keywords, `!` is a negation rather than part of a macro call.
             let words = ["break", "if", "in", "match", "return", "while"];
             Some(name.to_string()).filter(|name| !words.contains(&name.as_str()))
         }

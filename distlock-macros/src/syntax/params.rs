@@ -97,8 +97,8 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
             }
         });
 
-        // A `mut` has to stay, because it may decide whether a binding is a reference. But only the
-        // body's copy is mutated, so the compiler would call this one unused.
+        // We can't remove `mut` from the pattern, because it may determine whether a binding is a
+        // reference. Only the body's copy is mutated, though, so silence `unused_mut`.
         if mutable(&params).next().is_some() {
             typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
         }
@@ -107,8 +107,7 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
     params
 }
 
-/// Returns whether a part of the argument moves into no binding: the pattern has `_`, `..` or
-/// `ref`.
+/// Returns whether the pattern leaves part of the argument unmoved, by using `_`, `..` or `ref`.
 pub(crate) fn is_partial(pat: &Pat) -> bool {
     let text = pat.to_token_stream().to_string();
     text.contains("..")
@@ -135,7 +134,7 @@ fn name(position: usize, typed: &mut PatType) -> Param {
     Param { attrs, ident, pat }
 }
 
-/// Returns the parameters with the patterns that `#[async_trait]` has moved into the body restored.
+/// Returns the parameters after restoring any patterns that `#[async_trait]` moved into the body.
 pub(crate) fn with_hidden_patterns(params: &[Param], hidden: &[(Ident, Pat)]) -> Vec<Param> {
     let seen = params.iter().map(|param| {
         let pattern = hidden
@@ -191,13 +190,13 @@ fn attributes_of_let(attrs: &mut Vec<Attribute>) -> Vec<Attribute> {
 //     let _log = { #[allow(clippy::used_underscore_binding)] _log };
 //
 /// Generates the statements that move all parameters into the block, whole and in order, as rustc
-/// does for an async function. So they are dropped in the same order as in the plain function, and
-/// before the lock is released.
+/// does for an async function. As a result, they are dropped in the same order as in the plain
+/// function, and before the lock is released.
 ///
 /// Each parameter in `mentions` is touched, because the attribute uses it.
 pub(crate) fn move_all(sig: &Signature, params: &[Param], mentions: &Mentions) -> TokenStream {
-    // `self` can't be rebound. Naming it captures it, and captures are dropped after the locals, as
-    // `self` is in the plain function.
+    // `self` can't be rebound, so mention it to make the block capture it. Captures are dropped
+    // after local variables, which matches when a plain function drops `self`.
     let receiver = sig.receiver().map(|receiver| receiver.self_token);
     let receiver = receiver.map(|this| quote!(let _ = &#this;));
 
@@ -227,7 +226,7 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
 
     // Move the whole argument first, so that the block also owns what the pattern leaves unbound.
     let mutable = borrows_mutably(pat).then(|| quote_mixed!(mut));
-    // An `#[expect]` is fulfilled by the pattern, and not by this move.
+    // Leave `#[expect]` off this statement, because the expected lint only fires on the pattern.
     let kept = param
         .attrs
         .iter()
@@ -343,7 +342,7 @@ pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     names
 }
 
-/// Returns the names that a parameter certainly binds. A capitalized name is taken for a unit
+/// Returns the names that a parameter certainly binds. A capitalized name is assumed to be a unit
 /// struct or a constant, unless it is the whole pattern and differs from the type's name.
 pub(crate) fn certain_bindings(typed: &PatType) -> Vec<Ident> {
     let mut names = bindings(&typed.pat);

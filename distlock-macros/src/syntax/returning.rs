@@ -19,7 +19,7 @@ use crate::syntax::mentions::Mentions;
 use crate::syntax::params;
 use crate::syntax::types::{arguments, bare, last_segment, traits};
 
-/// The kind of a function, by how it makes its future.
+/// The ways in which a function can produce its future.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Shape {
     /// `async fn`
@@ -28,7 +28,7 @@ pub(crate) enum Shape {
     Opaque,
     /// `fn -> Pin<Box<dyn Future<Output = T>>>`
     Boxed,
-    /// Any other `fn`. It makes no future, and needs `blocking`.
+    /// Any other `fn`. It doesn't return a future, so it requires `blocking`.
     Blocking,
 }
 
@@ -74,7 +74,7 @@ fn future(ty: &Type) -> Option<(Shape, &Type)> {
     }
 }
 
-/// Returns the output type of `Pin<Box<dyn Future>>`, or of its aliases in the crate `futures`.
+/// Returns the output type of `Pin<Box<dyn Future>>`, or of its aliases in the `futures` crate.
 fn boxed(last: &PathSegment) -> Option<&Type> {
     let inner = type_arguments(last).last();
     match last.ident.to_string().as_str() {
@@ -257,8 +257,8 @@ struct AsyncBlock {
 }
 
 impl AsyncBlock {
-    /// Returns the async block if `before` ends with its head and `next` is its braces. Removes the
-    /// head from `before` in that case.
+    /// Returns an async block if `before` ends with `async` or `async move`, and `next` is a block.
+    /// In that case, removes those keywords from `before`.
     fn starting(before: &mut Vec<TokenTree>, next: &TokenTree) -> Option<Self> {
         let is = |token: &_, word: &str| matches!(token, TokenTree::Ident(it) if it == word);
         let length = match before.as_slice() {
@@ -278,7 +278,7 @@ impl AsyncBlock {
         self.block.stream()
     }
 
-    /// Parses the block's statements. Returns none if they don't parse.
+    /// Parses the block's statements. Returns an empty list if they don't parse.
     fn statements(&self) -> Vec<Stmt> {
         Block::parse_within.parse2(self.inner()).unwrap_or_default()
     }
@@ -336,7 +336,8 @@ fn in_async_blocks(
     changed.into_iter().collect()
 }
 
-/// Adds `move` to a closure. It must own its captures if its future outlives the function's call.
+/// Adds `move` to a closure. This is needed if the future that holds the closure outlives the
+/// function call.
 pub(crate) fn owning(closure: &Expr) -> Expr {
     let mut closure = closure.clone();
     let mut inner = &mut closure;

@@ -33,7 +33,7 @@ pub(crate) fn erase_impl_traits(ty: &mut Type) {
 // Output:
 //     JoinHandle
 //
-/// Returns the name of a type or trait in `ty` whose work may go on after the function has
+/// Returns the name of a type or trait in `ty` whose work may continue after the function has
 /// returned.
 pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
     const TYPES: &[&str] = &[
@@ -137,8 +137,9 @@ pub(crate) fn is_transaction_reference(ty: &Type) -> bool {
     }
 }
 
-/// Returns whether the type looks like a database transaction. Many applications have a
-/// `Transaction` of their own, but that has no lifetime, or a name such as `SignedTransaction`.
+/// Returns whether the type looks like a database transaction. Many applications define an
+/// unrelated transaction type, which we rule out because it either has no lifetime or has a name
+/// such as `SignedTransaction`.
 fn is_transaction(segment: &PathSegment) -> bool {
     const DATABASES: &[&str] = &[
         "", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite",
@@ -199,18 +200,18 @@ pub(crate) fn of_variable<'a>(name: &Ident, pat: &Pat, ty: &'a Type) -> Option<&
     }
 }
 
-/// Returns whether the type is a number, a text or an id, also behind a reference or in an
-/// `Option`.
+/// Returns whether the type is a number, a string or an ID. Looks through shared references and
+/// wrappers such as `Option`.
 pub(crate) fn is_plain_value(ty: &Type) -> bool {
     is_plain_or(ty, |name| name.ends_with("Id"))
 }
 
-/// Returns whether the type's `Display` or `Debug` surely shows its whole value.
+/// Returns whether the type's `Display` or `Debug` is known to show its whole value.
 pub(crate) fn is_displayed_whole(ty: &Type) -> bool {
     is_plain_or(ty, |name| matches!(name, "bool" | "char"))
 }
 
-/// Returns whether the type is a number or a text, or has a name that `is_other` accepts.
+/// Returns whether the type is a number or a string, or has a name that `is_other` accepts.
 fn is_plain_or(ty: &Type, is_other: fn(&str) -> bool) -> bool {
     const PLAIN: &[&str] = &[
         "u8",
@@ -236,7 +237,7 @@ fn is_plain_or(ty: &Type, is_other: fn(&str) -> bool) -> bool {
     const WRAPPERS: &[&str] = &["Option", "Box", "Rc", "Arc", "Cow"];
 
     match bare(ty) {
-        // A mutable reference is an output parameter.
+        // Exclude mutable references, which are output parameters.
         Type::Reference(reference) => {
             reference.mutability.is_none() && is_plain_or(&reference.elem, is_other)
         }
@@ -264,7 +265,7 @@ pub(crate) fn borrows(ty: &Type) -> bool {
     })
 }
 
-/// Returns whether the receiver is a reference, or has one as `self: Pin<&mut Self>` does.
+/// Returns whether the receiver is or contains a reference, as in `self: Pin<&mut Self>`.
 pub(crate) fn is_by_reference(receiver: &Receiver) -> bool {
     match &receiver.kind {
         ReceiverKind::Reference(..) => true,
@@ -279,14 +280,15 @@ pub(crate) fn is_reference_counted(receiver: &Receiver) -> bool {
         return false;
     };
 
-    // An alias such as `AppArc` most likely stands for the pointer that it names.
+    // Also match names such as `AppArc`, which are most likely aliases for these pointers.
     parts(ty).iter().filter_map(last_segment).any(|last| {
         let name = last.ident.to_string();
         has_word(&name, "Arc") || has_word(&name, "Rc")
     })
 }
 
-/// Returns whether `word` is a whole word of the camel-case `name`. `Archive` has no word `Arc`.
+/// Returns whether `word` is a whole word of the camel-case `name`. For example, `Arc` matches
+/// `AppArc` but not `Archive`.
 fn has_word(name: &str, word: &str) -> bool {
     name.split(word)
         .skip(1)
@@ -300,7 +302,7 @@ pub(crate) fn parts(ty: &Type) -> Vec<Type> {
     parts
 }
 
-/// Calls `visit` for the type, and then for each type inside what `visit` has left there. Skips the
+/// Calls `visit` on the type, and then recurses into the possibly modified type. Skips the
 /// arguments and the output of `Fn(..) -> T`.
 fn each(ty: &mut Type, visit: &mut dyn FnMut(&mut Type)) {
     visit(ty);

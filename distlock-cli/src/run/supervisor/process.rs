@@ -29,7 +29,7 @@ use crate::failure::{FAILED, LOST, USAGE, note};
 use crate::run::descendants::{Descendants, KILL_INTERVAL};
 
 /// The maximum time between two checks. Polling is needed because timers stop while the machine is
-/// suspended, and no signal tells that a daemon has left its process group.
+/// suspended, and no signal is sent when a daemon leaves its process group.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Runs the supervisor. The command's outcome is in the report, and not in the exit code.
@@ -41,8 +41,8 @@ pub(crate) fn main() -> ExitCode {
         return ExitCode::from(USAGE);
     };
 
-    // The command's parent-death signal fires when the thread that spawned it exits, so that must
-    // be the main thread.
+    // Use a single-threaded runtime so that the main thread spawns the command. The command's
+    // parent-death signal fires as soon as the spawning thread exits.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
@@ -61,8 +61,8 @@ pub(crate) fn main() -> ExitCode {
 /// Takes ownership of the inherited socket, and sets close-on-exec, so that the command doesn't
 /// inherit it.
 fn inherited(number: i32) -> Option<UnixStream> {
-    // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process knows
-    // of it.
+    // SAFETY: `fcntl` fails unless the descriptor is open, and nothing else in this process uses
+    // the descriptor.
     unsafe {
         (libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) == 0)
             .then(|| UnixStream::from_raw_fd(number))
@@ -84,7 +84,8 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
 
     let (mut relay, witness) = Relay::start().await?;
 
-    // This process or `distlock` may have been paused since the deadline was computed.
+    // Check the deadline first, because this process or `distlock` may have been paused since the
+    // deadline was computed.
     if control.is_overdue() {
         let text = "the lock wasn't renewed in time, so the command didn't start";
         return Ok(Report::Failed(LOST, text.to_owned()));
@@ -95,10 +96,12 @@ async fn supervise(socket: &UnixStream) -> io::Result<Report> {
         Err(report) => return Ok(report),
     };
 
-    // Leave the group of `distlock`, which the command may share, so that no signal to that group
-    // reaches this process. A new group in the same session wouldn't do: the command's group would
-    // never count as orphaned, so Ctrl-Z could stop a command that no shell can continue. The call
-    // fails harmlessly if this process leads a session already.
+    // Leave the process group of `distlock`, which the command may share, so that signals to that
+    // group don't reach the supervisor. The call fails harmlessly if this process is already a
+    // session leader.
+    //
+    // A new group in the same session isn't enough. The kernel would never treat the command's
+    // group as orphaned, so Ctrl-Z could stop a command that no shell can resume.
     let _ = setsid();
 
     let report = tokio::select! {
@@ -128,8 +131,9 @@ async fn watch(
         }
 
         if let Some(status) = program.status() {
-            // SIGKILL to the whole group may kill the command before `distlock`, whose socket then
-            // still looks open. Kill the descendants in other groups as if it had closed.
+            // A SIGKILL to the whole group may kill the command before it kills `distlock`, so the
+            // socket may still look open. Kill the descendants in other groups, just as we would if
+            // the socket had closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
             }
@@ -165,8 +169,8 @@ async fn kill(program: &Program) {
 /// The supervisor's end of the socket, and the latest state that `distlock` has sent.
 struct ControlSocket {
     socket: UnixStream,
-    /// A duplicate of `socket`, only to wait for input. Reads bypass Tokio, whose cached readiness
-    /// would hide what has arrived since its last poll.
+    /// A duplicate of `socket`, used only to wait for input. Reads bypass Tokio, whose cached
+    /// readiness would hide what has arrived since its last poll.
     readiness: tokio::net::UnixStream,
     deadline: Duration,
     /// Whether [`STOP`] has arrived.

@@ -44,12 +44,12 @@ pub(super) struct Program {
     first_group: i32,
     /// The command's wait status, once it is reaped.
     status: Cell<Option<i32>>,
-    /// The processes that were left at the last look after the command's exit.
+    /// What was still running at the most recent check after the command exited.
     remains: Cell<Remains>,
     /// Whether the supervisor has received SIGINT, SIGQUIT or SIGTERM.
     was_interrupted: Cell<bool>,
-    /// When the descendants in other process groups were sent SIGTERM. From then on, none counts as
-    /// a daemon.
+    /// When the descendants in other process groups were sent SIGTERM. From then on, no descendant
+    /// is treated as a daemon.
     terminated_at: Cell<Option<Instant>>,
     /// The witness. It is a child, too, so it must have exited before `waitid` can tell whether other
     /// children are left.
@@ -66,7 +66,7 @@ enum Remains {
 }
 
 impl Program {
-    /// Spawns the command. The error is the report that says why it can't be run.
+    /// Spawns the command. On failure, returns a report that explains why the command can't be run.
     pub(super) fn start(
         start: &Start,
         mut descendants: Descendants,
@@ -91,8 +91,8 @@ impl Program {
         // takes no lock.
         unsafe {
             program.args(command.iter().skip(1)).pre_exec(|| {
-                // Have the kernel kill the command if the supervisor dies. `pkill -9 -f distlock`
-                // leaves no process of ours to do that.
+                // Have the kernel kill the command if the supervisor dies. After
+                // `pkill -9 -f distlock`, none of our processes would be left to kill it.
                 #[cfg(target_os = "linux")]
                 rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
                 pass_on_sigpipe();
@@ -101,8 +101,8 @@ impl Program {
         }
         let id = Pid::from_child(&program.spawn().map_err(|error| not_started(name, &error))?);
 
-        // SAFETY: this only returns a number. rustix can't return the 0 of a group outside this PID
-        // namespace.
+        // SAFETY: `getpgrp` only returns a number. We use libc because the result is 0 for a group
+        // outside this PID namespace, which rustix can't represent.
         let first_group = if *has_own_group {
             id.as_raw_pid()
         } else {
@@ -129,8 +129,8 @@ impl Program {
         }
         let status = self.status.get()?;
 
-        // The exit code also shows an interruption: the signal may have reached only the command,
-        // or may not have reached this process yet.
+        // Also check the exit code for an interruption, because the signal may have reached only
+        // the command, or may not have reached this process yet.
         let code = code_of(ExitStatus::from_raw(status));
         let is_by_signal = code == TIMED_OUT
             || ENDING
@@ -151,12 +151,14 @@ impl Program {
 
     /// Records that `signal` has arrived for the command, before it is forwarded.
     pub(super) fn record(&self, signal: Signal) {
-        // SIGHUP may only ask for a reload, so it neither stops daemons nor changes the exit code.
+        // Ignore SIGHUP, which may just be a request to reload. It shouldn't stop daemons or change
+        // the exit code.
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
 
-            // The command has succeeded, but its background processes are interrupted. The caller
-            // must not see a success. The wait status of a death by signal is the signal's number.
+            // If the command succeeded but its background processes are being interrupted, the
+            // caller must not see a success. Report that the signal terminated the command, for
+            // which the wait status is simply the signal's number.
             if self.status.get() == Some(0) && self.remains.get() == Remains::BackgroundWork {
                 self.status.set(Some(signal.as_raw()));
             }
@@ -177,7 +179,8 @@ impl Program {
             return Remains::BackgroundWork;
         }
 
-        // After SIGKILL there is no need to wait for these processes: the supervisor kills them.
+        // Wait for any process that shares our output, unless SIGKILL terminated the command. In
+        // that case, the supervisor kills those processes.
         if self.status.get() != Some(libc::SIGKILL)
             && let Some(Process { id, .. }) =
                 all.iter().flatten().find(|process| process.shares_output())
@@ -195,8 +198,8 @@ impl Program {
             return Remains::Witness;
         }
 
-        // The list shows no work, but may have gaps, so ask the kernel. Without a list, daemons
-        // can't be told apart, and are waited for, too.
+        // The list shows no remaining work, but it may be incomplete, so confirm with the kernel.
+        // Without a list, we can't recognize daemons, so we wait for them too.
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
         let has_work = if all.is_none() || awaits_all {
             has_child(WaitId::All)
@@ -211,9 +214,10 @@ impl Program {
         }
     }
 
-    /// Forwards `signal` to the members, except for those that have received it directly. Other
-    /// process groups get it only after they were sent SIGTERM. Until then, passing it on is up to
-    /// the command.
+    /// Forwards `signal` to the members that didn't receive it directly.
+    ///
+    /// Other process groups are included only after the supervisor has sent them SIGTERM. Until
+    /// then, the command is responsible for passing signals on to them.
     pub(super) fn forward(&self, signal: Signal, has_reached_first_group: bool) {
         let all = self.descendants.list().unwrap_or_default();
         if all.is_empty() && !has_reached_first_group {
@@ -250,15 +254,16 @@ impl Program {
 
     /// Sends one round of SIGKILL. Returns whether it reached any process, or may have missed one.
     pub(super) fn kill(&self) -> bool {
-        // Killed work is no success, so the witness's last reports aren't needed.
+        // Killed work is never reported as a success, so the witness's last reports aren't needed.
         self.witness.take();
 
-        // List before killing the command: without a subreaper, its children then leave the tree.
+        // Find the descendants before killing the command. Without a subreaper, its children drop
+        // out of our process tree when it dies.
         let must_repeat = self.descendants.signal(Signal::KILL);
         self.signal_command(Signal::KILL);
 
-        // A process group can be killed without a list. Our child in it proves that the group's id
-        // hasn't been reused.
+        // Also kill the command's process group, which works without a process list. Only do so if
+        // one of our children is in the group, which proves that its ID hasn't been reused.
         if has_child(WaitId::Pgid(Some(self.id))) {
             let _ = kill_process_group(self.id, Signal::KILL);
         }

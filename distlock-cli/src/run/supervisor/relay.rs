@@ -36,15 +36,16 @@ use super::program::Program;
 use super::shell::Shell;
 use crate::run::signals::{FORWARDED, Interruption, SETTLE_TIME, Signals};
 
-/// The witness's script. It prints the number of each signal, and echoes each line of input. A
-/// signal makes `read` fail, so the loop ends only at the line `.`, or when `echo` fails on a closed
-/// socket.
+/// The witness's script. It prints the number of each signal, and echoes each line of input. The
+/// loop ignores a failed `read`, because signals cause those too. It exits only at the line `.`, or
+/// when `echo` fails on a closed socket.
 const WITNESS: &str = concat!(
     r#"for s; do trap "echo $s" "$s"; done; "#,
     r#"while read -r line; echo "$line"; do case $line in .) exit; esac; done"#
 );
 
-/// The time within which a signal to the witness and a signal to the supervisor count as one.
+/// If the witness and the supervisor receive the same signal within this time, it is treated as a
+/// single signal that was sent to both.
 const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// The supervisor's signal handlers, and its connection to the witness.
@@ -67,8 +68,9 @@ impl Relay {
 
     /// Forwards signals to `program`, until the future is dropped.
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
-        // Discard the reports so far: those signals may have arrived before the command existed. A
-        // signal at the moment of its start is better delivered twice than lost.
+        // Discard the reports so far: those signals may have arrived before the command existed. If
+        // a signal arrives just as the command starts, delivering it twice is better than losing
+        // it.
         self.witness.catch_up().await;
         self.witness.seen.clear();
 

@@ -25,14 +25,17 @@ impl Shell {
             return true;
         }
 
-        // Ctrl-Z may have paused the shell. If the write fails, the next call repeats it.
+        // Also send SIGCONT, because Ctrl-Z may have paused the shell. If the write fails, the next
+        // call retries it.
         let _ = self.input.write_all(b".\n");
         let _ = kill_process(self.id(), Signal::CONT);
         false
     }
 
-    /// `try_wait` fails if the shell was reaped with the other children. Its pid may have been
-    /// reused by now, so it must not be signalled then.
+    /// Returns whether the shell is still running, and is therefore safe to signal.
+    ///
+    /// `try_wait` fails if the shell was reaped along with the other children. We treat that as not
+    /// running, because the pid may have been reused.
     fn is_running(&mut self) -> bool {
         matches!(self.process.try_wait(), Ok(None))
     }

@@ -24,7 +24,7 @@ pub(super) const REQUEST_IDS: &[&str] = &[
     "x_request_id",
 ];
 
-/// Returns the location of the first key with such a request id.
+/// Returns the location of the first key in which a request ID follows another value.
 pub(super) fn in_keys(keys: &Keys, function: &Function) -> Option<Span> {
     keys.each().iter().find_map(|key| match key {
         Key::Template(pieces) => in_template(pieces),
@@ -50,8 +50,8 @@ fn in_expression(expr: &Expr, function: &Function) -> Option<Span> {
     is_later.then(|| expr.span())
 }
 
-/// The names of the values of a key expression, in their order in the key. `None` is a `{}` of a
-/// format string whose argument is still to come.
+/// The names of the values in a key expression, in the order they appear in the key. `None` stands
+/// for a `{}` in a format string whose argument hasn't been scanned yet.
 #[derive(Default)]
 struct Values(Vec<Option<String>>);
 
@@ -69,7 +69,8 @@ impl Values {
                     let name = last_field(&mut rest).unwrap_or_else(|| name.to_string());
                     self.add_argument(name);
                 }
-                // In `self.key_for(request_id)`, `self` is no value of the key.
+                // Only record fields of `self`. In `self.key_for(request_id)`, `self` isn't part of
+                // the key.
                 TokenTree::Ident(name) if name == "self" => {
                     if let Some(field) = last_field(&mut rest) {
                         self.add_argument(field);
