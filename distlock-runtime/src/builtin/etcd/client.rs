@@ -127,7 +127,7 @@ impl Client {
 
         while read_into(&mut stream, &mut buffer).await.ok()? {
             while let Some(message) = unframe(&buffer) {
-                if Watched::decode(message).ok()?.cancelled {
+                if Watched::decode(message).ok()?.canceled {
                     return None;
                 }
                 buffer.drain(..FRAME_HEADER + message.len());
