@@ -34,7 +34,7 @@
 //! - All batches lock rows in key order, so two batches can't deadlock.
 //! - A connection returns to the pool only after a successful reply. Otherwise, it is closed, which
 //!   rolls back any open transaction.
-//! - A batch is resent only if it is repeatable, and only if a reused connection turns out to be
+//! - A batch is resent only if it is repeatable, and only if its connection turns out to be
 //!   closed or silent.
 
 use std::pin::pin;
@@ -236,8 +236,9 @@ impl Worker {
 
         loop {
             let mut connection = next?;
-            // Retry only on a reused connection, which the server may have closed while it was
-            // idle. A failure on a new connection isn't retried, which ends this loop.
+            // The server may have closed the connection while it was idle in the pool. New
+            // connections also pass through the pool, so if the server keeps closing them, the
+            // retries continue until a login fails or all of the batch's callers have given up.
             let may_repeat =
                 connection.was_idle && matches!(self.kind, Kind::Repeatable | Kind::Read);
 
