@@ -295,7 +295,7 @@ async fn a_damaged_pem_file_is_explained() {
     let files = harness::certificates::Certificates::new();
     let pem = String::from_utf8(files.pem("ca.pem")).unwrap();
     for (text, cause) in [
-        (format!("  {}", pem.replace('\n', "\n  ")), "indented"),
+        (format!("  {}", pem.replace('\n', "\n  ")), "indentation"),
         (
             format!("{}{pem}", pem.trim_end()),
             "a line break is missing",

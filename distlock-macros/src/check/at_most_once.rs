@@ -59,8 +59,8 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
         );
         args.reject(
             "definite",
-            "`definite` lists the errors that are safe to retry, and has no effect without \
-             `at_most_once`; add `at_most_once`, or remove `definite`",
+            "`definite` lists the errors that prove that no work was done, and has no effect \
+             without `at_most_once`; add `at_most_once`, or remove `definite`",
         );
     }
 

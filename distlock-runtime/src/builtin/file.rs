@@ -91,7 +91,8 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
 fn root_is_gone() -> io::Error {
     io::Error::other(
         "the store's directory was deleted or unmounted, so all locks and saved results are \
-         missing; restore or recreate the directory",
+         missing; restore the directory, or recreate it if you can accept that finished work may \
+         run again",
     )
 }
 

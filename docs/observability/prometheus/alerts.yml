@@ -57,8 +57,9 @@ groups:
           summary: "{{ $labels.function }} didn't run because its key is in doubt"
           description: >-
             An earlier call ended without saving a result, so its work may or may not have been done. Find the key in
-            the logs and check what happened. Run `distlock resolve` if the work was done, or `distlock forget
-            --in-doubt` if it wasn't. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
+            the logs, wait until the attempt can no longer take effect, and then check what happened. Run `distlock
+            resolve` if the work was done, or `distlock forget --in-doubt` if it wasn't. See
+            docs/reference/troubleshooting.md#a-key-is-in-doubt.
 
       - alert: DistlockHeldTooLong
         expr: |
@@ -231,4 +232,4 @@ groups:
           summary: "Job {{ $labels.key }} appears to be stuck on {{ $labels.instance }}"
           description: >-
             The current run has taken longer than the interval between runs, and is blocking later runs. If the run is
-            stuck, stop it with `distlock revoke`.
+            stuck, stop it with `distlock revoke`. Pause the job first if the run must not be repeated.

@@ -246,8 +246,9 @@ tests:
               summary: pay didn't run because its key is in doubt
               description: >-
                 An earlier call ended without saving a result, so its work may or may not have been done. Find the key
-                in the logs and check what happened. Run `distlock resolve` if the work was done, or `distlock forget
-                --in-doubt` if it wasn't. See docs/reference/troubleshooting.md#a-key-is-in-doubt.
+                in the logs, wait until the attempt can no longer take effect, and then check what happened. Run
+                `distlock resolve` if the work was done, or `distlock forget --in-doubt` if it wasn't. See
+                docs/reference/troubleshooting.md#a-key-is-in-doubt.
       - { eval_time: 27m, alertname: DistlockKeyInDoubt, exp_alerts: *in_doubt }
 
   - name: in-doubt keys that `recover` handles don't fire an alert
@@ -314,7 +315,7 @@ tests:
               summary: Job report appears to be stuck on a
               description: >-
                 The current run has taken longer than the interval between runs, and is blocking later runs. If the run
-                is stuck, stop it with `distlock revoke`.
+                is stuck, stop it with `distlock revoke`. Pause the job first if the run must not be repeated.
       - { eval_time: 25m, alertname: DistlockJobHangs }
 
   - name: job alerts keep firing after the last replica exits or stops the job

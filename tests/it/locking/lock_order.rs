@@ -143,7 +143,7 @@ async fn busy_names_the_keys_that_its_task_holds() {
     assert!(
         error
             .to_string()
-            .contains("while this task holds `user:2`, `stock:7`; if the holder waits"),
+            .contains("while this task holds `user:2`, `stock:7`; if the holder is waiting"),
         "{error}"
     );
     assert!(

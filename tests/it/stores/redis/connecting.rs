@@ -55,10 +55,7 @@ async fn a_bad_address_names_its_cause() {
         .await
         .unwrap_err()
         .to_string();
-    assert!(
-        !error.contains("refused the connection"),
-        "nobody refused: {error}"
-    );
+    assert!(!error.contains("refused"), "nobody refused: {error}");
     let error = builder("redis://no-such-host.invalid")
         .build()
         .await

@@ -19,7 +19,7 @@ pub(super) fn no_replica(f: &mut Formatter<'_>, key: &str, polls: bool) -> fmt::
         return write!(
             f,
             "the job `{key}` can't be triggered, because its replicas have turned `trigger_poll` \
-             off; set `trigger_poll` to an interval on those replicas"
+             off; set a polling interval on those replicas"
         );
     }
 
