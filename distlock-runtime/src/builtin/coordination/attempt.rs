@@ -98,7 +98,8 @@ impl<S: Service> CoordinatedStore<S> {
     }
 
     /// Fetches the first view, and runs rounds until one reaches a decision. `is_new` enables the
-    /// fast path, and is set if the caller has no node and isn't a waiter.
+    /// fast path, and is set if the caller has no node, has no unanswered request that may have
+    /// created a node, and isn't a waiter.
     async fn decide(
         &self,
         lock: &Lock<'_>,

@@ -310,7 +310,8 @@ impl Session {
         let mut writer = self.client.new_multi_writer();
         writer.add_check_version(folder, claim)?;
         writer.add_delete(&path, Some(stat.version))?;
-        // A failed deletion affects only this result, so it doesn't stop the sweep.
+        // If only the deletion fails, no other result is affected, so the sweep continues. A failed
+        // request or a lost claim is returned as an error.
         match writer.commit().await {
             Err(
                 MultiWriteError::RequestFailed { source } | OperationFailed { index: 0, source },

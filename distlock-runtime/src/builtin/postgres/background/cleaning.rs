@@ -71,7 +71,7 @@ impl Cleaning {
         self.used.notify_waiters();
     }
 
-    /// Stops the current round, after waiting briefly for it to clean its first batch of each
+    /// Tells the current round to stop, and waits briefly for it to clean its first batch of each
     /// table.
     pub(crate) async fn stop(&self) {
         self.is_stopped.store(true, Ordering::Relaxed);

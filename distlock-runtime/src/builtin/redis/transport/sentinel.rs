@@ -217,7 +217,8 @@ impl Service {
         });
     }
 
-    /// Records that the known primary was confirmed as of `at`.
+    /// Records that the known primary was unchallenged as of `at`. This is treated as a
+    /// confirmation, even if no sentinel replied.
     fn mark_fresh(&self, at: Time) {
         self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }
