@@ -183,8 +183,8 @@ impl IdempotencyLayer {
 
     /// Sets whether the handler starts at most once for each key. The default is `false`.
     ///
-    /// When this is enabled, a failed request leaves its key *in doubt*, meaning that the work may
-    /// or may not have been done. Until the [in-doubt state expires](Self::keep_doubt), retries
+    /// When this is enabled, a failed request can leave its key *in doubt*, meaning that the work
+    /// may or may not have been done. Until the [in-doubt state expires](Self::keep_doubt), retries
     /// receive the `in-doubt` error response, and the handler doesn't run.
     ///
     /// A key is left in doubt by a crash, a panic, a lost lock, or a response that is neither saved

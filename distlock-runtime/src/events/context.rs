@@ -29,7 +29,8 @@ pub(crate) struct CallContext {
     pub(super) shown: ShownKeys,
     /// The lock manager's rate limit for warnings.
     pub(super) failures: Arc<FailureLog>,
-    /// When the call started. This is only recorded if metrics or a listener are enabled.
+    /// When the call started. This is only recorded if metrics or a listener are enabled, or if the
+    /// call has `at_most_once`.
     pub(crate) asked: Time,
     /// Whether a refusal is normal for this call, because it has an explicit `wait` of zero.
     pub(crate) skips_if_busy: bool,

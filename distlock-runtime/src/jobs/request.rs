@@ -35,7 +35,8 @@ impl LockRequest {
     ///
     /// A run that blocks its thread can't be stopped, but it still loses its lock when it reaches
     /// `max_hold`. If the blocked process is still alive, another replica waits for twice the `ttl`
-    /// after the next due time. It then records the run as skipped and continues with the schedule.
+    /// plus 5 s after the next due time. It then records the run as skipped and continues with the
+    /// schedule.
     ///
     /// # Keys
     ///

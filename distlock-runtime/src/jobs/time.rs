@@ -56,7 +56,7 @@ impl Millis {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// Converts to a `SystemTime`. Returns `None` if the value is out of range for a date.
+    /// Converts to a `SystemTime`. Returns `None` if the value is 0 or out of range for a date.
     pub(super) fn to_system_time(self) -> Option<SystemTime> {
         from_unix_millis(self.0)
     }

@@ -25,7 +25,8 @@ impl LockManager {
     /// job from [`jobs`](Self::jobs):
     ///
     /// - If you deploy the job again, it doesn't catch up on missed runs.
-    /// - A replica that is still running the job continues until that replica calls `stop_job`.
+    /// - A replica that still schedules the job keeps running it until the replica calls
+    ///   `stop_job`.
     /// - In both cases, a paused job stays paused.
     ///
     /// The attribute percent-encodes some characters when it puts a function's arguments into a

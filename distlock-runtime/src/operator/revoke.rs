@@ -19,15 +19,16 @@ impl LockManager {
     /// method doesn't wait for that to happen.
     ///
     /// If a function finishes before its next renewal, the call succeeds and its result is saved.
-    /// If the revoked lock is then handed directly to a waiting call in the same process, the
-    /// waiting call is stopped instead.
+    /// If that call has handed the lock directly to the next call in the same process, the next
+    /// call is stopped instead.
     ///
     /// A holder that runs an older version of distlock stops with
     /// [`LostReason::Gone`](crate::LostReason::Gone) instead. It doesn't save a result, and leaves
     /// its lease to expire.
     ///
-    /// If you revoke the lock of a running scheduled job, the run is repeated, unless the job is
-    /// already due again, the job is paused, or the run was triggered manually.
+    /// If you revoke the lock of a running scheduled job, the run is normally repeated. It isn't
+    /// repeated if it is too late to start, the job is already due again, the job is paused, or the
+    /// run was triggered manually.
     ///
     /// # Errors
     ///

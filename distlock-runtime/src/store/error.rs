@@ -14,7 +14,7 @@ use crate::base::text::OneLine;
 /// | Constructor | Was the request executed? | Does distlock retry? |
 /// |---|---|---|
 /// | [`unanswered`](Self::unanswered) | possibly, so distlock undoes it | yes |
-/// | [`interrupted`](Self::interrupted) | possibly, so distlock undoes it | yes, and the first retry is immediate |
+/// | [`interrupted`](Self::interrupted) | possibly, so distlock undoes it | yes |
 /// | [`unsettled`](Self::unsettled) | possibly, so distlock undoes it | yes, with a new token |
 /// | [`transient`](Self::transient) | no | yes |
 /// | [`permanent`](Self::permanent) | no | no |
@@ -76,9 +76,10 @@ impl StoreError {
 
     /// Creates an error for a connection that was closed, possibly before the request was sent.
     ///
-    /// This happens, for example, when the server has closed an idle connection. The built-in
-    /// stores immediately retry such a request once. In every other respect, distlock treats this
-    /// error like [`unanswered`](Self::unanswered).
+    /// This happens, for example, when the server has closed an idle connection. The lock manager
+    /// treats this error like [`unanswered`](Self::unanswered). The built-in stores usually retry
+    /// the request once, immediately, before they return this error. If you want an immediate retry
+    /// in a custom [`Store`](super::Store), implement it in the store.
     pub fn interrupted(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Interrupted, text)
     }

@@ -165,8 +165,8 @@ impl<'a> Lock<'a> {
             .filter(|tail| old.and_then(result_tail) == Some(tail))
     }
 
-    /// Returns how long to reserve the lock for this caller: until its next attempt, but for at
-    /// most a second. Returns zero if a refusal makes the caller give up or join the queue.
+    /// Returns how much of the delay before this caller's next attempt a reservation covers, which
+    /// is at most a second. Returns zero if a refusal makes the caller give up or join the queue.
     pub(crate) fn reserved_pause(&self) -> Duration {
         self.next_try
             .unwrap_or_default()

@@ -12,7 +12,7 @@ pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 /// The contents of a mark whose attempt had no effect. It is treated as if there were no mark.
 pub(crate) const CLEARED_MARK: &str = r#"{"mark":1,"state":"cleared"}"#;
 
-/// Returns whether `key` belongs to one of distlock's own records, which
+/// Returns whether `key` has a `%distlock.` suffix. These are the keys that
 /// [`Store::list_results`](super::Store::list_results) must be able to list.
 pub(crate) fn is_listed(key: &str) -> bool {
     key.rsplit_once('%')
