@@ -370,8 +370,8 @@ pub(crate) struct Program {
     pub(crate) command: Vec<OsString>,
 }
 
-// The library reads the environment variables, because clap can't strip their quotes and white
-// space.
+// These options don't use clap's `env` attribute, because clap can't strip quotes and whitespace
+// from a variable's value. The library reads the environment variables instead.
 #[allow(clippy::doc_markdown, reason = "these comments are the help text")]
 #[derive(Args)]
 #[command(next_help_heading = "Store")]
@@ -412,7 +412,7 @@ pub(crate) struct Store {
 }
 
 impl Command {
-    /// Returns whether the subcommand is repeated until the user ends it.
+    /// Returns whether `--watch` is set, which repeats the subcommand until the user stops it.
     pub(crate) fn is_watch(&self) -> bool {
         matches!(
             self,
@@ -454,8 +454,9 @@ impl Arguments {
             })
     }
 
-    /// Rejects a key after `--`, unless it begins with `-`. In `run $UNSET -- program argument`,
-    /// clap would otherwise mistake the program for the key.
+    /// Rejects a key that comes after `--`, unless the key begins with `-`. This catches an unset
+    /// shell variable in `run $KEY -- program argument`, where clap would mistake `program` for the
+    /// key.
     fn with_key_checked(mut self) -> Result<Arguments, clap::Error> {
         if let Command::Run(Run { key, program, .. })
         | Command::Schedule(Schedule { key, program, .. }) = &mut self.command
@@ -482,7 +483,8 @@ impl Arguments {
     }
 }
 
-/// Parses a key, which may be between the markers that `quoting.rs` describes.
+/// Parses a key. Also accepts a key that is wrapped in marker bytes, which is how we print keys
+/// that shell quotes can't protect (see `quoting.rs`).
 fn any_key() -> impl TypedValueParser<Value = String> {
     OsStringValueParser::new().try_map(|argument: OsString| match argument.to_str() {
         Some(text) => Ok(text.to_owned()),
@@ -490,7 +492,8 @@ fn any_key() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Parses a key, and rejects stray characters unless the key is between markers.
+/// Parses a key, and rejects stray characters such as surrounding quotes. A key that is wrapped in
+/// marker bytes (see `quoting.rs`) isn't checked.
 fn checked_key() -> impl TypedValueParser<Value = String> {
     OsStringValueParser::new().try_map(|argument: OsString| match argument.to_str() {
         Some(text) => name(text),
@@ -498,8 +501,9 @@ fn checked_key() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Parses a key or a prefix, and rejects stray characters. A stray character would select a
-/// different lock, so the command wouldn't exclude holders of the intended lock.
+/// Parses a key or a prefix, and rejects stray characters such as a carriage return or surrounding
+/// quotes. They would become part of the key, so the command would take the wrong lock and could
+/// run at the same time as the intended lock's holder.
 fn name(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("the value is empty; if it comes from a shell variable, check that the variable is set")

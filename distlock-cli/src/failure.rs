@@ -17,7 +17,8 @@ const NO_REPLICA: u8 = 69;
 pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
 const IN_DOUBT: u8 = 77;
-/// The exit code for a failure of `distlock` itself, as in `env` and `timeout`.
+/// The exit code for a failure of `distlock` itself. The `env` and `timeout` commands use the same
+/// code.
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
@@ -104,7 +105,7 @@ impl Failure {
         }
     }
 
-    /// Marks the failure as definite.
+    /// Marks the failure as definite, meaning that the command is known to have had no effect.
     pub(crate) fn definite(self) -> Failure {
         Failure {
             is_definite: true,
@@ -125,8 +126,8 @@ impl Failure {
         self.code == BUSY
     }
 
-    /// Returns whether the lock was lost. The user's command may exit with the same code, so this
-    /// also checks for a message, which the command's own failure doesn't have.
+    /// Returns whether the lock was lost. The exit code alone isn't enough, because the user's
+    /// command can exit with the same code. In that case, however, the failure has no message.
     pub(crate) fn is_lost(&self) -> bool {
         self.code == LOST && self.text.is_some()
     }

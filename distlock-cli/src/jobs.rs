@@ -35,7 +35,8 @@ pub(crate) async fn trigger(
     due: Option<SystemTime>,
     wait: bool,
 ) -> Outcome {
-    // The status is only needed for a note, so a failure to read it doesn't stop the trigger.
+    // We read the job's status only to tell the user about slow polling, so trigger the job even if
+    // the read fails.
     let job = target.locks.job_status(key).await.ok().flatten();
     if let Some(interval) = job.and_then(|job| job.trigger_poll)
         && interval > SLOW_POLL

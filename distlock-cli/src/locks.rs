@@ -51,8 +51,8 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
     let locks = &target.locks;
     let status = locks.status(key).await?;
 
-    // Don't fail on an error. A job's status is stored under a separate key, which an ACL may hide
-    // from this user.
+    // Continue even if the job's status can't be read. It is stored under a separate key, which an
+    // ACL might hide from this user.
     let job = locks.job_status(key).await.unwrap_or_else(|_| {
         note("failed to check whether this key belongs to a job");
         None

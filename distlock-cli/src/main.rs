@@ -94,7 +94,8 @@ async fn execute(
             outcome
         }
         Command::Completions { shell } => {
-            // The generator panics if a write fails, as on a closed pipe, so give it a buffer.
+            // Generate the script into a buffer, because `clap_complete` panics if a write fails,
+            // for example on a closed pipe.
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "distlock", &mut script);
             output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
@@ -148,8 +149,9 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
 
 /// Sends the library's log to standard error.
 ///
-/// Without `--verbose` it shows only failures, misconfigurations and the start of `schedule`, so
-/// that a successful job under cron is silent. `all_warnings` adds the other warnings.
+/// Without `--verbose`, the log shows only failures, misconfigurations and the message that
+/// `schedule` prints at startup. This keeps a successful cron job silent. If `all_warnings` is
+/// true, every warning is shown too.
 fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
         let has = |field| event.fields().field(field).is_some();

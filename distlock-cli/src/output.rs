@@ -70,8 +70,9 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
         let begin = Instant::now();
         match subcommand().await {
-            // Don't back off. Time spent in a timeout isn't load on the store, and the operator
-            // wants to see promptly when an outage is over.
+            // Retry at the normal interval, however long the failed request took. Waiting for a
+            // timeout puts no load on the store, and the operator wants to see promptly when an
+            // outage is over.
             Err(failure) if failure.is_of_store => {
                 let _ = failure.report();
                 tokio::time::sleep(WATCH_INTERVAL).await;

@@ -19,8 +19,8 @@ use crate::escape::{escaped, is_invisible};
 
 const MARKER: u8 = 0o377;
 
-/// Stands for NUL between the markers, because an argument can't contain NUL. This byte never
-/// occurs in UTF-8 either.
+/// The byte that represents NUL in a key that is wrapped in `MARKER` bytes, because a command-line
+/// argument can't contain NUL. Like `MARKER`, it never occurs in UTF-8.
 const NUL: u8 = 0o376;
 
 /// Returns `key` as one word for `sh` or `bash`. The word contains no invisible characters.
@@ -37,7 +37,7 @@ pub(crate) fn quoted(key: &str) -> String {
     }
 }
 
-/// Returns the key between the markers of an argument that isn't valid UTF-8.
+/// Decodes an argument that isn't valid UTF-8 as a key wrapped in `MARKER` bytes.
 pub(crate) fn unmarked(argument: &OsStr) -> Result<String, &'static str> {
     const INVALID: &str = "the key is not valid UTF-8";
     let [MARKER, key @ .., MARKER] = argument.as_encoded_bytes() else {
@@ -75,7 +75,7 @@ fn is_ordinary(key: &str) -> bool {
     key.starts_with(starts_well) && key.chars().all(is_plain)
 }
 
-/// Returns a format from which `printf` produces `key`.
+/// Returns a format string that makes `printf` print `key`.
 ///
 /// Even punctuation is written in octal, because some versions of bash expand `!` or miscount
 /// quotes inside `"$(..)"`.

@@ -81,17 +81,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the lock before printing its holder to the terminal.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(1);
 
-/// One execution of `run`. The futures that share it run in one task, so cells suffice.
+/// The state of one execution of `run`. All futures that share this state run in the same task, so
+/// it can use `Cell` instead of a mutex.
 struct Invocation<'a> {
     locks: &'a LockManager,
     run: &'a Run,
     phase: Cell<Phase>,
     drain: Drain,
     log: InterruptionLog,
-    /// The signal that `distlock` terminates itself with, provided that the exit code matches it.
+    /// The signal that `distlock` terminates itself with when it finishes. It is only used if the
+    /// exit code would otherwise be 128 plus this signal's number.
     ///
-    /// This is the signal that terminated the command or cancelled the wait. It can also be a
-    /// forwarded SIGINT, which the command may turn into exit code 130.
+    /// This is the signal that terminated the command or cancelled the wait for the lock. It can
+    /// also be a forwarded SIGINT, which the command might catch and turn into exit code 130.
     signal: Cell<Option<i32>>,
     /// Whether SIGINT arrived after the command exited. If so, `distlock` releases the lock and
     /// then terminates itself with SIGINT.
@@ -101,7 +103,8 @@ struct Invocation<'a> {
 /// Runs the subcommand, and returns its exit code. May terminate the process with a signal instead.
 pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     let builder = builder(store)?;
-    // With `--wait`, connect lazily, so that the wait also covers an outage at startup.
+    // With `--wait`, connect lazily, so that we wait instead of failing if the store is down at
+    // startup.
     let locks = if run.wait.is_some_and(|wait| !wait.is_zero()) {
         builder.build_lazy()?
     } else {
@@ -171,8 +174,8 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
 }
 
 impl Invocation<'_> {
-    /// Handles signals according to the phase. Returns only if a signal cancels the wait for the
-    /// lock.
+    /// Handles incoming signals, and forwards them to the supervisor while the command is running.
+    /// Returns only if a signal cancels the wait for the lock.
     async fn forward(&self, signals: &mut Signals) -> Outcome {
         loop {
             let signal = signals.next().await;
@@ -215,7 +218,8 @@ impl Invocation<'_> {
     /// Acquires the lock, runs the command, releases the lock, and returns the exit code.
     async fn locked(&self) -> Outcome {
         let Invocation { run, .. } = self;
-        // Stays empty if the work never starts, as with a busy lock or a saved result.
+        // The lease is stored here when the work starts. The cell stays empty if the work never
+        // starts, for example because the lock is busy or a result is already saved.
         let held = OnceCell::new();
         let work = async {
             let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
@@ -309,8 +313,8 @@ impl Invocation<'_> {
             self.signal.set(Some(signal));
         }
 
-        // Ignore `--definite` after an interruption, because the exit code may come from a step
-        // that the signal killed.
+        // Ignore `--definite` after an interruption. If the command is a script, its exit code
+        // might come from a step that the signal killed, and so proves nothing.
         let is_exit_code = |code: &u8| status.code() == Some(i32::from(*code));
         let is_definite = interruption.is_none() && self.run.definite.iter().any(is_exit_code);
         if self.run.at_most_once && !status.success() && !is_definite {
@@ -324,8 +328,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Returns the failure for a command that exited with 0 after an interruption. The failure's
-    /// exit code is also 0.
+    /// Turns exit code 0 after an interruption into a `Failure`, so that the run isn't saved as a
+    /// success. The exit code remains 0.
     fn interrupted(&self, interruption: Interruption) -> Failure {
         if self.run.idempotent.is_none() {
             return Failure::silent(0);
@@ -346,8 +350,8 @@ impl Invocation<'_> {
     fn request(&self) -> LockRequest {
         let Invocation { locks, run, .. } = self;
 
-        // Use `OnLost::Finish`, because `Job` stops the command itself if the lock is lost. If its
-        // future were cancelled, we wouldn't wait for the command to exit.
+        // `Job` stops the command itself if the lock is lost, and waits for it to exit. Use
+        // `OnLost::Finish` so that the library doesn't cancel that wait.
         let mut request = locks
             .lock(&run.key)
             .ttl(run.program.ttl)

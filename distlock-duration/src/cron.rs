@@ -100,10 +100,10 @@ fn nickname(name: &str) -> Result<Expression, &'static str> {
 /// In a crontab, a date must match either the day or the weekday. If either field starts with `*`,
 /// the date must match both.
 ///
-/// Other schedulers require both to match only for `*` and `*/1`. We also require both if a step
-/// spans the whole field, as in `1-7 * */7`, because its only purpose is to invoke the crontab
-/// rule. Step sizes between those extremes are ambiguous, so they are interpreted as "or", with a
-/// warning.
+/// Other schedulers require both to match only if a field is `*` or `*/1`. We do the same, and also
+/// require both if a step spans the whole field, as in `1-7 * */7`. The only reason to write such a
+/// step is to make a crontab require both. Any other step after `*` is ambiguous, so we accept a
+/// match on either field and return a warning.
 fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
     let [.., day, _, weekday] = fields;
     let steps = [(step_of_star(day), 31), (step_of_star(weekday), 7)];
@@ -134,8 +134,8 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
                 .to_owned(),
         )
     } else {
-        // Don't warn about a long step in the day or weekday if its purpose is to require that both
-        // fields match.
+        // Warn about a step that is larger than its field. The exception is a day or weekday step
+        // that is only there to require that both of those fields match.
         let asks_for_both = |name| {
             needs_both
                 && steps.iter().all(|(step, _)| *step != Some(1))
@@ -194,8 +194,9 @@ fn read(text: &str, date_match: DateMatch) -> Option<Cron> {
         .year(Year::Disallowed)
         .sloppy_ranges(true);
 
-    // As in cronie, a job follows elapsed time across a clock change only if its minute or hour
-    // begins with `*`. `croner`'s own rule would also treat `2-10/4` as a wildcard.
+    // When the clocks change, a job follows elapsed time rather than local time only if its minute
+    // or hour field begins with `*`, as in cronie. We check this ourselves, because `croner` would
+    // also treat `2-10/4` as a wildcard.
     let mut minute_and_hour = text.split(' ').skip(1).take(2);
     let has_wildcard = text.starts_with('@') || minute_and_hour.any(|field| field.starts_with('*'));
     let rule = if has_wildcard {

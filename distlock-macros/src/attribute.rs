@@ -32,14 +32,14 @@ pub(crate) fn attribute(kind: Kind, args: TokenStream, item: TokenStream) -> Tok
     let lower = take_locks(&mut function);
 
     if editor::is_rust_analyzer() {
-        // In rust-analyzer, the lower attributes stay on the item and report their own errors, so
-        // check only this attribute.
+        // In rust-analyzer, any lock attributes below this one stay on the item and report their
+        // own errors, so check only this attribute.
         let error = check_all(kind, args.clone(), Vec::new(), &function).err();
         return editor::expand(editor::Attribute::Lock(kind), args, &item, error);
     }
 
-    // After an error, emit the item without the lower attributes. They are checked here, so leaving
-    // them in place would report their errors twice.
+    // Choose the item to emit if there is an error. Leave out any lock attributes below this one,
+    // because `check_all` checks them too, and their errors would be reported twice.
     let kept = if lower.is_empty() {
         item.clone()
     } else {

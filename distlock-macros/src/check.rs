@@ -120,7 +120,8 @@ impl Spec {
 
 /// Validates the arguments of one attribute, and returns all errors together.
 pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Result<Spec> {
-    // This comes first, so that `key::check` doesn't also report the key as missing.
+    // Check first whether the user wrote `name` instead of `key`, so that `key::check` doesn't also
+    // report the key as missing.
     name_in_place_of_key(&mut args);
     let keys = key::check(&mut args, function);
 

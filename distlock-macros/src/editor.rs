@@ -87,9 +87,9 @@ pub(crate) fn expand(
         .iter()
         .map(|argument| value(attribute, argument, &function, &private));
 
-    // This function acquires no lock, so the constant ensures that no compiler accepts it. A
-    // `compile_error!` wouldn't work, because RustRover would display it. RustRover loads macros
-    // the same way as rust-analyzer, but doesn't set its `cfg`.
+    // The generated function acquires no lock, so add a constant that panics if a real compiler
+    // evaluates it. We can't use `compile_error!`, because RustRover would display the error: it
+    // loads macros the same way as rust-analyzer, but doesn't set `cfg(rust_analyzer)`.
     let body = &function.body;
     function.body = quote_mixed! {
         #[cfg(not(rust_analyzer))]
@@ -132,7 +132,8 @@ fn variable(argument: &Argument, private: &TokenStream) -> Option<TokenStream> {
     Some(quote_mixed!(let #name: #ty = #any;))
 }
 
-/// Binds the patterns that `#[async_trait]` has moved into the body, for the arguments to use.
+/// Binds the parameter patterns that `#[async_trait]` moved into the body, so that the attribute's
+/// arguments can use their variables.
 fn hidden_patterns(function: &Function) -> TokenStream {
     let bindings = function.hidden.iter().map(|(name, pattern)| {
         let name = Ident::new(

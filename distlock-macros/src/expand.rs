@@ -80,7 +80,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
     let seen = params::with_hidden_patterns(&params, &function.hidden);
     let output = output_span(&function);
 
-    // For each spec, the variables that need a `LeaseSource` from its call.
+    // For each lock attribute, collect the variables that will hold a `LeaseSource` for its call.
     let mut leases = Vec::new();
     for spec in spec.all() {
         leases.push(bind_leases(&mut function, spec));
@@ -200,8 +200,8 @@ fn with_gates(
     gated.around(&body, top)
 }
 
-/// Generates a compile-time check that a `blocking` function doesn't return a future under an
-/// alias. That future would run without the lock.
+/// Generates a compile-time check that a `blocking` function's return type isn't an alias for a
+/// future. Such a future would run without the lock.
 fn no_future(function: &Function, krate: &Path) -> Option<TokenStream> {
     let ReturnType::Type(_, ty) = &function.sig.output else {
         return None;
@@ -289,8 +289,8 @@ fn bind_leases(function: &mut Function, spec: &Spec) -> Vec<Ident> {
     sources
 }
 
-/// Returns the `LeaseSource` variable for the user's variable `name`. We can't reuse `name`,
-/// because it may be marked as unused with a leading `_`.
+/// Returns the name of the generated variable that holds the `LeaseSource` for the user's variable
+/// `name`. We can't reuse `name`, because it might start with `_`, which marks it as unused.
 fn source(name: &Ident) -> Ident {
     format_ident!("__distlock_{}", name.unraw(), span = Span::mixed_site())
 }

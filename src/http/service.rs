@@ -199,8 +199,9 @@ where
     if first.is_none()
         && let Some(key) = saved.stream.take()
     {
-        // This second call only fetches the streamed response. `not_saved` runs if the stream's key
-        // is unlocked and has no result, which means that the stream was never saved.
+        // The response was streamed, so it is saved under its own key. Fetch it with a second call.
+        // `not_saved` runs if that key is unlocked and has no result, which means that the stream
+        // was never saved.
         let not_saved = async { Err(NotSaved::from(Problem::ResponseNotSaved)) };
         saved = config.call(key).run(not_saved).await?;
     }

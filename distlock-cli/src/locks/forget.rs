@@ -32,7 +32,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         );
     }
 
-    // Read the job before `forget` removes it. It only affects the messages, so errors are ignored.
+    // Read the job's status before `forget` removes the job. The status only affects what we print,
+    // so ignore any error.
     let job = locks.job_status(key).await.ok().flatten();
     let forgotten = match &doubt {
         _ if is_other => false,

@@ -80,8 +80,8 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
     )
 }
 
-/// Returns the main section of `show`. `record` is the saved result, if it is to be printed.
-/// `place` is appended to the first sentence.
+/// Formats the main section of the output of `show`. `record` is the saved result, if the user
+/// asked to see it. `place` is appended to the first line.
 pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> String {
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(

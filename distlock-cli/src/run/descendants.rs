@@ -56,8 +56,8 @@ impl Process {
 /// The descendants that are started after [`adopt`](Self::adopt).
 #[derive(Default)]
 pub(super) struct Descendants {
-    /// Processes that the walk skips, with their subtrees: those that existed before `adopt`, and
-    /// the witness.
+    /// The processes to leave out of the list of descendants, along with their subtrees. These are
+    /// the witness (see `relay.rs`) and any process that existed before `adopt` was called.
     excluded: Vec<Pid>,
     /// Whether this process adopts orphaned descendants. Only Linux supports this, and QEMU's user
     /// mode rejects the request.
@@ -66,8 +66,8 @@ pub(super) struct Descendants {
     /// starts from each of them, because a process drops out of our tree if the signal kills its
     /// parent.
     signalled: RefCell<Vec<Pid>>,
-    /// The thread that prints the warning, so that a write to a full pipe can't delay killing the
-    /// work.
+    /// The thread that `warn` spawns to print its message. Writing to a full pipe blocks, so
+    /// printing on the calling thread could delay killing the work.
     warning: OnceCell<io::Result<JoinHandle<()>>>,
 }
 
@@ -95,9 +95,9 @@ impl Descendants {
 
     /// Lists the descendants. Warns and returns `None` if the process table can't be read.
     ///
-    /// Parents come first, so a script is killed before it can react to the death of its child. The
-    /// list may miss a process that is forked during the walk. However, that can't leave the list
-    /// empty, because a child is listed until it is reaped.
+    /// Parents are listed before their children, so that a script is killed before it can react to
+    /// the death of its child. The list might miss a process that is forked during the walk. Even
+    /// then it won't be empty, because our direct children stay listed until we reap them.
     pub(super) fn list(&self) -> Option<Vec<Process>> {
         let listed = self.walk();
         if let Err(error) = &listed {
@@ -149,15 +149,16 @@ impl Descendants {
         Ok(found)
     }
 
-    /// Sends `signal` to all descendants. Returns whether it reached any process, or may have
-    /// missed one that isn't listed.
+    /// Sends `signal` to all descendants. Returns `true` if the signal reached any process, or if
+    /// there might be a descendant that we failed to list.
     pub(super) fn signal(&self, signal: Signal) -> bool {
         let Some(all) = self.list() else {
             return has_child(WaitId::All);
         };
         if all.is_empty() {
-            // If the kernel still reports a child, the walk missed it. We can only conclude this if
-            // none of the excluded processes is still our child.
+            // The list is empty, so if the kernel still reports a child, the walk missed a process.
+            // This only follows if none of the excluded processes is still our child, because the
+            // kernel reports those too.
             return has_child(WaitId::All)
                 && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }
@@ -183,8 +184,8 @@ impl Drop for Descendants {
     }
 }
 
-/// Returns whether a matching child exists. It asks the kernel, so it works without a process
-/// table. A zombie counts until it is reaped.
+/// Returns whether this process has a child that matches `which`, including a zombie that hasn't
+/// been reaped. This queries the kernel, so it works even if the process table can't be read.
 pub(super) fn has_child(which: WaitId<'_>) -> bool {
     process::waitid(
         which,

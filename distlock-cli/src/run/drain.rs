@@ -10,12 +10,12 @@ use super::signals::SETTLE_TIME;
 use crate::arguments::Program;
 use crate::failure::note;
 
-/// The state of the drain, which the futures of one task share.
+/// Tracks the progress of `--drain`. Several futures share this state, all in the same task.
 pub(super) struct Drain(Cell<State>);
 
 #[derive(Clone, Copy)]
 enum State {
-    /// The option isn't set, or SIGINT or SIGQUIT has already asked the command to end.
+    /// `--drain` isn't set, or SIGINT or SIGQUIT has already asked the command to terminate.
     Off,
     /// The next SIGTERM begins the drain.
     Ready,

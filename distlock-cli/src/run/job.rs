@@ -84,8 +84,8 @@ impl Job<'_> {
         let descendants = Descendants::adopt();
         let mut signals = Signals::listen()?;
         if self.program.drain {
-            // Ignore SIGTERM here. The first one doesn't interrupt the command, and the supervisor
-            // reports any later one.
+            // With `--drain`, don't treat SIGTERM as an interruption here. The first SIGTERM isn't
+            // forwarded to the command, and the supervisor reports any later ones.
             signals.remove(Signal::TERM);
         }
 
@@ -219,7 +219,8 @@ impl Job<'_> {
                 end_of_grace = now().saturating_add(kill_after);
                 supervisor.stop();
 
-                // `end_of_grace` may have shortened the deadline, so send it again before sleeping.
+                // The new `end_of_grace` might be earlier than the supervisor's deadline, so
+                // restart the loop to update that deadline before sleeping.
                 continue;
             }
 
@@ -271,8 +272,8 @@ impl Job<'_> {
     }
 }
 
-/// Detects that this process was paused (SIGSTOP, VM suspend), from gaps between clock samples. It
-/// only affects the error message.
+/// Uses gaps between clock samples to detect that this process was paused, for example by SIGSTOP
+/// or a VM suspend. The result is only used to choose an error message.
 struct PauseDetector {
     /// The gap that counts as a pause: one renewal interval.
     threshold: Duration,

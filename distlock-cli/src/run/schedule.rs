@@ -30,8 +30,8 @@ use super::startup;
 use crate::arguments::{self, Interval, Program, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
 
-/// The shutdown timeout, which is effectively unlimited. A running command has already received the
-/// signal, and decides how much time it needs.
+/// The lock manager's shutdown timeout, which is effectively unlimited. We forward the termination
+/// signal to a running command, and then let it take as long as it needs to exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The state shared by the signal handling code and the runs, which all execute in one task.
@@ -74,8 +74,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         shutdown: Notify::new(),
     };
 
-    // Use `OnLost::Finish`, because `Job` stops the command itself if the lock is lost. If its
-    // future were cancelled, we wouldn't wait for the command to exit.
+    // `Job` stops the command itself if the lock is lost, and waits for it to exit. Use
+    // `OnLost::Finish` so that the library doesn't cancel that wait.
     let request = locks
         .lock(&arguments.key)
         .ttl(arguments.program.ttl)
@@ -89,8 +89,8 @@ pub(crate) async fn schedule(store: &Store, arguments: arguments::Schedule) -> O
         locks.shutdown(SHUTDOWN_TIMEOUT).await;
     });
     loop {
-        // Poll the shutdown and the signals first, so that a run that a signal terminates is
-        // recorded as interrupted rather than failed.
+        // Poll the shutdown and the signals before the schedule. If a signal terminates a run, the
+        // shutdown must begin first, so that the run is recorded as interrupted rather than failed.
         tokio::select! {
             biased;
             () = &mut shutdown => return Ok(0),
@@ -128,9 +128,11 @@ fn warn_if_missing(program: &Program) {
     }
 }
 
-/// Returns the name that a warning uses to distinguish two programs with the same key, such as
-/// `backup` or `python3 billing.py`. Directories are left out because they may differ between
-/// machines, and other arguments because they may be secrets.
+/// Returns a short name for the command, such as `backup` or `python3 billing.py`. The library uses
+/// this name to warn if two different programs use the same key.
+///
+/// Directories are left out because they can differ between machines. Other arguments are left out
+/// because they might contain secrets.
 fn short_name(program: &Program) -> String {
     let mut words = program.command.iter().map(Path::new);
     let executable = words.next();
@@ -298,9 +300,10 @@ impl Replica<'_> {
             return ended;
         }
 
-        // The shutdown doesn't begin until this task next yields. A finished run returns before
-        // then, so its exit code determines its outcome. An unfinished run waits for the shutdown
-        // to begin, so that the library treats it as interrupted.
+        // Request the shutdown, which won't begin until this task next yields. If the command
+        // finished, return without yielding, so that its exit code determines the run's outcome. If
+        // it was cut short, wait for the shutdown to begin, so that the library treats the run as
+        // interrupted.
         self.shutdown.notify_one();
         let is_unfinished = match &ended {
             Ok(exit) => exit.interruption.is_some(),

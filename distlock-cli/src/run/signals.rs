@@ -27,14 +27,17 @@ pub(super) const FORWARDED: [Signal; 8] = [
 /// The signals that ask a program to terminate.
 pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
 
-/// How long we allow for the sender of a signal to send it to the other processes too.
+/// How long to allow for a signal to reach all of our processes, if its sender signals them one at
+/// a time.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// The exit code of `timeout` after it has stopped its command.
+/// The exit code that the `timeout` utility uses when its command times out.
 pub(super) const TIMED_OUT: u8 = 124;
 
-/// A signal that cuts the work short. A shell script with a trap continues after the signal kills
-/// its current step, so exit code 0 no longer proves that the script succeeded.
+/// A signal that interrupts the command.
+///
+/// After such a signal, exit code 0 doesn't prove that the command succeeded. For example, a shell
+/// script with a trap keeps running after the signal kills its current step.
 #[derive(Clone, Copy)]
 pub(super) struct Interruption {
     pub(super) number: i32,
@@ -43,7 +46,7 @@ pub(super) struct Interruption {
 
 impl Interruption {
     /// Returns `None` for a signal that isn't in [`ENDING`]. SIGHUP is treated as an interruption,
-    /// because a request to reload looks the same as a closed terminal.
+    /// because we can't tell whether it is a request to reload or means that the terminal closed.
     pub(super) fn of(number: i32) -> Option<Interruption> {
         let name = match number {
             libc::SIGHUP => "SIGHUP",
@@ -129,9 +132,10 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
     }
 }
 
-/// Whether this process inherited SIGPIPE as ignored, as it does under systemd. Rust's runtime
-/// ignores SIGPIPE before `main` and resets it in a child, so a constructor reads the original
-/// setting.
+/// Whether SIGPIPE was already ignored when this process started, as it is under systemd.
+///
+/// Rust's runtime loses this setting, because it ignores SIGPIPE before `main` and restores the
+/// default in child processes. `BEFORE_MAIN` therefore saves the setting before the runtime starts.
 static IGNORES_SIGPIPE: AtomicBool = AtomicBool::new(false);
 
 // SAFETY: the function only makes one system call and sets an atomic, so it doesn't depend on any
@@ -159,8 +163,8 @@ pub(super) fn pass_on_sigpipe() {
 /// An exit code isn't enough. A shell aborts its script on Ctrl-C only if SIGINT terminated the
 /// child. Similarly, systemd treats termination by SIGTERM as a clean stop, but not exit code 143.
 pub(super) fn end_by(signal: i32) {
-    // A core dump of this process would overwrite the command's. Linux ignores the limit if it
-    // pipes dumps to a program, so the process is also marked as not dumpable.
+    // Disable core dumps, because ours would overwrite the command's. Linux ignores `RLIMIT_CORE`
+    // when it pipes dumps to a program, so also mark this process as not dumpable.
     let _ = setrlimit(
         Resource::Core,
         Rlimit {

@@ -102,10 +102,13 @@ impl Supervisor {
         unsafe {
             supervisor.pre_exec(move || {
                 if has_own_group {
-                    // Start a new session. A signal to the group of `distlock` doesn't reach the
-                    // command, so it must not reach the witness either, or the supervisor before it
-                    // has handlers. The new session also has no controlling terminal, so reading
-                    // from the terminal can't stop the command with SIGTTIN.
+                    // The command will have its own process group, so it won't receive signals sent
+                    // to the group of `distlock`. Start a new session to keep those signals away
+                    // from the witness too, and from the supervisor before it installs its
+                    // handlers.
+                    //
+                    // The new session also has no controlling terminal, so reading from the
+                    // terminal can't stop the command with SIGTTIN.
                     setsid()?;
                 }
 
@@ -118,8 +121,8 @@ impl Supervisor {
         let id = Pid::from_child(&supervisor.spawn()?);
 
         // Close our copy of the supervisor's end of the socket, which the `pre_exec` closure owns.
-        // If the supervisor has exited, the write then fails instead of blocking, and the caller
-        // reaps the supervisor.
+        // This makes the write below fail instead of blocking if the supervisor has already exited.
+        // We can ignore that failure, because the caller will reap the supervisor.
         drop(supervisor);
         let _ = start.write(&socket);
 
@@ -132,8 +135,10 @@ impl Supervisor {
         })
     }
 
-    /// Sends a new deadline, unless it is within a millisecond of the last one. If the write fails,
-    /// the supervisor has exited or keeps the last deadline, and the next call retries.
+    /// Sends a new deadline, unless it is within a millisecond of the previous deadline.
+    ///
+    /// If the write fails, the next call tries again. In the meantime, the supervisor enforces the
+    /// previous deadline, unless it has already exited.
     pub(super) fn kill_at(&mut self, deadline: Duration) {
         if self.deadline.abs_diff(deadline) >= Duration::from_millis(1)
             && send(&self.socket, nanos(deadline)).is_ok()
@@ -173,7 +178,7 @@ fn this_program() -> Command {
             command.arg(as_called);
             command
         }
-        // `/proc/self/exe` still works if the file was replaced during the wait for the lock.
+        // `/proc/self/exe` works even if our executable was replaced while we waited for the lock.
         Ok(_) if cfg!(target_os = "linux") => Command::new("/proc/self/exe"),
         found => Command::new(found.map_or(as_called, Into::into)),
     }

@@ -138,7 +138,8 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
         )
     });
 
-    // The advice takes the place of a row, so that the overview still fits on one screen.
+    // If we print advice about overdue jobs, show one job fewer, so that the overview still fits on
+    // one screen.
     let is_overdue = |job: &JobStatus| job.problem == Some(JobProblem::Overdue);
     let (advice, rows) = if jobs.iter().any(is_overdue) {
         (OVERDUE_ADVICE, rows - 1)
@@ -223,8 +224,8 @@ impl<'a> Keys<'a> {
 
     /// Returns the key quoted for a shell, or shortens it if that doesn't fit.
     ///
-    /// A shortened key must never be mistaken for another key when it is pasted. The parentheses
-    /// make a shell reject the whole command.
+    /// A shortened key is wrapped in parentheses. If the user pastes it into a command, the shell
+    /// then rejects the whole command instead of running it on the wrong key.
     fn cell(&self, key: &str) -> String {
         if self.fits(key) {
             quoted(key)

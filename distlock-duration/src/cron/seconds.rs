@@ -26,7 +26,8 @@ struct Fields<'a> {
     weekday: &'a str,
 }
 
-/// The meaning of an expression in one dialect, as the operator and the weekday that express it.
+/// How one dialect interprets an expression, written as an unambiguous weekday field and its
+/// operator (`+`, `|` or empty).
 #[derive(PartialEq, Eq)]
 struct Reading<'a> {
     operator: &'a str,
@@ -86,7 +87,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Returns the different readings, each with the dialects that share it.
+    /// Returns each distinct interpretation of the expression, along with the dialects that use it.
     fn readings(&self) -> Vec<(Reading<'a>, Vec<Dialect>)> {
         let mut readings: Vec<(Reading<'a>, Vec<Dialect>)> = Vec::new();
         for dialect in Dialect::ALL {
@@ -150,7 +151,8 @@ impl<'a> Fields<'a> {
         )
     }
 
-    /// Describes `form`, which is how `dialects` read this expression.
+    /// Formats one suggestion for the error about an ambiguous expression. `form` is an unambiguous
+    /// way to write what the expression means in `dialects`.
     fn choice(&self, form: &Fields<'_>, dialects: &[Dialect]) -> String {
         let rule = match form.operator {
             "+" => " if both the day and the weekday must match,",
@@ -175,8 +177,9 @@ impl<'a> Fields<'a> {
         let commas = names.len().saturating_sub(2);
         let names = names.join(" and ").replacen(" and ", ", ", commas);
 
-        // `tokio-cron-scheduler` is built on `croner`, but requires both fields to match. Without
-        // this note, its users would wrongly choose the `croner` form.
+        // `tokio-cron-scheduler` is built on `croner`, but requires both the day and the weekday to
+        // match. Point this out, or its users would wrongly choose the form that we suggest for
+        // `croner`.
         let exception = if form.operator == "|" && self.operator.is_empty() {
             " by default (but not in `tokio-cron-scheduler`, which requires both to match)"
         } else {
@@ -192,8 +195,9 @@ impl<'a> Fields<'a> {
 
     /// Translates the fields to crontab syntax, and parses the result.
     fn expression(&self) -> Result<Expression, String> {
-        // A crontab already matches either field, unless one of them begins with `*`. To express
-        // `|`, drop the operator and replace any leading `*` with a range.
+        // `|` means that either the day or the weekday must match. A crontab already works that way
+        // unless one of those fields begins with `*`, so drop the operator and replace any leading
+        // `*` with a range.
         let (day, weekday) = if self.operator == "|" {
             (
                 without_star(self.day, "1-31"),

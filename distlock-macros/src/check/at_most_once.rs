@@ -80,8 +80,9 @@ fn is_no_call(value: &Expr) -> bool {
         || matches!(value, Expr::Path(_) | Expr::Closure(_) | Expr::Await(_))
 }
 
-/// Rejects a lone name as the pattern of `definite`. If the name isn't in scope, it is a binding,
-/// and matches every error, even a timeout. A lowercase name with a guard is allowed.
+/// Rejects a bare identifier as the pattern of `definite`. If that identifier isn't in scope, Rust
+/// treats it as a new variable, which matches every error, even a timeout. A lowercase identifier
+/// with a guard is allowed.
 fn check_pattern(pattern: &Pat, has_guard: bool, errors: &mut Errors) {
     match pattern {
         Pat::Or(or) => {

@@ -51,10 +51,10 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
     "Unpin",
 ];
 
-/// Returns whether the function's future borrows, or is generic over a type that may.
+/// Returns whether the function's future borrows, or is generic over a type that could be a borrow.
 pub(crate) fn borrows(function: &Function) -> bool {
-    // These checks also apply to a function that returns a future. It creates that future after the
-    // gate, so the call holds on to all parameters.
+    // Check the parameters even if the function returns a future. That future isn't created until
+    // the at-most-once gate has run, so the call has to hold all parameters until then.
     let sig = &function.sig;
     borrows_receiver(sig)
         || params::typed(sig).any(|typed| may_borrow(&typed.ty, sig))

@@ -59,8 +59,8 @@ pub(crate) fn check(function: &Function, top: &Spec, errors: &mut Errors) {
 // Output:
 //     -> Pin<Box<dyn Future<Output = T> + Send + 'static>>
 //
-/// Replaces each lifetime with `'static`. `#[async_trait]` gives its future a lifetime even if
-/// nothing is borrowed.
+/// Replaces each lifetime with `'static`. This is needed because `#[async_trait]` gives its future
+/// a lifetime even if nothing is borrowed.
 pub(crate) fn with_static_lifetimes(tokens: TokenStream) -> TokenStream {
     let mut after_quote = false;
     let replace = |token| {

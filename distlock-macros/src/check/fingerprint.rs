@@ -38,11 +38,12 @@ pub(crate) struct Parameter {
 pub(crate) enum Comparison {
     /// The parameter is compared, so its type has to be serializable.
     Required,
-    /// The parameter appears in the key, but the key may show only part of its value. Existing
-    /// programs have such parameters that don't implement `Serialize`, so a missing implementation
-    /// is only a warning.
+    /// The parameter appears in the key, but is compared anyway because the key might contain only
+    /// part of its value. If its type doesn't implement `Serialize`, we only warn, so that existing
+    /// programs still compile.
     InKey,
-    /// Like `InKey` without the warning, because the parameter's type is named like an id.
+    /// Like `InKey`, but the type's name suggests an ID, so we don't warn if it doesn't implement
+    /// `Serialize`.
     IdInKey,
     /// No comparison is needed, because the key contains the parameter's whole value, or the
     /// parameter is the lock manager.
@@ -57,8 +58,10 @@ impl Parameter {
         name.split('_').any(|word| SECRETS.contains(&word))
     }
 
-    /// Returns whether the generated code reads the value. A skipped secret is read, because an
-    /// earlier call may have hashed it together with other secrets.
+    /// Returns whether the generated code reads the parameter's value.
+    ///
+    /// A secret is read even if it is listed in `skip`. Secrets share one hash, so we need its
+    /// value to compare the other secrets with those of an earlier call that didn't skip it.
     pub(crate) fn is_read(&self) -> bool {
         match self.comparison {
             Comparison::Required | Comparison::InKey | Comparison::IdInKey => true,

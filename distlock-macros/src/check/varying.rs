@@ -47,7 +47,8 @@ impl Varying {
             Self::Never if function.has_params() => {
                 "doesn't use any of the function's parameters, so all calls"
             }
-            // If no parameter looks like an id, the object is probably what should be locked.
+            // Reject a key that uses only `self` if some parameter looks like an ID. Without such a
+            // parameter, the user probably does mean to lock the whole object.
             Self::ByObject if id.is_some() => "only uses `self`, so all calls on the same object",
             _ => return None,
         };

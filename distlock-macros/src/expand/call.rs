@@ -61,13 +61,14 @@ pub(crate) fn bind(
         .as_ref()
         .map(|values| fingerprint(values, krate));
 
-    // Flag the call as stacked, because the mark must not be written during the acquisition if more
-    // locks have to be acquired before the body runs.
+    // Tell the runtime if the function has several lock attributes. It must not write the
+    // at-most-once mark while acquiring this lock if more locks have to be acquired before the body
+    // runs.
     let stacked =
         (usage.is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
 
-    // A function needs `lease` to hand its lock over to a transaction, so there is no need to
-    // record the transaction otherwise.
+    // Tell the runtime about a borrowed transaction only if the attribute has `lease`. Without a
+    // lease, the function can't hand its lock over to that transaction.
     let transaction = if let Some(name) = borrowed_transaction(function)
         && spec.lease.is_some()
     {
@@ -113,7 +114,8 @@ fn borrowed_transaction(function: &Function) -> Option<&Ident> {
     })
 }
 
-/// Returns the class of each key, such as `order:*`, which is used to check the lock order.
+/// Returns the *class* of each key, which is its template with `*` for each placeholder, such as
+/// `order:*`. The runtime uses classes to check the order in which locks are acquired.
 ///
 /// A key without literal text gets a class that is unique to its source line, because we can't tell
 /// whether two functions lock the same kind of key.
@@ -154,9 +156,9 @@ fn classes(keys: &Keys) -> Vec<TokenStream> {
 /// Generates the call that sets the fingerprint. Each element of a tuple is borrowed, so that none
 /// is moved.
 ///
-/// Parameters are passed both by name and in the form that a user would write in `fingerprint`: a
-/// single value, or a tuple of several. This lets `#[once]` and `#[distributed_lock]` replay each
-/// other's results.
+/// The default fingerprint passes the parameters twice: by name, and as the single value or tuple
+/// that a user would write in `fingerprint`. The second form lets `#[once]` and
+/// `#[distributed_lock]` replay each other's results.
 fn fingerprint(values: &Fingerprint, krate: &Path) -> TokenStream {
     match values {
         Fingerprint::Expression(expr) => {
@@ -376,8 +378,8 @@ fn key_piece(krate: &Path, piece: &Piece, next: Option<&Piece>) -> TokenStream {
 // and
 //     __distlock_options
 //
-/// Returns the statements that build the options, and the expression that names them. Literal
-/// options are set in a `const` block, and need no statement.
+/// Returns the statements that build the options, and an expression that evaluates to those
+/// options. Literal options are set in a `const` block, so they don't need a statement.
 fn options(
     Spec {
         kind,

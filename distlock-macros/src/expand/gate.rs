@@ -148,9 +148,11 @@ impl Gated<'_> {
         }
     }
 
-    /// Generates checks that the marks of the attributes below index `upper` belong to the same
-    /// request. If the upper attribute's `recover` finds a result, the function returns before the
-    /// lower gates can check this themselves.
+    /// Generates a check for each at-most-once attribute below index `upper`, to ensure that any
+    /// mark on its key belongs to the same request as this call.
+    ///
+    /// Each gate normally checks this itself. However, if the upper attribute's `recover` finds a
+    /// result, the function returns before the lower gates run.
     fn lower_checks(&self, top: &Spec, upper: usize) -> TokenStream {
         let check = |(index, spec): (usize, &Spec)| {
             let private = private(&spec.krate, Span::mixed_site());

@@ -22,9 +22,11 @@ use crate::syntax::params::{self, Param};
 /// its bindings.
 type NeedsWhole = fn(&Pat) -> bool;
 
-/// Returns the predicate for a locked function. With `on_drop = finish` the body may outlive its
-/// caller, so it must also own what a pattern ignores or borrows, such as a guard or a temporary
-/// file.
+/// Returns the predicate that decides which arguments must move into a locked function's body
+/// whole.
+///
+/// With `on_drop = finish`, the body can outlive its caller. It must then also own the parts of an
+/// argument that a pattern ignores or borrows, such as a guard or a temporary file.
 pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
     if detach::requested(spec).is_some() {
         params::is_partial
@@ -40,9 +42,9 @@ pub(crate) fn needs_whole_for(spec: &Spec) -> NeedsWhole {
 //     #[instrument(parent = span)] #[::distlock::distributed_lock(ARGS)]
 //     async fn pay(span: &Span) { .. }
 //
-/// Moves `#[instrument]` above our attribute, whose path is `ours`, if `is_needed` returns `true`
-/// for the function and that attribute. The compiler then expands both attributes again. Returns
-/// `None` if the order is unchanged.
+/// Moves `#[instrument]` above our attribute if `is_needed` returns `true`, so that the compiler
+/// expands `#[instrument]` first and then invokes our macro again. `ours` is our attribute's path.
+/// Returns `None` if the order is unchanged.
 pub(crate) fn reordered(
     item: TokenStream,
     mut ours: TokenStream,

@@ -22,8 +22,8 @@ use crate::parse::template::placeholders;
 use crate::syntax::mentions::Mentions;
 use crate::syntax::{params, returning, types};
 
-/// A shorter `settle` triggers a warning, because it is more likely to be a mistake in the unit
-/// than a provider's real delay.
+/// The shortest `settle` that doesn't trigger a warning. Anything shorter is more likely to be in
+/// the wrong unit than to reflect a provider's real delay.
 const MIN_SETTLE_MILLIS: u64 = 1_000;
 
 /// Functions, macros and modules whose value differs in each call.
@@ -40,11 +40,12 @@ const FRESH_VALUES: &[&str] = &[
     "random",
 ];
 
-/// Methods that round a time. They suppress the warning about `now()`, because such a key is meant
-/// to change periodically, for example once a day.
+/// Methods that round a time. We don't warn about `now()` in a key that uses one of them, because
+/// such a key is meant to change periodically, for example once a day.
 const ROUNDINGS: &[&str] = &["date", "date_naive", "format"];
 
-/// Common names of other values that describe a single attempt rather than the work.
+/// Common names of values that describe a single attempt, and so change on a retry. Request IDs are
+/// listed separately, in `REQUEST_IDS`.
 const OF_ONE_TRY: &[&str] = &[
     "deadline",
     "delivery_count",
@@ -105,8 +106,10 @@ pub(crate) fn lenient_warning(
     quote_mixed!(#[warn(warnings)] #warning)
 }
 
-/// Warns about each number, string or ID that is in neither the key nor the fingerprint. `#[once]`
-/// compares all parameters by default, so for that attribute the warning applies to any type.
+/// Warns about each parameter that is in neither the key nor the fingerprint.
+///
+/// For `#[distributed_lock]`, only numbers, strings and IDs trigger the warning. For `#[once]`, any
+/// type does, because that attribute compares all parameters by default.
 fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
     if compares_nothing(spec) {
         return TokenStream::new();

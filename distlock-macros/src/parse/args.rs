@@ -21,8 +21,8 @@ use crate::parse::names::{LOCK, Names, example};
 /// The arguments of one attribute, keyed by the names in `names.rs`.
 #[derive(Default)]
 pub(crate) struct Args {
-    /// Each argument that is present, with the token of its name. `None` if the argument is
-    /// invalid, which has been reported already.
+    /// Maps each argument that is present to the token of its name. The value is `None` if the
+    /// argument is invalid, in which case an error has already been reported.
     pub(crate) names: BTreeMap<String, Option<Ident>>,
     values: BTreeMap<String, Expr>,
     pub(crate) definite: Option<Definite>,
@@ -138,7 +138,8 @@ impl Args {
     }
 
     fn read_one(&mut self, names: &Names, input: ParseStream<'_>) -> syn::Result<()> {
-        // A value without a name: guess the name for the message.
+        // If the user wrote a value without a name, guess the name so that the error can suggest
+        // it.
         if input.peek(Lit) {
             let value: Lit = input.parse()?;
             let name = match &value {
@@ -224,8 +225,8 @@ impl Args {
     }
 }
 
-/// Puts parentheses around each operation that a `macro_rules!` passed as `$e:expr`. Otherwise
-/// `$e * 2` would become `id + 1 * 2`.
+/// Adds parentheses around each operator expression that a `macro_rules!` macro passed as
+/// `$e:expr`. Otherwise, if `$e` is `id + 1`, then `$e * 2` would become `id + 1 * 2`.
 fn with_precedence(tokens: TokenStream) -> TokenStream {
     let kept = tokens.into_iter().map(|token| match token {
         TokenTree::Group(group) => {

@@ -18,8 +18,8 @@ pub(crate) struct Function {
     pub(crate) vis: Visibility,
     pub(crate) sig: Signature,
     pub(crate) brace: token::Brace,
-    /// The body without its braces. It is kept as tokens, because the expansion needs little of its
-    /// syntax.
+    /// The body without its braces. We store it as unparsed tokens, because the expansion rarely
+    /// needs to inspect its syntax.
     pub(crate) body: TokenStream,
     /// The parameter patterns that `#[async_trait]` has moved into the body, each with the name
     /// that replaces it in the signature.
@@ -145,7 +145,8 @@ impl Function {
         self.attrs.iter().any(is_foreign)
     }
 
-    /// Returns all parameters if there is a foreign attribute, which may use any of them.
+    /// Returns the parameters that another attribute macro might use: all of them if there is such
+    /// a macro below ours, and none otherwise.
     pub(crate) fn used_by_others(&self) -> TokenStream {
         if !self.has_foreign_attribute() {
             return TokenStream::new();

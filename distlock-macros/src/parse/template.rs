@@ -259,8 +259,8 @@ impl Placeholder {
 
     /// Returns the names that must be variables for the expression to compile, including `self`.
     ///
-    /// Macros, called functions, and names that a closure, a `match` or a block may bind, are left
-    /// to the compiler.
+    /// The list leaves out macros, called functions, and any name that a closure, a `match` or a
+    /// block could bind. The compiler checks those instead.
     pub(crate) fn variables(&self) -> Vec<String> {
         variables(&self.expr)
     }

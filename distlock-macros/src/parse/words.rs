@@ -26,7 +26,8 @@ pub(crate) struct Words {
     pub(crate) option: &'static str,
     /// The list of keywords, formatted for error messages.
     listed: &'static str,
-    /// Each keyword with its variant, and with the aliases for which it is suggested.
+    /// Each keyword, its variant and its aliases. If the user writes an alias, the error suggests
+    /// the keyword.
     known: &'static [(&'static str, Word, &'static [&'static str])],
 }
 

@@ -109,7 +109,8 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let place = output_span(&function);
     let private = private(krate, place);
     let functions = if let Some(or_else) = &spec.or_else {
-        // Make `or_else` own its captures, because the runs borrow the parameters at the same time.
+        // Make `or_else` a `move` closure. It can't borrow the parameters, because the closure that
+        // starts each run already borrows them.
         let or_else = returning::owning(or_else);
         quote_spanned!(place=> #private::job_or_else(#or_else))
     } else {

@@ -28,9 +28,9 @@ pub(crate) fn as_generated(tokens: TokenStream) -> TokenStream {
 /// Makes identifiers refer to the parameters in `names`, even if a macro generated the identifier
 /// but not the parameter, or vice versa.
 ///
-/// The compiler treats a resolved identifier as the user's code again. If it is part of a larger
-/// expression, it is given the location `place`, so that a suggested fix for a move or a type can't
-/// overwrite the string literal.
+/// The compiler treats a resolved identifier as the user's code again, so it can suggest a fix
+/// there for a move error or a type error. To keep that fix from overwriting the key's string
+/// literal, an identifier that is part of a larger expression is given the location `place`.
 pub(crate) fn resolved(tokens: TokenStream, names: &[Ident], place: Span) -> TokenStream {
     let alone = tokens.clone().into_iter().nth(1).is_none();
     each(tokens, &mut |token| match token {

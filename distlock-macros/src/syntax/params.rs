@@ -97,8 +97,9 @@ pub(crate) fn bind_all(sig: &mut Signature) -> Vec<Param> {
             }
         });
 
-        // We can't remove `mut` from the pattern, because it may determine whether a binding is a
-        // reference. Only the body's copy is mutated, though, so silence `unused_mut`.
+        // Silence `unused_mut`, which fires because the body rebinds the variable and mutates only
+        // the new binding. We can't just remove `mut` from the pattern, because it can determine
+        // whether a binding is a reference.
         if mutable(&params).next().is_some() {
             typed.attrs.push(parse_quote!(#[allow(unused_mut)]));
         }
@@ -211,9 +212,9 @@ fn move_one(param: &Param, mentions: &Mentions) -> TokenStream {
 
     if let Some(name) = named(pat) {
         if is_unused(name) {
-            // clippy warns of using an underscore name, and of a lone `let _name = value`, although
-            // rustc does both for an async function. The `allow` silences the first lint, and the
-            // generated braces the second.
+            // We rebind `_name` just as rustc does in an async function, but that triggers two
+            // Clippy lints. The `allow` silences the lint about using a name that starts with `_`,
+            // and the braces silence the lint about a lone `let _name = value`.
             let value = quote_mixed!({ #[allow(clippy::used_underscore_binding)] #ident });
             return quote_mixed!(#attrs let #pat = #value;);
         }
@@ -323,14 +324,14 @@ fn is_pattern_used(param: &Param, mentions: &Mentions) -> bool {
             .any(|name| mentions.contains(&name.to_string()))
 }
 
-/// Returns the names that the compiler could report as unused. Those with a leading `_` must not be
-/// touched, because clippy warns of their use.
+/// Returns the names that the compiler could report as unused, which are those without a leading
+/// `_`. We must not emit `let _ = &_name;` for the rest, because Clippy would warn about it.
 pub(crate) fn without_underscore(names: &[Ident]) -> impl Iterator<Item = &Ident> {
     names.iter().filter(|name| !is_unused(name))
 }
 
-/// Returns the names that a pattern binds. Includes unqualified constants and unit structs, which
-/// look the same.
+/// Returns the names that a pattern binds. This includes unqualified constants and unit structs,
+/// because a macro can't tell them apart from variables.
 pub(crate) fn bindings(pat: &Pat) -> Vec<Ident> {
     let mut names: Vec<Ident> = Vec::new();
     walk(&mut pat.clone(), &mut |binding| {

@@ -150,8 +150,8 @@ pub(crate) fn hidden_patterns(sig: &Signature, body: &TokenStream) -> Vec<(Ident
 // Output:
 //     Box::pin(async move { let id = id; let _ = &id; let __ret: T = { .. }; __ret })
 //
-/// Touches the parameters in `mentions` where `#[async_trait]` rebinds them, so that the compiler
-/// doesn't report the new bindings as unused.
+/// Inserts `let _ = &name;` after `#[async_trait]` rebinds a parameter that is in `mentions`, so
+/// that the compiler doesn't report the new binding as unused.
 pub(crate) fn touch(sig: &Signature, body: TokenStream, mentions: &Mentions) -> TokenStream {
     in_async_blocks(body, &mut |block| {
         let stmts = block.statements();
@@ -212,8 +212,9 @@ fn binding_of<'a>(stmt: &'a Stmt, name: &Ident) -> Option<&'a Local> {
 /// Binds `lease` in each async block that mentions it. Returns the new body, and the `LeaseSource`
 /// variables that it needs. `get` generates the value from such a variable.
 ///
-/// The function is called before the lease exists, but its async blocks run under the lock. Each
-/// block clones its source, because a block in a loop makes several futures.
+/// The function is called before the lease exists, so only its async blocks, which run under the
+/// lock, can access the lease. Each block clones its `LeaseSource`, because a block in a loop
+/// creates several futures.
 pub(crate) fn bind_lease(
     body: TokenStream,
     lease: &Ident,

@@ -137,9 +137,9 @@ pub(crate) fn is_transaction_reference(ty: &Type) -> bool {
     }
 }
 
-/// Returns whether the type looks like a database transaction. Many applications define an
-/// unrelated transaction type, which we rule out because it either has no lifetime or has a name
-/// such as `SignedTransaction`.
+/// Returns whether the type looks like a database transaction. Many applications define unrelated
+/// types such as `SignedTransaction`, so we normally require both a known name and a lifetime
+/// argument.
 fn is_transaction(segment: &PathSegment) -> bool {
     const DATABASES: &[&str] = &[
         "", "Any", "Database", "Db", "MySql", "Pg", "Postgres", "Sql", "Sqlite",
@@ -160,8 +160,8 @@ fn is_transaction(segment: &PathSegment) -> bool {
         || has_lifetime && database.is_some_and(|database| DATABASES.contains(&database))
 }
 
-/// Returns the first reference in the type that would be saved: the `Ok` type of a `Result`, or
-/// else the whole type.
+/// Returns the first reference in the part of `returned` that would be saved. For a `Result`, that
+/// part is the `Ok` type. Otherwise, it is the whole type.
 pub(crate) fn saved_reference(returned: &Type) -> Option<Type> {
     let saved = match last_segment(returned) {
         Some(PathSegment {

@@ -51,7 +51,8 @@ pub(crate) fn main() -> ExitCode {
         Report::Failed(FAILED, format!("the supervisor can't start: {error}"))
     });
 
-    // The write fails if `distlock` is gone, and then only this process can log the interruption.
+    // Sending the report fails if `distlock` has died. It can't log the interruption in that case,
+    // so log it here.
     if socket.write_all(report.encode().as_bytes()).is_err() {
         note("the run was interrupted because distlock itself was terminated");
     }
@@ -131,9 +132,10 @@ async fn watch(
         }
 
         if let Some(status) = program.status() {
-            // A SIGKILL to the whole group may kill the command before it kills `distlock`, so the
-            // socket may still look open. Kill the descendants in other groups, just as we would if
-            // the socket had closed.
+            // If SIGKILL terminated the command, it might have been sent to the whole process
+            // group. In that case `distlock` is about to die too, even though its socket still
+            // looks open. Kill the descendants in other groups, as we would if the socket had
+            // closed.
             if ExitStatus::from_raw(status).signal() == Some(libc::SIGKILL) {
                 kill(program).await;
             }
@@ -202,8 +204,9 @@ impl ControlSocket {
     /// Reads all pending messages. Returns whether the latest deadline has passed, or `distlock` is
     /// gone.
     fn is_overdue(&mut self) -> bool {
-        // Read the clock first. Otherwise a pause after the last read would compare a new time with
-        // a deadline that `distlock` has extended meanwhile.
+        // Read the clock before the messages. Otherwise, if this process were paused between the
+        // two reads, we could compare the current time with a deadline that has since been
+        // extended.
         let time = now();
         loop {
             match receive(&self.socket) {

@@ -51,8 +51,8 @@ pub(super) struct Program {
     /// When the descendants in other process groups were sent SIGTERM. From then on, no descendant
     /// is treated as a daemon.
     terminated_at: Cell<Option<Instant>>,
-    /// The witness. It is a child, too, so it must have exited before `waitid` can tell whether other
-    /// children are left.
+    /// The witness process (see `relay.rs`). It is also our child, so it must exit before we can
+    /// use `waitid` to check for other children.
     witness: RefCell<Option<Shell>>,
 }
 
@@ -61,7 +61,7 @@ pub(super) struct Program {
 enum Remains {
     Nothing,
     BackgroundWork,
-    /// The list shows no work, and the witness is about to exit.
+    /// The process list shows no remaining work, but the witness hasn't exited yet.
     Witness,
 }
 
@@ -129,8 +129,9 @@ impl Program {
         }
         let status = self.status.get()?;
 
-        // Also check the exit code for an interruption, because the signal may have reached only
-        // the command, or may not have reached this process yet.
+        // Check whether the exit code indicates an interruption. `was_interrupted` isn't enough,
+        // because the signal might have been sent only to the command, or might not have reached us
+        // yet.
         let code = code_of(ExitStatus::from_raw(status));
         let is_by_signal = code == TIMED_OUT
             || ENDING
@@ -156,9 +157,9 @@ impl Program {
         if ENDING.contains(&signal) && signal != Signal::HUP {
             self.was_interrupted.set(true);
 
-            // If the command succeeded but its background processes are being interrupted, the
-            // caller must not see a success. Report that the signal terminated the command, for
-            // which the wait status is simply the signal's number.
+            // If the command succeeded but this signal interrupts its background processes, the
+            // caller must not see a success. Pretend that the signal terminated the command. A wait
+            // status that equals a signal's number means "terminated by that signal".
             if self.status.get() == Some(0) && self.remains.get() == Remains::BackgroundWork {
                 self.status.set(Some(signal.as_raw()));
             }
@@ -198,8 +199,8 @@ impl Program {
             return Remains::Witness;
         }
 
-        // The list shows no remaining work, but it may be incomplete, so confirm with the kernel.
-        // Without a list, we can't recognize daemons, so we wait for them too.
+        // The process list shows no remaining work, but it might be incomplete, so confirm with the
+        // kernel. If listing failed, we can't recognize daemons, so we wait for every child.
         let mut groups = Pid::from_raw(self.first_group).into_iter().chain([self.id]);
         let has_work = if all.is_none() || awaits_all {
             has_child(WaitId::All)
@@ -227,8 +228,9 @@ impl Program {
         let has_it =
             |process: &Process| has_reached_first_group && process.group == self.first_group;
 
-        // If this signal ended the command within the last second, the other groups have just been
-        // sent SIGTERM for it. Don't signal them twice.
+        // Skip the other process groups for one second after `status` sends them SIGTERM. It might
+        // have done so because this same signal terminated the command, and they shouldn't be
+        // signalled twice.
         let is_for_all = self
             .terminated_at
             .get()
@@ -252,9 +254,11 @@ impl Program {
         }
     }
 
-    /// Sends one round of SIGKILL. Returns whether it reached any process, or may have missed one.
+    /// Sends SIGKILL once to each descendant. Returns `true` if the signal reached any process, or
+    /// if there might be a descendant that we failed to list.
     pub(super) fn kill(&self) -> bool {
-        // Killed work is never reported as a success, so the witness's last reports aren't needed.
+        // Kill the witness without waiting for its last reports. We don't need them to detect an
+        // interruption, because killed work is never reported as a success.
         self.witness.take();
 
         // Find the descendants before killing the command. Without a subreaper, its children drop
@@ -271,16 +275,17 @@ impl Program {
         must_repeat
     }
 
-    /// Signals only the command, which needs no list. Does nothing once the command is reaped,
-    /// because its pid may be reused.
+    /// Signals only the command itself, which works even without a process list. Does nothing once
+    /// the command is reaped, because its pid might have been reused.
     fn signal_command(&self, signal: Signal) {
         if self.status.get().is_none() {
             let _ = kill_process(self.id, signal);
         }
     }
 
-    /// Returns whether `process` is in the command's initial group, or in one that the command
-    /// leads, as `timeout` does. A process in any other group may be a daemon.
+    /// Returns whether `process` is in the command's initial process group, or in a group that the
+    /// command leads. For example, `timeout` creates and leads its own group. A process in any
+    /// other group might be a daemon.
     fn is_member(&self, process: &Process) -> bool {
         [self.first_group, self.id.as_raw_pid()].contains(&process.group)
     }

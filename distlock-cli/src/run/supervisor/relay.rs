@@ -61,16 +61,16 @@ impl Relay {
         let signals = Signals::listen()?;
         let (mut witness, shell) = Witness::start()?;
 
-        // The echo proves that the shell has installed its traps.
+        // Wait for the witness to echo a line, which proves that it has installed its traps.
         witness.catch_up().await;
         Ok((Relay { signals, witness }, shell))
     }
 
     /// Forwards signals to `program`, until the future is dropped.
     pub(super) async fn forward_to(&mut self, program: &Program) -> Infallible {
-        // Discard the reports so far: those signals may have arrived before the command existed. If
-        // a signal arrives just as the command starts, delivering it twice is better than losing
-        // it.
+        // Discard the witness's reports so far, because those signals might have arrived before the
+        // command existed. A signal that arrives just as the command starts can therefore be
+        // delivered twice, but that is better than losing it.
         self.witness.catch_up().await;
         self.witness.seen.clear();
 
@@ -89,7 +89,7 @@ impl Relay {
             let arrived = Instant::now();
             let mut batch = vec![first];
 
-            // Record the signal before the delay, during which the command may exit.
+            // Record the signal now, because the command might exit while we wait for more signals.
             program.record(first);
 
             let _ = timeout(SETTLE_TIME, self.collect(&mut batch)).await;
@@ -111,8 +111,8 @@ impl Relay {
         received.or(self.witness.interruption)
     }
 
-    /// Adds arriving signals to `batch`, without duplicates. A signal to all processes arrives
-    /// twice: from its sender, and from `distlock`.
+    /// Adds incoming signals to `batch`, skipping duplicates. A signal that is sent to every
+    /// process reaches the supervisor twice: once directly, and once forwarded by `distlock`.
     async fn collect(&mut self, batch: &mut Vec<Signal>) {
         while batch.len() < FORWARDED.len() {
             let signal = self.signals.next().await;
