@@ -147,8 +147,8 @@ impl StoreConfig {
         match self.empty_prefix {
             None => Ok(PREFIX),
             Some(EmptyPrefix::InFile) => Ok(""),
-            // Reject the empty variable. `LockManager::from_env` doesn't read it, so different
-            // processes could end up with different prefixes.
+            // Reject an empty `DISTLOCK_STORE_PREFIX`. `LockManager::from_env` doesn't read that
+            // variable, so different processes could end up with different prefixes.
             Some(EmptyPrefix::InVariable) => Err(invalid(
                 "prefix",
                 "DISTLOCK_STORE_PREFIX is empty, which selects the default prefix `lock:`; to use \

@@ -26,7 +26,8 @@ use crate::store::StoreError;
 /// The maximum number of bytes in flight. A result larger than this acquires all the permits.
 const MAX_BYTES: u32 = 1 << 20;
 
-/// The time that a waiting read adds to its timeout, so that a running read times out first.
+/// The extra time that a queued read waits beyond its timeout, so that the reads ahead of it time
+/// out first.
 const MARGIN: Duration = Duration::from_millis(100);
 
 /// The limiter for reads of long results.
@@ -98,7 +99,8 @@ impl Downloads {
             }
 
             let mut budget = self.0.lock();
-            // If another waiting read has closed the semaphore, the next poll returns `None`.
+            // Keep waiting if another read has completed. Also continue if another queued read has
+            // closed the semaphore, because the next iteration then returns `None`.
             if budget.completed > before.completed || queue.is_closed() {
                 continue;
             }

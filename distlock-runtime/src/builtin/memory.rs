@@ -68,8 +68,9 @@ impl MemoryStore {
 
     /// Waits in a lock's queue until the lock is granted or its key has a saved result.
     ///
-    /// Each poll checks the record. distlock polls at least twice a second, so no timer is needed
-    /// to notice that a holder's lease has expired.
+    /// Each poll checks the record. For a store without shards, such as this one, distlock polls
+    /// the future at least twice a second, so no timer is needed to notice that a holder's lease
+    /// has expired.
     pub(crate) async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Acquired {
         let waker = Arc::new(AtomicWaker::new());
         self.table
@@ -95,7 +96,8 @@ impl MemoryStore {
         .await
     }
 
-    /// Applies the mark change that came with a request, provided that the current mark is `old`.
+    /// Updates an at-most-once mark as part of an acquisition or release, provided that the stored
+    /// mark is `old`.
     fn change_mark(&self, mark: &MarkChange, old: Option<&str>, keep: Duration) {
         let replacement = Replacement {
             old,

@@ -95,8 +95,8 @@ fn around(text: &str) -> Option<Trace> {
         return Some((edges[0], "a quote at its start or end"));
     }
 
-    // Also catch an unpaired quote, because the opening quote may have been before the start of the
-    // URL.
+    // Also catch an unpaired quote. If a whole URL was pasted with its quotes, this text may
+    // contain only the closing one.
     let is_unpaired = edges.contains(&'"') && text.matches('"').count() % 2 == 1;
     is_unpaired.then_some(('"', "a quote at its start or end"))
 }

@@ -111,9 +111,9 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
 
     let in_cluster = matches!(servers, Deployment::Cluster { .. });
     let setup = Arc::new(Setup {
-        // Redlock doesn't use batches, because a request to a slow server outlives its caller. If a
-        // batch failed and resent an acquisition, the acquisition could arrive after the lock's
-        // release.
+        // Redlock doesn't use batches. Its callers don't wait for slow servers, so a lock may be
+        // released while a batch with its acquisition is still in flight. If that batch then
+        // failed, the acquisition would be resent and could arrive after the release.
         has_batches: !matches!(servers, Deployment::Redlock(_)),
         in_cluster,
         may_be_sharded: in_cluster.into(),

@@ -55,7 +55,8 @@ pub(crate) enum Role {
 /// The kinds of text in a URL, which differ in what they may legitimately contain.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
-    /// Text before an `@` that looks like a host. The `@` may belong to a misplaced password.
+    /// Text that looks like a host but comes before an `@`. The `@` may be part of a misplaced
+    /// password rather than the end of a login.
     Login,
     /// The hosts and the database name.
     Address,
@@ -78,7 +79,8 @@ enum Part {
 /// A `name=` somewhere in a URL.
 struct Candidate<'a> {
     part: Part,
-    /// The text of the part up to the name. Its last character is the separator.
+    /// The text that precedes the name in the same part of the URL. Its last character is the
+    /// separator.
     before: &'a str,
     name: &'a str,
 }

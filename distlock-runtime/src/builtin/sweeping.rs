@@ -21,7 +21,8 @@ const MAX_DELAY: Duration = Duration::from_millis(250);
 /// The number of writes after which a process sweeps one more page.
 pub(super) const WRITES_PER_PAGE: usize = 100;
 
-/// The time after which a single write is enough to earn a sweep.
+/// If this much time has passed since the last sweep, a single write is enough to trigger the next
+/// one.
 const MAX_REST: Duration = Duration::from_secs(3_600);
 
 /// The sweeps of one store.
@@ -30,7 +31,7 @@ pub(super) struct Sweeping {
     /// Held while a batch runs. The batch unlocks the mutex itself after `MAX_DELAY`, because the
     /// caller of a shutdown may not have a runtime for a timer.
     running: Mutex<()>,
-    /// The number of writes since the last sweep was earned.
+    /// The number of writes since a sweep last became due.
     writes: AtomicUsize,
     written: Notify,
 }
@@ -43,8 +44,8 @@ impl Sweeping {
     }
 
     /// Waits until the next sweep is due: after `writes` writes, or at the first write after
-    /// `MAX_REST`. A timer alone never triggers a sweep, because an idle server may have gone to
-    /// sleep by then.
+    /// `MAX_REST`. A timer alone never triggers a sweep, because the sweep could wake a server that
+    /// has suspended itself while idle.
     pub(super) async fn earned(&self, writes: usize) {
         let begin = Instant::now();
         loop {

@@ -321,8 +321,9 @@ fn info(url: &str, has_protocol: bool) -> Result<ConnectionInfo, LockError> {
     Ok(info.set_redis_settings(settings))
 }
 
-/// A fallback for a method that `redis` provides from version 1.0.5, where the real method takes
-/// precedence. With an older version, `CLIENT LIST` shows that crate's name instead of ours.
+/// A no-op `set_lib_name` for versions of the `redis` crate before 1.0.5, which don't have that
+/// method. With those versions, `CLIENT LIST` shows the crate's name instead of ours. In newer
+/// versions, the crate's own method takes precedence.
 #[allow(dead_code, reason = "only older versions of `redis` need it")]
 trait SetLibName: Sized {
     fn set_lib_name(self, _name: &str, _version: &str) -> Self {

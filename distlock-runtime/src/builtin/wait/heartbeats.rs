@@ -50,8 +50,8 @@ const TICK: Duration = Duration::from_millis(25);
 /// with the number of waiters limits the writes to the store.
 const SPACING: Duration = Duration::from_micros(100);
 
-/// The longest heartbeat interval. If a heartbeat is dated further ahead than this, the Redis store
-/// assumes that the clock is wrong.
+/// The longest heartbeat interval. Heartbeats are timestamped in the future to cover the interval,
+/// and the Redis store treats a timestamp further ahead than this as a clock error.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long heartbeats continue for a waiter whose future isn't being polled. A lock manager polls
@@ -151,8 +151,8 @@ impl Heartbeats {
         .await;
     }
 
-    /// Runs the background task. Each server has its own rounds, so that a silent server doesn't
-    /// delay heartbeats to other servers.
+    /// Runs the background task. It sends each server's heartbeats independently, so that an
+    /// unresponsive server doesn't delay heartbeats to other servers.
     pub(crate) async fn run(&self, store: &impl SendHeartbeats, wakeups: &Wakeups) {
         let _sender = (self.senders.count(), WakeAllOnDrop(wakeups));
         let mut rounds = FuturesUnordered::new();
@@ -179,8 +179,8 @@ impl Heartbeats {
                     .push(idle);
             }
 
-            // If a server already has a round in flight, its waiters stay in `by_node` until a
-            // later tick.
+            // If a server's previous heartbeats are still being sent, its waiters stay in `by_node`
+            // until a later tick.
             for (node, due) in by_node.extract_if(|node, _| busy.insert(*node)) {
                 rounds.push(boxed(async move {
                     self.round(store, due, wakeups).await;
@@ -249,8 +249,8 @@ impl Heartbeats {
             return wakeups.wake(idle.lock.get().token);
         }
 
-        // Stretch the interval to `extra`, but to no more than half the time since the queue last
-        // moved.
+        // Send heartbeats less often when there are many waiters, by lengthening the interval to
+        // `extra`. Don't lengthen it beyond half the time since the queue last moved.
         let pause = pace
             .pause(wakeups.may_come(), now)
             .max(extra.min(now.saturating_since(pace.moved) / 2));
@@ -267,8 +267,9 @@ impl Heartbeats {
     }
 }
 
-/// Wakes all waiters when a background task ends. The waiters in its rounds would otherwise get no
-/// more heartbeats, and they may belong to another lock manager that shares the store.
+/// Wakes all waiters when a background task ends. Otherwise, the waiters whose heartbeats the task
+/// was sending would never be scheduled again. They may still need the lock, because another lock
+/// manager can share the store.
 struct WakeAllOnDrop<'a>(&'a Wakeups);
 
 impl Drop for WakeAllOnDrop<'_> {

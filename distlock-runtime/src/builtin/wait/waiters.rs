@@ -51,7 +51,8 @@ const DEFAULT_AHEAD: u32 = 8;
 pub(crate) struct Waiters {
     pub(crate) wakeups: Arc<Wakeups>,
     heartbeats: Heartbeats,
-    /// Counts the waiters that poll by themselves because their pause is too short for a batch.
+    /// The number of waiters that poll individually because they need to retry sooner than batched
+    /// heartbeats allow.
     hurried: Gauge,
 }
 

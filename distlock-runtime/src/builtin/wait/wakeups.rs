@@ -93,8 +93,8 @@ impl Wakeups {
                 self.begin.notified().await;
             }
 
-            // Pass the notification on. Another lock manager that shares the store may be waiting
-            // for it too, and may outlive ours.
+            // Wake the next task that is waiting in this method. Another lock manager may share the
+            // store and outlive ours, so its task must subscribe too.
             self.begin.notify_one();
 
             select(pin!(self.until_idle()), pin!(self.resubscribe(&subscribe))).await;

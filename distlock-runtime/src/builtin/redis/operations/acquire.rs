@@ -82,8 +82,9 @@ impl Connection {
             });
         }
 
-        // On a server without scripts, a retry also uses a plain `SET`, and `query_holder`
-        // recognizes our own value.
+        // A server without scripts needs a plain `SET` even for a retry. If the earlier request
+        // already set the lock, this `SET` is refused, but `query_holder` then sees that the lock
+        // is ours.
         let may_set = kind == AcquireKind::First
             || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
         match locks {
@@ -341,8 +342,9 @@ impl Connection {
         })
     }
 
-    /// Builds the refusal for the lock at `index`, whose `PTTL` is `remaining`. A key without an
-    /// expiry isn't a lock and causes an error, unless it is a bare key.
+    /// Builds the refusal for the lock at `index`, whose `PTTL` is `remaining`. Fails if the key
+    /// has no expiry, because such a key isn't a lock. The exception is another program's key in
+    /// the bare layout, which is treated as a held lock.
     fn refused(
         &self,
         holder: &str,

@@ -231,8 +231,8 @@ impl Connection {
         reply.map_err(|error| self.endpoint.explain(error, Some(script)))
     }
 
-    /// Marks a script's command as batchable if this store can use batches. A batch contains keys
-    /// from several slots, so the server must have only one shard.
+    /// Marks a script's command as batchable if this store can use batches. Batching requires a
+    /// server with a single shard, because a batch combines keys from several slots.
     pub(crate) fn batchable(
         &self,
         mut command: Command,

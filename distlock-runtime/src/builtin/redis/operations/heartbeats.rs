@@ -39,8 +39,8 @@ impl Connection {
         let explain = |error| self.explain(error);
         let mut replies = self.send_all(&commands, timeout).await.map_err(explain)?;
 
-        // After `NOSCRIPT`, resend the pipeline with one `EVAL`, which loads the script for the
-        // commands behind it.
+        // If a command failed with `NOSCRIPT`, resend the pipeline and use `EVAL` for the first
+        // such command. This loads the script, so that the `EVALSHA` commands after it can succeed.
         let unknown = replies
             .iter()
             .position(|reply| reply.as_ref().is_err_and(is_noscript));

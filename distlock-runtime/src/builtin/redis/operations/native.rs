@@ -16,7 +16,7 @@ use crate::store::Lock;
 
 impl Connection {
     /// Releases an exclusive lock that has no waiters. Does nothing if the lock isn't ours, or if
-    /// waiters have added their flag to the value.
+    /// its value ends with the `+` that indicates waiters.
     pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<Freed> {
         let name = self.identity().name_of(lock);
         if !self.refuses_native.load(Ordering::Relaxed)
@@ -41,8 +41,8 @@ impl Connection {
             .map(Freed::from_unwaited)
     }
 
-    /// Renews exclusive locks with `SET .. IFEQ` on a server without scripts. An exact comparison
-    /// is enough, because such a server has no queues, so no waiter can have flagged our values.
+    /// Renews exclusive locks with `SET .. IFEQ` on a server without scripts. Such a server has no
+    /// queues, so waiters never append `+` to our values, and an exact comparison is enough.
     pub(crate) async fn renew_without_scripts(
         &self,
         locks: &[Lock<'_>],

@@ -17,8 +17,8 @@ use crate::store::{Lock, StoreError};
 type Replies = Vec<Result<i64>>;
 
 impl Connection {
-    /// Renews locks. If the connection stays silent during the request, retires it so that the next
-    /// attempt uses a new connection.
+    /// Renews locks. If no replies arrive on the connection during the request, marks the
+    /// connection as broken so that the next attempt opens a new one.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
         let replies = self.send_renewals(locks, begin).await;
 

@@ -37,7 +37,8 @@ use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::redis::transport::sentinel::Primary;
 use crate::store::{Lock, StoreError};
 
-/// How long a renewal waits for replicas. Other renewals and pings queue behind it meanwhile.
+/// The maximum time that a renewal waits for replicas. It is short because `WAIT` blocks the
+/// connection, which delays other renewals and pings.
 const MAX_RENEWAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The number of replicas that must acknowledge a lock, and the connections for `WAIT`.
@@ -46,7 +47,8 @@ pub(crate) struct Replicas {
     pub(crate) pool: Arc<Pool>,
 }
 
-/// Chooses the script whose write the replicas must acknowledge for a lock.
+/// A function that chooses which script to run for a lock before `WAIT`. The script performs the
+/// write that the replicas must acknowledge.
 type Write = fn(&Lock<'_>) -> &'static Script;
 
 /// The connection for `WAIT`, which is opened before the write that it confirms.
@@ -110,8 +112,9 @@ impl Replicas {
             .number(millis(MAX_RENEWAL_WAIT.min(timeout / 4)));
         let confirmed = connection.number(&connection.request(&wait, timeout).await?)?;
 
-        // Check the sentinels' majority again. The watcher's poll may simply have been late, and
-        // could have finished during the `WAIT`.
+        // Before failing, check again whether a majority of the sentinels reports this primary. The
+        // background poll of the sentinels may simply have been late, and finished during the
+        // `WAIT`.
         if confirmed >= i64::from(self.count) || has_majority() {
             return Ok(());
         }
@@ -123,8 +126,8 @@ impl Replicas {
         )))
     }
 
-    /// Joins the connection's batch, and then sends the batch unless an earlier leader has already
-    /// stored this member's result.
+    /// Joins the batch of callers that share a `WAIT` on this connection. Then sends the batch,
+    /// unless another caller has already sent it and stored our result.
     async fn join_batch(
         &self,
         write: Write,
@@ -159,8 +162,9 @@ impl Replicas {
         member.take_result().unwrap_or(sent)
     }
 
-    /// Pipelines the renewals of all members and one `WAIT`, and stores the members' results (step
-    /// 4). Returns an error if too few replicas acknowledge the renewals.
+    /// Sends the renewals of every caller in the batch, followed by one `WAIT`, and stores the
+    /// callers' results (step 4 in the module docs). Fails if too few replicas acknowledge the
+    /// renewals.
     async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
         let (wait_time, timeout) = split_timeout(timeout);
         let members = connection.acks.members();
@@ -195,7 +199,8 @@ impl Replicas {
         let mut replies = replies.into_iter();
         for member in members {
             match are_held(connection, &member.renewals, replies.by_ref()) {
-                // Don't fail this member yet, because it may have time left for another `WAIT`.
+                // The renewals succeeded, but too few replicas acknowledged them. Don't fail this
+                // caller yet, because it may have time left for another `WAIT`.
                 Ok(()) if enough.is_err() => {}
                 reply => member.complete(reply),
             }
@@ -216,7 +221,7 @@ impl Replicas {
     }
 }
 
-/// Consumes the replies to one member's renewals. Fails unless all of them succeeded.
+/// Consumes the replies to one caller's renewals in a batch. Fails unless all of them succeeded.
 fn are_held(
     connection: &Connection,
     renewals: &[Renewal],

@@ -30,7 +30,8 @@ impl Connection {
     /// Reads a long result of about `bytes` bytes, within the connection's limit on downloads.
     pub(crate) async fn download(&self, lock: &Lock<'_>, bytes: usize) -> Result<Option<String>> {
         let read = async {
-            // A script would copy the result twice more, so try a plain command first.
+            // Try a plain `GET` first, because a script would make two extra copies of the result
+            // on the server.
             let get = plain_on_result("GET", lock, self.identity());
             match self.request(&get, lock.timeout).await? {
                 Value::Nil => self.on_result("GET", &[], lock).await,

@@ -96,9 +96,9 @@ impl Unanswered {
         release: impl Future<Output = Result<Released>>,
     ) -> Result<Released> {
         let begin = Time::now();
-        // Finish `release` before using the old connections. Otherwise one of them could delete the
-        // lock first and lose its reply. `release` would then find nothing, and report a loss to a
-        // holder that never lost its lock.
+        // Finish `release` before repeating it on the connections of unanswered requests.
+        // Otherwise, a repeated release could delete the lock first, and its reply could be lost.
+        // `release` would then find nothing, and wrongly report that the holder had lost the lock.
         let mut held = release.await?.held;
 
         let (connections, origin) = self.0.change(lock, |entry| match entry {
@@ -106,8 +106,8 @@ impl Unanswered {
             None => (Vec::new(), Origin::Unknown),
         });
 
-        // Skip the old connections if we released the lock and know which request set it. They may
-        // hang, which would delay the caller.
+        // Don't repeat the release if it succeeded and we know which request set the lock. The
+        // connections of unanswered requests may hang, which would delay the caller.
         if !held || origin == Origin::Unknown {
             held |= self.release_behind(&since(begin, lock), &connections).await;
         }
@@ -149,9 +149,9 @@ impl Unanswered {
 /// Which request set the lock, given that a release found the lock held.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A request that was granted. The unanswered requests may still arrive.
+    /// A request that we know was granted set the lock. The unanswered requests may still arrive.
     Grant,
-    /// The only unanswered request, which must therefore have arrived.
+    /// There is only one unanswered request, so it must have arrived and set the lock.
     OnlyRequest,
     /// Any of several requests, or a handover from the queue.
     Unknown,

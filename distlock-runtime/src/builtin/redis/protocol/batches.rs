@@ -3,9 +3,9 @@
 //! Each of these scripts does the work of a single-lock script for several callers, called the
 //! *members* of a batch. `transport/socket/queue.rs` forms the batches.
 //!
-//! Four arguments cost Redis as much as a command, so a batch includes only the keys that it needs,
-//! and sends each common argument once. Its arguments are the number of keys per member, then the
-//! common arguments, and then each member's own arguments.
+//! Redis spends as much time on four arguments as on a command, so a batch includes only the keys
+//! that it needs, and sends each common argument once. Its arguments are the number of keys per
+//! member, then the common arguments, and then each member's own arguments.
 //!
 //! For each member, a batch returns what the single-lock script would have returned. Nil means that
 //! the member must be resent on its own.
@@ -99,15 +99,15 @@ pub(crate) fn of(
     } else if is(&RELEASE.source) && lock.mode.is_shared() {
         (&RELEASING_SHARES, lock.save.is_none())
     } else if is(&RELEASE.source) {
-        // Don't batch a single lock that has no result to save. Such a lock only reaches this point
-        // when it has waiters.
+        // Don't batch the release of a single lock that has no result to save. Such a lock is
+        // normally released with a compare-and-delete, and uses `RELEASE` only when it has waiters.
         (
             &RELEASING,
             has_wait_flag(lock) && (lock.save.is_some() || !is_only),
         )
     } else if is(&ACQUIRE.source) {
-        // Don't batch a retry. An earlier attempt may have left a reservation, which the batch
-        // script wouldn't consume.
+        // Don't batch a retry. An earlier attempt may have reserved the lock for this retry (see
+        // `reservation.lua`), and the batch script wouldn't consume that reservation.
         (
             if lock.mark.is_some() {
                 &ACQUIRING_MARKED
@@ -117,8 +117,8 @@ pub(crate) fn of(
             is_plain && lock.idempotent && !lock.asked_before,
         )
     } else if is(&ACQUIRE_ALL) {
-        // Don't batch if the caller will pause before its next attempt, because the command then
-        // also includes the reservation keys.
+        // Don't batch if the caller would pause and retry after a refusal. Its command then
+        // includes extra keys, which are used to reserve the locks until the retry.
         (
             &ACQUIRING_ALL,
             is_plain && lock.next_try.is_none_or(|pause| pause.is_zero()),

@@ -14,7 +14,8 @@ pub(crate) struct Command {
     text: Vec<u8>,
     /// Set for a script that may be sent in a batch.
     pub(crate) batch: Option<&'static BatchScript>,
-    /// Set for a plain acquisition, which batches may overtake.
+    /// Whether this command can be held back so that batches are written ahead of it. Set for an
+    /// acquisition with a plain `SET`.
     pub(crate) is_deferrable: bool,
 }
 

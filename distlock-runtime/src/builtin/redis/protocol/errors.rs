@@ -61,8 +61,8 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
     }
 }
 
-/// The words after which a server quotes the arguments of an unknown command. For `HELLO`, these
-/// include the password.
+/// The phrase that precedes the quoted arguments in a server's "unknown command" error. For
+/// `HELLO`, those arguments include the password.
 const QUOTED: &str = ", with args beginning with";
 
 /// The end of the error message for a connection that the server closed instead of replying.
@@ -316,8 +316,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
     let causes = "it may have reached its `maxclients` limit, require TLS, or be twemproxy, which \
                   distlock doesn't support";
     let hint = match (usual_server(&address.to_string()), address) {
-        // The port usually belongs to another kind of server, and `describe` already points that
-        // out.
+        // This is the default port of another kind of server. `describe` already points that out,
+        // so no hint is needed.
         (Some((_, server)), _) if server != "Redis" => String::new(),
         (_, ConnectionAddr::TcpTls { .. }) => {
             "; the server may require a client certificate or may not trust the configured \

@@ -127,7 +127,7 @@ fn tag_in(slot: u16) -> u32 {
 /// Selects the keys of a `SCAN`.
 #[derive(Clone, Copy)]
 pub(crate) struct Pattern<'a> {
-    /// The start of the keys, without the store's own prefix.
+    /// The prefix that keys must start with, not including the store's own prefix.
     pub(crate) prefix: &'a str,
     /// `Some` scans for saved results whose keys end with this text. `None` scans for locks.
     pub(crate) suffix: Option<&'a str>,
@@ -150,7 +150,8 @@ impl Pattern<'_> {
         }
     }
 
-    /// Returns one glob for all of distlock's own records, and for all locks if `has_locks`.
+    /// Returns a glob pattern that lets several listings share one `SCAN`. It matches all of
+    /// distlock's internal records, and also all locks if `has_locks` is set.
     pub(crate) fn shared_glob(layout: KeyLayout, store_prefix: &str, has_locks: bool) -> String {
         let store_prefix = literal(store_prefix);
         match layout {

@@ -12,8 +12,8 @@ pub(crate) enum Freed {
 
 impl Freed {
     /// Parses the reply of `FREE_UNWAITED` or of a native compare-and-delete command. The native
-    /// commands never report `HasWaiters`, because to them a flagged value looks like another
-    /// holder's value.
+    /// commands never report `HasWaiters`: waiters append `+` to the lock's value, so the
+    /// comparison fails as if another caller held the lock.
     pub(crate) fn from_unwaited(reply: i64) -> Freed {
         match reply {
             1 => Freed::Released,

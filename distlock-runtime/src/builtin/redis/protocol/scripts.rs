@@ -226,8 +226,8 @@ impl Source {
     }
 }
 
-/// A script for one lock. Its keys are the lock, its helper keys and perhaps its result. Its first
-/// argument is our value.
+/// A script that operates on one lock. Its keys are the lock, the lock's helper keys and, if
+/// needed, the key of the saved result. Its first argument is the caller's lock value.
 pub(crate) struct Script {
     pub(crate) source: Source,
     /// The suffixes of the helper keys.
@@ -348,8 +348,9 @@ pub(crate) fn acquire_all(
     locks: &[Lock<'_>],
     identity: &Identity,
 ) -> Command {
-    // Pass only the keys that are needed. While a slot is migrating, each additional key may be on
-    // a different node from the rest.
+    // Pass only the keys that are needed. While a slot is migrating, each additional key makes it
+    // more likely that the keys are split between two nodes, which prevents the script from
+    // running.
     let helpers = [
         (FENCE, first.fenced),
         (RESERVATION, pause(first) > 0 || first.mode.is_shared()),
@@ -439,7 +440,7 @@ impl Command {
         self.number(keys as u64)
     }
 
-    /// Adds `numkeys`, and one key with this ending for each lock.
+    /// Adds `numkeys`, followed by each lock's key with the suffix `ending`.
     fn keys(self, locks: &[Lock<'_>], ending: &str, identity: &Identity) -> Command {
         locks
             .iter()

@@ -50,8 +50,8 @@ impl Cluster {
         all: for<'a> fn(&'a Server, &'a [Lock<'a>], Answer<'a, T>) -> Boxed<'a, ()>,
         one: for<'a> fn(&'a Cluster, &'a Lock<'a>) -> Boxed<'a, Result<T>>,
     ) {
-        // With a long ttl, the map goes stale between renewals. Without a refresh, each lock would
-        // be sent individually.
+        // With a long ttl, the slot map goes stale between renewals. Refresh it first, because
+        // locks can't be grouped by node with a stale map, and each would need its own request.
         if locks.len() > 1
             && let Err(error) = self.refresh_if_stale(timeout_of(locks)).await
         {
@@ -94,9 +94,9 @@ impl Cluster {
         join_all(parts).await;
     }
 
-    /// Pings all nodes that own slots, and returns the reply from `owner`. Several connections
-    /// often go silent at the same time, and finding them one by one would take so long that the
-    /// leases would expire.
+    /// Pings all nodes that own slots, and returns the reply from `owner`. The other nodes are
+    /// included because several connections often die at the same time. Detecting them one by one
+    /// would take so long that leases would expire.
     async fn ping_with_other_owners(&self, owner: &Arc<Server>, lock: &Lock<'_>) -> Result<()> {
         let mut others = self.owners();
         others.retain(|node| !Arc::ptr_eq(node, owner));
@@ -137,8 +137,8 @@ impl SendHeartbeats for Cluster {
             .map_or(0, |node| Arc::as_ptr(&node).addr() as u64)
     }
 
-    /// Sends heartbeats without following redirects. A waiter whose slot has moved sends its own
-    /// request, which follows the redirect.
+    /// Sends heartbeats without following redirects. If a lock's slot has moved, its waiter is
+    /// woken and sends its own request, which does follow the redirect.
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
         Redirects::begin(self, locks, self.connect_timeout())
             .await?
@@ -173,9 +173,9 @@ impl Servers for Cluster {
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
 
-        // Fail if any node reports a missing permission, by sorting those errors last. A node that
-        // is down grants no locks, but a node where we are missing a permission would grant locks
-        // that we can't renew or release.
+        // Sort permission errors last so that `pop` finds them, because they are fatal even if
+        // other nodes work. A node that is down grants no locks, but a node where we are missing a
+        // permission would grant locks that we can't renew or release.
         sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
         match failures.pop() {
             Some(error) if connected.is_empty() || error.is(Cause::IncompleteRights) => Err(error),
@@ -224,8 +224,8 @@ impl Servers for Cluster {
     }
 
     async fn ping_owner(&self, lock: &Lock<'_>) -> Result<()> {
-        // A holder pings in order to find silent connections. Use the slot map even if it is stale,
-        // because a refresh would wait on those same connections.
+        // A ping on behalf of a lock holder is meant to detect dead connections. Use the slot map
+        // even if it is stale, because a refresh would hang on those same connections.
         if lock.is_of_holder
             && let Some(owner) = self.known_owner(self.slot(lock.key))
         {

@@ -170,8 +170,9 @@ impl Store for Redlock {
             let mut round = Round::begin(&self.nodes, |_| true, ask);
 
             let mut votes = AcquireVotes::new(self.votes());
-            // Once the ready servers have replied, `round.next()` sends the request to the deferred
-            // servers. If any server refused the lock, stop before this happens.
+            // Servers that are disconnected or unresponsive haven't been sent the request yet.
+            // `round.next()` sends it to them once the others have replied. If any server refused
+            // the lock, stop before this happens.
             while votes.count.verdict() == Verdict::Open
                 && (round.is_waiting() || votes.wants_more())
                 && let Some((node, answer)) = round.next().await
@@ -211,8 +212,8 @@ impl Store for Redlock {
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
             self.roll_back(&requests, is_last).await;
 
-            // Don't stop at the first unsettled lock, because `is_settled` also removes the entry
-            // of each settled lock.
+            // Call `is_settled` for every lock instead of stopping at the first `false`, because
+            // the call also removes a settled lock from `placements`.
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
@@ -233,8 +234,9 @@ impl Store for Redlock {
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         boxed(async move {
             // Cap the timeout at a quarter of the ttl. If one server's connection is dead, the
-            // renewal still reaches a quorum, so only a timeout reveals the problem. That must
-            // happen before the next renewal, or the server's copy of the lock will expire.
+            // renewal still reaches a quorum, so only a timeout reveals the problem. The connection
+            // must be replaced before the next renewal, or that server's copy of the lock will
+            // expire.
             let locks: &Vec<_> = &locks
                 .iter()
                 .map(|lock| Lock {
@@ -249,8 +251,8 @@ impl Store for Redlock {
 
             let mut extended = Vec::new();
             let renewed = |index: usize, held: Result<bool>| {
-                // Treat the lock as revoked if any copy is revoked, because `set_missing` may have
-                // written a fresh copy just after the revocation.
+                // Treat the lock as revoked if any server says so. Other servers may have an
+                // unrevoked copy, if `set_missing` wrote it just after the revocation.
                 if requests
                     .iter()
                     .any(|request| request.index == index && request.value.is_revoked())
@@ -346,8 +348,8 @@ impl Store for Redlock {
                 prefix,
                 suffix: None,
             };
-            // Redlock doesn't save results, so there are no result listings to share this scan
-            // with.
+            // Don't share this scan. Sharing lets locks and saved results be listed together, but
+            // Redlock doesn't save results.
             let scan = Scans::default()
                 .begin(servers, spare, pattern, timeout)
                 .await?;
@@ -372,8 +374,9 @@ impl Store for Redlock {
 }
 
 impl Redlock {
-    /// Returns the time left on the lease if the lock is held on a majority. Unlike a refused
-    /// attempt, this read needs no rollback on the servers that reply late.
+    /// Returns the time left on the lease if the lock is held on a majority of the servers. This
+    /// only reads, so unlike a failed acquisition, it leaves nothing to roll back on servers that
+    /// reply late.
     async fn busy_for(&self, lock: &Lock<'_>) -> Option<Duration> {
         let read = |node, _| rpc::busy_for(node, OwnedLock::new(lock));
         let mut round = Round::begin(&self.nodes, |_| true, read);
@@ -411,8 +414,8 @@ impl Redlock {
     /// after the acquisition. Waits for the replies only if `is_last` is set, which means that the
     /// caller won't retry.
     async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
-        // Close the values before checking which servers may have them. Otherwise, a `SET` could
-        // start after the check, and the rollback would miss it.
+        // Block new `SET`s of these values before checking which servers may have them. Otherwise,
+        // a `SET` could start after the check, and the rollback would miss it.
         for request in requests.iter() {
             request.value.close();
         }

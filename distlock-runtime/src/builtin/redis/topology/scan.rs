@@ -30,11 +30,12 @@ use crate::builtin::redis::protocol::name::Pattern;
 use crate::builtin::redis::transport::pool::Pool;
 use crate::store::{Reply, is_listed};
 
-/// A listing with at least this many unread keys is left behind.
+/// The number of unread keys at which a listing stops receiving pages that other listings fetch. It
+/// later continues from its own position.
 const MAX_INBOX_LEN: usize = 10_000;
 
-/// How long a listing waits for its turn. After one such timeout, the listing scans without waiting
-/// for turns.
+/// How long a listing waits for another listing in its group to finish a `SCAN`. After one such
+/// timeout, it scans without waiting for the others.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// A store's most recent group of listings.
@@ -51,7 +52,8 @@ struct Group {
     turn: tokio::sync::Mutex<()>,
 }
 
-/// The part of a listing that its group shares.
+/// The state of a listing that other listings in its group can access, so that they can deliver
+/// keys to it.
 struct Member {
     suffix: Option<String>,
     progress: Mutex<ScanState>,

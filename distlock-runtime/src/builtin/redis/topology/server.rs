@@ -118,8 +118,9 @@ impl Servers for Server {
             };
         }
 
-        // Try a plain compare-and-delete first. If waiters have flagged the value, the comparison
-        // fails, and we fall back to the script that hands the lock to the next waiter.
+        // Try a plain compare-and-delete first. If the lock has waiters, they have appended `+` to
+        // its value and the comparison fails. We then fall back to the script that hands the lock
+        // to the next waiter.
         let mut fast_path = Ok(());
         if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
@@ -307,8 +308,8 @@ impl Server {
         };
         let mut replies = connection.renew(locks, begin).await;
 
-        // Skip the isolation check when saving a result, because the replicas confirm the result
-        // separately, with the full timeout.
+        // Check whether a partition has cut off the primary, unless this renewal saves a result. In
+        // that case, we wait for the replicas separately, with the full timeout.
         let is_saving = matches!(locks, [lock] if lock.save.is_some());
         let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
         if let Some(replicas) = &self.replicas

@@ -284,8 +284,8 @@ impl<S: Servers> Store for RedisStore<S> {
     fn shard(&self, key: &str) -> Option<Shard> {
         let node = self.servers.node(key);
         let stream = if self.setup.config.replica_acks > 0 {
-            // No node loses a write that its replicas have confirmed, so all nodes can be treated
-            // as one replication stream.
+            // With `replica_acks`, a confirmed write survives a failover on any node, so all nodes
+            // can be treated as one replication stream.
             Some(0)
         } else {
             (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
@@ -400,7 +400,8 @@ impl<S: Servers> Store for RedisStore<S> {
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>>> {
         boxed(async move {
-            // The request can borrow only from the lock, so it needs its own copies of the strings.
+            // The future that the closure returns can't borrow `old` or `new`, so it needs its own
+            // copies.
             self.servers
                 .on_owner(&lock, |server, lock| {
                     let (old, new) = (old.map(str::to_owned), new.to_owned());

@@ -28,7 +28,7 @@ pub(crate) type Renewal = (&'static Script, Command);
 /// One member of the batch: a caller that waits for the replicas to confirm its locks.
 pub(crate) struct AckWaiter {
     pub(crate) renewals: Vec<Renewal>,
-    /// Set by a leader.
+    /// The outcome for this caller, stored by whichever caller sends the batch.
     result: Mutex<Option<Result<()>>>,
 }
 

@@ -204,7 +204,8 @@ impl Info<'_> {
             .is_some_and(|version| older_than(version, MIN_VERSION))
     }
 
-    /// Returns a message for each dangerous setting. The fix follows the last semicolon.
+    /// Returns a message for each dangerous setting. In each message, the text after the last
+    /// semicolon says how to fix the setting.
     pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
         let mut findings = Vec::new();
         if let Some(version) = self

@@ -29,11 +29,12 @@ use crate::builtin::redis::protocol::identity::Identity;
 use crate::builtin::redis::protocol::scripts::Source;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 
-/// A renewal that times out retires the connection if there have been no replies for this long. A
-/// renewal with a shorter timeout retires it sooner, because its lease is short.
+/// When a renewal times out, its connection is replaced if no replies have arrived for this long.
+/// If the renewal's timeout is shorter, that timeout is used instead, because the lease is short
+/// too.
 const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
 
-/// The minimum age at which a connection is retired for leading to a replica.
+/// How old a connection must be before we replace it because its server turned out to be a replica.
 const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
 
 /// The description of one server, which its connections share.

@@ -138,8 +138,8 @@ impl Connector {
         let mut stagger = Duration::from_millis(500);
         let mut tries = TaskSet::new();
         loop {
-            // Keep the delay short at first. With a long connect timeout, a lease could otherwise
-            // end before the second attempt.
+            // Keep the delay between parallel attempts short at first. With a long connect timeout,
+            // a lease could otherwise expire before the second attempt starts.
             stagger = (2 * stagger).min(self.connect_timeout() / 8);
             if tries.is_empty() || Instant::now() < last_try {
                 let connector = self.clone();
@@ -313,7 +313,7 @@ async fn moved(endpoint: &Endpoint) {
     }
 }
 
-/// Returns the finding for a user who may not publish or subscribe.
+/// Returns the finding for a Redis user that isn't allowed to publish or subscribe.
 pub(crate) fn waiters_poll(error: &StoreError) -> Finding {
     Finding::warning(
         "permissions",

@@ -37,8 +37,9 @@ enum Transport {
     Tls {
         redis: MultiplexedConnection,
         silence: Arc<Silence>,
-        /// Watches the host name. It is harmless if this outlives the socket: the `redis` crate
-        /// resolves the name itself, so the watch can't direct a new connection to the old address.
+        /// Detects when the host name moves to another address. It is harmless if this outlives the
+        /// socket: the `redis` crate resolves the name itself, so a leftover watch can't direct a
+        /// new connection to the old address.
         _peer: NameWatch,
     },
 }
@@ -91,8 +92,8 @@ pub(super) async fn establish(
     if settings.protocol().supports_resp3() {
         match link.send(&Command::new("HELLO"), MAX_TIMER).await {
             Ok(hello) => link.capabilities = Capabilities::of(&hello),
-            // Fail if the reply is lost. With only the baseline capabilities, the store would treat
-            // the server as a proxy from now on.
+            // Fail if the reply is lost. Without it, we can't tell that the server is standalone,
+            // and the store would permanently treat it as a proxy.
             Err(error) if error.is_io_error() => return Err(error),
             Err(_) => {}
         }
@@ -109,7 +110,8 @@ impl Link {
         }
     }
 
-    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
+    /// Ensures that later commands are written after all commands queued so far, including those
+    /// that are being held back for batching.
     pub(crate) fn close_batches(&self) {
         if let Transport::Socket(socket) = &self.transport {
             socket.close_batches();

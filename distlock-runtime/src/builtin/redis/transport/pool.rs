@@ -197,8 +197,9 @@ impl Pool {
             return;
         }
 
-        // Create the slot before locking. A runtime that is shutting down drops the watcher inside
-        // `spawn`, and the watcher's `SlotRemover` takes the same lock.
+        // Create the slot before locking `slots`, to avoid a deadlock. If the runtime is shutting
+        // down, `spawn` drops the slot's task immediately, and the task's `SlotRemover` also locks
+        // `slots`.
         let slot = Slot::new(runtime, self);
 
         let mut slots = self.slots.write();

@@ -39,7 +39,7 @@ use crate::store::Boxed;
 
 /// How long a search waits for the remaining replies after finding a primary, in case another
 /// sentinel knows of a newer one. This allows for many round trips, so the full time elapses only
-/// if a sentinel or a named server is silent.
+/// if a sentinel, or a server that a sentinel reported, doesn't respond.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// A Sentinel service: a primary with its replicas, and the sentinels that monitor them.
@@ -51,7 +51,8 @@ pub(crate) struct Service {
     /// The settings of connections to the primary. The address is ignored.
     primary: ConnectionInfo,
     setup: Arc<Setup>,
-    /// The winner of the latest search. Receivers are notified only if the address changes.
+    /// The primary that the latest search found. Receivers are notified only if its address
+    /// changes.
     known: latest::Sender<Option<KnownPrimary>>,
     /// The start time, in nanoseconds, of the latest search or poll that confirmed the known
     /// primary.
@@ -217,8 +218,8 @@ impl Service {
         });
     }
 
-    /// Records that the known primary was unchallenged as of `at`. This is treated as a
-    /// confirmation, even if no sentinel replied.
+    /// Records that nothing had replaced the known primary as of `at`, as far as we know. This is
+    /// treated as a confirmation, even if no sentinel replied.
     fn mark_fresh(&self, at: Time) {
         self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }

@@ -199,7 +199,8 @@ impl Socket {
         &self.shared.silence
     }
 
-    /// Keeps later commands from overtaking those that are deferred, or in an open batch.
+    /// Ensures that later commands are written after all commands queued so far, including those
+    /// that are being held back for batching.
     pub(crate) fn close_batches(&self) {
         self.shared.state.lock().queue.close_batches();
     }

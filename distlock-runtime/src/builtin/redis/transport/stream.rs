@@ -89,8 +89,9 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
     let greet_address = |tcp: TcpStream| async move {
         let address = tcp.peer_addr()?;
 
-        // If we already use another address for this host, the new address must pass a trial first.
-        // The handshake isn't enough, because it also succeeds on a replica.
+        // If we already use another address for this host, first check that the new address is
+        // usable (see `trial.rs`). The handshake isn't enough, because it also succeeds on a
+        // replica.
         let admitted = boxed(setup.names.admit(host, address)).await;
         admitted.map_err(|error| std::io::Error::other(error.to_string()))?;
 
@@ -136,8 +137,8 @@ pub(super) async fn over_tcp(
 }
 
 /// Returns our own TLS settings, or `None` if the `redis` crate must open the connection. If the
-/// application passed its own client, we use the TLS implementation that it enabled in that crate,
-/// if any.
+/// application passed its own client and enabled TLS in the `redis` crate, we leave TLS to that
+/// crate.
 fn own_tls(setup: &Setup) -> Option<&Tls> {
     let is_ours = !setup.has_own_client || CRATE_LACKS_TLS.load(Ordering::Relaxed);
     if is_ours { setup.tls.as_ref() } else { None }

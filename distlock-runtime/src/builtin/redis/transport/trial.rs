@@ -1,5 +1,5 @@
-//! Opens links that follow their host name when it moves, and defines the trials that the name's
-//! new address must pass first.
+//! Opens connections that notice when their host name moves to a new address. Also defines the
+//! *trials*, which are the checks that the new address must pass before we switch to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,13 +33,14 @@ pub(crate) async fn open(
     .await
 }
 
-/// Returns the trial for a server that stores locks, which must accept our login and writes.
+/// Returns the check for a Redis server's new address. The server there must accept our login and
+/// writes.
 pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
     let (info, setup) = (info.clone(), setup.clone());
     Arc::new(move |address| boxed(try_to_write(info.clone(), setup.clone(), address)))
 }
 
-/// Returns the trial for a sentinel, which has to know the service.
+/// Returns the check for a sentinel's new address. The sentinel there must know `service`.
 pub(super) fn of_sentinel(info: &ConnectionInfo, setup: &Arc<Setup>, service: &str) -> Trial {
     let (info, setup) = (info.clone(), setup.clone());
     let query = Command::new("SENTINEL").arg("MASTER").arg(service);

@@ -125,8 +125,8 @@ impl Query {
             }
         }
 
-        // All sentinels speak RESP2, which is enough for our queries. Skipping the library name
-        // means that our user needs one less permission.
+        // All sentinels speak RESP2, which is enough for our queries. Don't send them our library
+        // name, because that would require an extra ACL permission.
         let login = RedisConnectionInfo::default().set_skip_set_lib_name();
         let sentinel_login = match (user, password) {
             (None, None) => login,

@@ -203,8 +203,8 @@ impl<'a> Redirects<'a> {
             };
             let error = match Redirect::of(&error) {
                 Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
-                // Report the migration as the cause of this timeout, because its retries left too
-                // little time for the last reply.
+                // The last attempt timed out while the slot was migrating. Report the migration as
+                // the cause, because the retries that it forced left too little time for the reply.
                 None if self.is_migrating
                     && error.is_unanswered()
                     && !error.is_interrupted()
@@ -230,7 +230,8 @@ impl<'a> Redirects<'a> {
 
     /// Sleeps for `pause`, and then returns the slot's owner.
     async fn owner_after(&mut self, pause: Duration) -> Option<Arc<Server>> {
-        // A migration or failover eventually finishes, so only the deadline limits these retries.
+        // Reset the redirect count, so that only the deadline limits these retries. A migration or
+        // failover will eventually finish.
         self.followed = 0;
         tokio::time::sleep(pause.min(self.left())).await;
         self.cluster.owner(self.slot, self.left()).await.ok()

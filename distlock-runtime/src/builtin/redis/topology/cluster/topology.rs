@@ -44,12 +44,12 @@ use crate::builtin::redis::transport::connector::Target;
 /// example while this process was paused.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
-/// How long to wait for the other nodes once one has replied. The full time elapses only if a node
-/// is silent.
+/// How long a request to several nodes waits for the remaining replies after the first success. The
+/// full time elapses only if a node doesn't respond.
 const GRACE: Duration = Duration::from_millis(250);
 
-/// How long a node is kept after the last view that mentioned it. This is long enough for its
-/// requests to finish.
+/// How long a node is kept after the cluster last reported it. This is long enough for requests to
+/// that node to finish.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 /// A cluster, with its cached topology.
@@ -67,7 +67,7 @@ pub(crate) struct Cluster {
     takeover: Mutex<()>,
     /// Wakes the background task for an early refresh.
     wakeup: Notify,
-    /// The number of periods of the background task since the last request.
+    /// The number of background refresh intervals that have passed since the last request.
     idle_periods: AtomicU32,
 }
 
@@ -181,8 +181,8 @@ impl Cluster {
         }
         state.map.merge(views);
 
-        // Never move this time backward. Two refreshes may overlap after a takeover, and the older
-        // refresh may finish last.
+        // Never move this time backward. A caller that times out waiting for a refresh starts its
+        // own, so two refreshes can overlap, and the older one may finish last.
         state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();

@@ -46,8 +46,8 @@ struct Pending {
     open: usize,
     /// The time of the last reply, or of the first request if there has been none.
     last_reply: Time,
-    /// The latest deadline of the requests. A request that is still pending after this isn't being
-    /// polled.
+    /// The latest deadline of the requests. If a request is still pending after this time, nothing
+    /// is polling its future, or it would have timed out.
     until: Time,
 }
 

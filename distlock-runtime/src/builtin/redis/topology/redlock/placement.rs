@@ -48,8 +48,8 @@ struct Placement {
 /// The value of one attempt to acquire a lock, and its state on each server.
 #[derive(Default)]
 pub(super) struct LockValue {
-    /// The token in the value. This is the lock's token, followed by a number from the second
-    /// attempt onward.
+    /// The token for this attempt. The first attempt uses the lock's token, and later attempts
+    /// append their number, as in `<token>.2`.
     pub(super) token: String,
     /// The time in the value, in milliseconds since 1970.
     pub(super) asked_at: u64,
@@ -97,8 +97,8 @@ impl Placements {
         }
     }
 
-    /// Begins an attempt, and closes all earlier ones. Returns the new value, and the earlier
-    /// values that may still exist somewhere.
+    /// Begins an attempt, and blocks any more `SET`s from earlier attempts. Returns the new value,
+    /// and the earlier values that may still exist on some server.
     pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<LockValue>, Vec<Arc<LockValue>>) {
         self.locks.change(lock, |placement| {
             let placement = placement.get_or_insert_default();
@@ -139,7 +139,8 @@ impl Placements {
         })
     }
 
-    /// Closes all values of a lock. Returns those that may still exist somewhere.
+    /// Blocks any more `SET`s of a lock's values. Returns the values that may still exist on some
+    /// server.
     pub(super) fn close(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         for value in &values {
@@ -149,8 +150,9 @@ impl Placements {
         values
     }
 
-    /// Returns the values under which a lock may be held: the granted values and the latest value.
-    /// The latest value isn't granted yet while a held lock is being acquired again.
+    /// Returns the values under which we might hold a lock: those of successful attempts, and that
+    /// of the latest attempt. The latest is included because a lock that we already hold may be in
+    /// the middle of being acquired again.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         let last = values.last().cloned();
@@ -194,7 +196,8 @@ impl LockValue {
             .unwrap_or_default()
     }
 
-    /// Records that a `SET` is about to be sent. Returns `false` if the value is closed.
+    /// Records that a `SET` is about to be sent. Returns `false` if the value is being released or
+    /// rolled back.
     #[must_use = "the command must not be sent if this returns `false`"]
     pub(super) fn begin_set(&self, server: usize) -> bool {
         self.with(server, |copy| {
@@ -210,7 +213,8 @@ impl LockValue {
         })
     }
 
-    /// Records that the `SET` is about to be resent. Returns `false` if the value is closed.
+    /// Records that a `SET` is about to be resent. Returns `false` if the value is being released
+    /// or rolled back.
     #[must_use = "the command must not be sent if this returns `false`"]
     pub(super) fn begin_resend(&self, server: usize) -> bool {
         self.with(server, |copy| {
@@ -238,7 +242,8 @@ impl LockValue {
         self.revoked.load(Ordering::SeqCst)
     }
 
-    /// Records that the server has set the value. After a resend, the first `SET` stays in flight.
+    /// Records that the server has set the value. If the `SET` was resent, the original may still
+    /// arrive, so `in_flight` stays set.
     pub(super) fn was_set(&self, server: usize) {
         self.with(server, |copy| copy.in_flight &= copy.resent);
     }
@@ -288,7 +293,8 @@ impl Probe<'_> {
 
 impl CopyState {
     fn mark_absent(&mut self) {
-        // After a resend, this accounts for only one of the two `SET`s.
+        // If the `SET` was resent, the original may still arrive and recreate the value. Treat the
+        // value as absent only after a second confirmation.
         if !std::mem::take(&mut self.resent) {
             self.may_exist = false;
             self.in_flight = false;

@@ -69,7 +69,7 @@ impl Votes {
         nodes > self.nodes - self.quorum()
     }
 
-    /// Counts a deferred server, which got no request, as failed.
+    /// Counts a server as failed when it was skipped for being disconnected or unresponsive.
     pub(super) fn not_asked(&mut self, node: usize) {
         self.failed.push((
             node,
@@ -103,8 +103,9 @@ impl Votes {
         }
     }
 
-    /// Returns the error for a missing quorum, with each server's reason. It is permanent only if
-    /// permanent failures and foreign values alone rule out a quorum.
+    /// Returns the error for a missing quorum, with each server's reason. The error is permanent
+    /// only if a quorum is ruled out by just the servers that failed permanently or whose key holds
+    /// something other than a lock.
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
         let mut reasons = Vec::new();
         if self.no > 0 {
@@ -191,8 +192,9 @@ impl AcquireVotes {
         self.count.add(node, answer);
     }
 
-    /// Returns `true` if the deferred servers are worth waiting for. Once any server refuses the
-    /// lock, it is better to roll back quickly so that the competing caller can win.
+    /// Returns `true` if it is worth trying the servers that were skipped for being disconnected or
+    /// unresponsive. Once any server refuses the lock, it is better to roll back quickly so that
+    /// the competing caller can win.
     pub(super) fn wants_more(&self) -> bool {
         self.count.verdict() == Verdict::Open && self.count.no == 0
     }

@@ -110,8 +110,8 @@ pub(super) async fn acquire(
 
 /// Calls `begin` for each value, and returns `true` if the request may be sent.
 ///
-/// If any value is closed, undoes the earlier `begin` calls and returns `false`, because nothing
-/// would release the locks that the request sets.
+/// If any value is already being released or rolled back, undoes the earlier `begin` calls and
+/// returns `false`. Sending the request at that point would set locks that nothing releases.
 fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) -> bool) -> bool {
     for (done, request) in requests.iter().enumerate() {
         if !begin(&request.value, index) {

@@ -32,8 +32,8 @@ impl Server {
             self.pool.get(timeout).await?;
             let route = replicas.connect(left(timeout, begin)).await?;
 
-            // Don't create marks here. A lock that the replicas don't confirm is released below,
-            // which would leave its mark behind.
+            // Don't write at-most-once marks as part of this acquisition. If the replicas don't
+            // confirm a lock, it is released below, and its mark would be left behind.
             let unmarked: Vec<_> = locks
                 .iter()
                 .map(|&lock| Lock { mark: None, ..lock })
@@ -66,7 +66,7 @@ impl Server {
                 return Err(unconfirmed.nothing_done());
             }
 
-            // Leave the release some time, even if `WAIT` has used up the timeout.
+            // Allow some time for releasing the locks, even if `WAIT` has used up the timeout.
             let locks: Vec<_> = locks
                 .iter()
                 .map(|lock| Lock {

@@ -53,9 +53,9 @@ impl Server {
 
     /// Releases a lock that may have waiters.
     ///
-    /// `fast_path` is `Ok` if the compare-and-delete was skipped or released nothing. If it is an
-    /// error, it is treated as the first attempt, so the script only runs as the retry after a
-    /// closed connection.
+    /// `fast_path` is the outcome of the plain compare-and-delete that is tried first. It is `Ok`
+    /// if that command was skipped or released nothing. If the command failed, the script runs as a
+    /// retry, and only if the failure was a closed connection.
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,

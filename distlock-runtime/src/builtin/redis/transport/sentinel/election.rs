@@ -59,7 +59,7 @@ pub(super) struct PrimaryElection<C> {
     servers: Vec<Candidate<C>>,
 }
 
-/// A server that a sentinel names.
+/// A server that at least one sentinel reports as the primary.
 struct Candidate<C> {
     address: Host,
     support: Support,
@@ -182,7 +182,8 @@ impl<C: Clone> PrimaryElection<C> {
         None
     }
 
-    /// Applies rules 4 and 5.
+    /// Returns whether a candidate is allowed to win, under rules 4 and 5 in the module docs. These
+    /// rules stop a minority of outdated sentinels from bringing back an old primary.
     fn is_eligible(&self, support: Support, latest: u64, before: Option<&Predecessor>) -> bool {
         let has_majority = support.votes * 2 > self.votes.len();
         let succeeds =

@@ -33,7 +33,7 @@ const MAX_MAJORITY_AGE: Duration = PERIOD.saturating_mul(2);
 /// second.
 const MAX_ACK_DELAY: Duration = Duration::from_secs(3);
 
-/// The interval at which the error is logged again.
+/// How often to repeat the error message about an isolated primary.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 
 /// The offsets in a primary's replication stream.
@@ -44,7 +44,7 @@ struct Offsets {
 }
 
 impl Primary {
-    /// Returns whether a majority of the sentinels has recently named this server.
+    /// Returns whether a majority of the sentinels recently reported this server as the primary.
     pub(crate) fn has_majority(&self) -> bool {
         self.service.has_majority() && !self.has_moved()
     }
@@ -62,11 +62,12 @@ impl Service {
         Time::from_nanos(self.backed.load(Ordering::Relaxed)).age() < MAX_MAJORITY_AGE
     }
 
-    /// Logs an error periodically while the known primary shows both symptoms of isolation. Sends
-    /// no requests as long as a majority of the sentinels replies.
+    /// Logs an error periodically while the primary appears to be isolated, meaning that most
+    /// sentinels don't reply and no replica acknowledges its writes. Sends no requests as long as a
+    /// majority of the sentinels replies.
     pub(super) async fn report_isolation(&self) {
-        // Each runtime has a watcher. Report only from the watchdog's runtime, which is the only
-        // one that is never blocked.
+        // This function runs on every runtime that uses the store. Report only from the watchdog's
+        // runtime, which is the only one that is never blocked.
         if !task::is_watchdog() {
             return;
         }

@@ -32,11 +32,11 @@ const MAX_AGE: Duration = Duration::from_secs(2);
 /// The timeout for each reply in a search that the watcher starts.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After a search has confirmed the known primary, the same dissenting votes don't trigger another
-/// search for this long.
+/// How long to ignore sentinels that keep reporting a different primary after a search has
+/// confirmed ours. If their reports change, a new search starts without this delay.
 const COOLDOWN: Duration = Duration::from_secs(5);
 
-/// A sentinel's index, and the server and epoch that it names.
+/// A sentinel's index, with the address and epoch of the primary that it reports.
 type Nomination = (usize, Host, u64);
 
 impl Primary {
@@ -76,7 +76,8 @@ impl Service {
     /// another runtime's watcher has just polled.
     async fn keep_polling(self: &Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
-        // The dissenting votes that the last search overruled, and the time of that search.
+        // If the last search confirmed our primary although some sentinels reported a different
+        // one, this holds their reports and the time of that search.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
 
@@ -106,8 +107,8 @@ impl Service {
                 continue;
             }
 
-            // A sentinel names another server. The known primary stays unconfirmed until a search
-            // finds it again, or replaces it.
+            // A sentinel reports a different primary. Don't mark ours as confirmed, and run a
+            // search to find out which one is right.
             let Ok(login) = self.setup.config.credentials().await else {
                 continue;
             };

@@ -58,7 +58,8 @@ pub(super) struct Queue {
     callers: VecDeque<Callers>,
     /// The batches that still accept members, releases first.
     open: Vec<Batch>,
-    /// The encoded commands that follow the open batches.
+    /// The encoded commands that are held back until the open batches close, and are then written
+    /// after them.
     deferred: Vec<u8>,
     /// The caller of each deferred command.
     deferred_callers: Vec<Sender<Value>>,
@@ -72,9 +73,10 @@ pub(super) struct Queue {
 pub(super) enum Callers {
     /// A single caller.
     ///
-    /// If the command is a release that was resent after its batch failed, the second field is the
-    /// batch's error. The batch may have released the lock anyway, so if the resent release finds
-    /// no lock, the caller receives that error instead of a false report that the lock was lost.
+    /// The second field is set if the command is a release that was resent after its batch failed,
+    /// and contains the batch's error. The batch may have released the lock before failing. If the
+    /// resent release finds no lock, the caller therefore receives that error instead of a false
+    /// report that the lock was lost.
     One(Sender<Value>, Option<Value>),
     Batch(Batch),
 }
@@ -241,8 +243,8 @@ impl Queue {
             None => {}
         }
 
-        // Skip a caller that was cancelled or has timed out. It may have sent a release already,
-        // and its acquisition must not run after that.
+        // Skip callers that were cancelled or timed out. Such a caller may have sent a release
+        // already, and resending its acquisition would set the lock again.
         for BatchedCommand { command, caller } in failed.members {
             if !caller.is_closed() {
                 self.add_alone(&command, caller, batch_error.clone());

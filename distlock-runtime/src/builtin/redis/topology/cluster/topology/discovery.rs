@@ -40,11 +40,11 @@ use crate::store::StoreError;
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of periods without a request after which the background task pauses. This adds up to
-/// more than the interval between renewals at the default ttl.
+/// The background refresh pauses after this many intervals without a request. The total is longer
+/// than the time between renewals at the default ttl.
 const MAX_IDLE_PERIODS: u32 = 12;
 
-/// The interval between queries to the seeds that are host names.
+/// How often to query the seed nodes that the URL specifies by host name.
 const SEED_PERIOD: Duration = Duration::from_secs(2);
 
 /// The shortest time between two refreshes that failures trigger.
@@ -162,8 +162,8 @@ impl Cluster {
         has_claims(&views)
     }
 
-    /// Queries the seeds for their views if their host names may have moved while the background
-    /// task was paused.
+    /// Queries the seed nodes if the slot map is stale and any seed has a host name. That name may
+    /// have moved to another cluster while the background refresh was paused.
     async fn views_of_unwatched_seeds(&self, within: Duration) -> Vec<View> {
         if !self.is_stale() || !self.has_named_seeds() || self.state.read().ids.is_empty() {
             return Vec::new();
@@ -231,8 +231,8 @@ impl Cluster {
             return Ok(());
         }
 
-        // The mutex may be held by a task on a blocked runtime, so one of the waiting callers takes
-        // over after `MAX_WAIT`.
+        // The mutex may be held by a task on a blocked runtime. After `MAX_WAIT`, one of the
+        // waiting callers therefore refreshes without it.
         let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
         let _takeover = if turn.is_err() && !is_done() {
             Some(self.takeover.lock().await)
@@ -260,8 +260,8 @@ impl Cluster {
         let mut is_new = false;
 
         if !has_claims(&views) {
-            // No known node has a usable view. Fall back to the seeds, which define the cluster
-            // even if it has been replaced.
+            // No known node reported any slots for our cluster. Fall back to the seed nodes from
+            // the URL, and follow them even if they now belong to a different cluster.
             let (all, failures) = query(self.seed_nodes(), within).await;
             views = of_one_cluster(all.clone(), &ids);
             is_new = views.is_empty();
