@@ -12,12 +12,12 @@
 //! fail immediately or wait for the incident to end, so that their retries don't overload a
 //! recovering server.
 //!
-//! While the store is down, each attempt of a call with `retry` waits for as long as the last ping
-//! took, and is then treated as failed.
+//! While the store is down, a call with `retry` sends no requests. Each of its attempts waits for
+//! as long as the last ping took, and is then treated as failed.
 //!
-//! If an outage lasts more than a third of an idempotent call's `ttl`, the delayed call waits an
-//! extra 0.5 s so that pending saves can complete. This delay doesn't apply to requests that a
-//! paused server had already received.
+//! If an outage lasts more than a third of an idempotent call's `ttl`, the call waits an extra
+//! 0.5 s afterwards, so that calls that finished during the outage can save their results first.
+//! This delay doesn't apply to requests that a paused server had already received.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,7 +55,8 @@ pub(crate) struct Breaker {
     timeout: Duration,
     /// At most one incident for each shard.
     incidents: Mutex<Vec<Arc<Incident>>>,
-    /// Whether `incidents` has an entry. Lets requests skip the mutex while all shards are up.
+    /// Whether `incidents` has an entry. This lets requests skip locking `incidents` while all
+    /// shards are up.
     has_incidents: AtomicBool,
     lanes: Arc<Lanes>,
     log: Arc<FailureLog>,
@@ -68,15 +69,16 @@ struct Incident {
     /// A semaphore with no permits, used as a latch. It is closed when the incident ends, which
     /// wakes the waiters in FIFO order.
     end: Semaphore,
-    /// A second latch. After an outage, it is closed [`HEAD_START`] later than `end`.
+    /// A latch that holds back idempotent calls while other processes save their results. After an
+    /// outage, it is closed [`HEAD_START`] later than `end`.
     saves_done: Semaphore,
     begin: Time,
 }
 
 /// The mutable part of an [`Incident`].
 struct Health {
-    /// The key to use for the next ping. Each call replaces it, so a single broken key can't keep
-    /// the whole shard down.
+    /// The key to use for the next ping. Each call replaces it with the call's own key, so a single
+    /// broken key can't keep the whole shard down.
     key: Key,
     /// Whether a request has had a reply since the incident began.
     has_answered: bool,
@@ -134,8 +136,8 @@ impl Breaker {
     pub(crate) fn record(self: &Arc<Self>, keys: &Keys, error: Option<&StoreError>) {
         match error {
             Some(error) => self.record_key(keys.at(error.index()), Some(error)),
-            // A refused request for several keys may have reached only some of their shards, so it
-            // proves nothing about any one of them.
+            // If a request for several keys found one of them held, it may have reached only some
+            // of their shards. Its reply therefore doesn't prove that any particular shard is up.
             None if keys.len() > 1 => {}
             None => self.record_key(keys.first(), None),
         }
@@ -320,8 +322,8 @@ impl Probe {
         if let Some(log) = log {
             breaker.end(incident);
             log.back();
-            // Dropping this probe closes `saves_done`, so give pending saves their head start
-            // first.
+            // Give other processes time to save their results. Returning drops this probe, which
+            // closes `saves_done` and lets idempotent calls acquire their locks.
             tokio::time::sleep(HEAD_START).await;
         }
     }

@@ -24,22 +24,23 @@ use crate::store::{SHORT_RESULT, Shard};
 /// The kind of a request, which determines the limit that applies to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Acquisitions of calls that haven't waited for a holder or for an outage.
+    /// Acquisitions by new calls, which haven't yet had to wait for a held lock or an outage.
     New,
     /// Calls that have waited out an outage, and other requests that aren't urgent.
     Backlog,
-    /// Calls that are already waiting for a held lock. They have their own lane because the store
-    /// reserves a released lock for them only briefly.
+    /// Calls that are already waiting for a held lock. When the lock is released, the store
+    /// reserves it for the next waiter only briefly, so these calls must not queue behind new ones.
     Waiter,
     /// The watchdog's releases.
     Cleanup,
-    /// The watchdog's releases with a short result. They must not queue behind plain releases.
+    /// The watchdog's releases that also save a small result. They must not queue behind plain
+    /// releases.
     Save,
     /// Releases that carry a large result, along with its size in bytes. This lane limits bytes
     /// instead of requests.
     Upload(u32),
-    /// A second slot that acquisitions need while the watchdog's releases are queued. Without it,
-    /// acquisitions would outpace the releases.
+    /// A lane that slows down acquisitions while the watchdog's releases are queued, so that the
+    /// releases can keep up. An acquisition needs a slot here in addition to one in its own lane.
     Yielding,
 }
 
@@ -92,7 +93,7 @@ impl Lane {
 #[derive(Default)]
 pub(super) struct Lanes {
     limiters: Mutex<Vec<(LaneId, Weak<Limiter>)>>,
-    /// The releases that wait for a slot, on any shard.
+    /// The number of releases that are waiting for a slot, across all shards.
     queued_cleanups: Gauge,
     /// The lock manager's command timeout.
     timeout: Duration,
@@ -233,8 +234,8 @@ impl Lanes {
     }
 }
 
-/// Resets a lane in which no slot is freed for longer than `timeout`. No request takes that long,
-/// so the slots belong to futures that nobody polls.
+/// Resets a lane if none of its slots is freed for longer than `timeout`. No request takes that
+/// long, so the slots must be held by futures that are no longer being polled.
 async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
     let mut quarters = 0;
     loop {
@@ -249,7 +250,7 @@ async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
             quarters + 1
         };
 
-        // It takes five quarters without a freed slot to exceed `timeout`.
+        // Each iteration sleeps for a quarter of `timeout`, so it takes five to exceed it.
         if quarters > 4 {
             return limiter.slots.close();
         }

@@ -25,7 +25,8 @@ use crate::request::Request;
 use crate::store::Store;
 use crate::types::key::Keys;
 
-/// The preflight, the circuit breaker and the lanes of one lock manager.
+/// The admission control of one lock manager: its initial connection check, its circuit breaker and
+/// its limits on requests in flight.
 pub(crate) struct Admission {
     pub(crate) preflight: Arc<Preflight>,
     pub(crate) breaker: Arc<Breaker>,
@@ -63,7 +64,7 @@ impl Admission {
         }
     }
 
-    /// Sets the runtime on which probes and timers run.
+    /// Sets the runtime for the circuit breaker's probes and the lanes' timers.
     pub(crate) fn run_on(&self, runtime: &Handle) {
         let _ = self.lanes.runtime.set(runtime.clone());
     }

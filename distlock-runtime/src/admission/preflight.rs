@@ -20,7 +20,7 @@ use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::store::{Store, StoreError};
 
-/// The outcome of an attempt, or `None` while it is in progress.
+/// The outcome of a connection attempt, or `None` while the attempt is in progress.
 type Outcome = Option<Result<(), StoreError>>;
 
 pub(crate) struct Preflight {
@@ -28,7 +28,7 @@ pub(crate) struct Preflight {
     /// The watchdog's runtime. This is set only if the `migrate` option is enabled.
     migrator: OnceLock<Handle>,
     has_passed: AtomicBool,
-    /// The latest attempt.
+    /// The latest connection attempt.
     attempt: Mutex<Option<watch::Receiver<Outcome>>>,
 }
 
@@ -42,7 +42,7 @@ impl Preflight {
         }
     }
 
-    /// Makes each attempt create the store's tables.
+    /// Makes each connection attempt create the store's tables.
     pub(crate) fn migrate_on(&self, runtime: &Handle) {
         let _ = self.migrator.set(runtime.clone());
     }
@@ -64,8 +64,8 @@ impl Preflight {
         self.has_passed.store(true, Ordering::Release);
     }
 
-    /// Joins the attempt in progress, or starts one on `runtime`. The attempt continues even if the
-    /// returned future is dropped.
+    /// Joins the connection attempt in progress, or starts one on `runtime`. The attempt continues
+    /// even if the returned future is dropped.
     pub(crate) fn run(
         self: &Arc<Self>,
         runtime: &Handle,

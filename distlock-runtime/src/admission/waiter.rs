@@ -38,9 +38,10 @@ impl Admission {
 
             if permit.is_none() && queued.is_none() {
                 permit = self.try_admit(&request.keys, Lane::Waiter);
-                // Queue only if the store's future was woken, or to wait out an outage. If every
-                // poll queued, waiters that share a task would wake each other for ever, by passing
-                // permits around.
+                // Queue for a permit only if the store's future was woken, or if there is an outage
+                // to wait out. Waiters that share a task are polled together. If they queued on
+                // every poll, they would keep passing permits to each other and waking the task
+                // forever.
                 if permit.is_none()
                     && (signal.is_woken.load(Ordering::Acquire)
                         || self.outage(&request.keys, Lane::Waiter).is_some())

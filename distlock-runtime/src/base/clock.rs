@@ -38,7 +38,7 @@ impl Time {
         }
         #[cfg(feature = "test-util")]
         if let Some(now) = paused::now() {
-            // Add an offset, because `lease::phase` reserves the smallest values.
+            // Add an offset, because `lease::phase` uses the smallest timestamps as status codes.
             return Time(1_000_000_000).saturating_add(now);
         }
 
@@ -65,7 +65,7 @@ impl Time {
         use std::time::Instant;
 
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-        // Add an offset, because `lease::phase` reserves the smallest values.
+        // Add an offset, because `lease::phase` uses the smallest timestamps as status codes.
         Time(1_000_000_000).saturating_add(START.elapsed())
     }
 

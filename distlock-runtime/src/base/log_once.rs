@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::base::sync::Mutex;
 
-/// The maximum number of subjects to remember for one kind of warning. A limit is needed because
-/// some subjects come from the store.
+/// The maximum number of subjects (the things being warned about) to remember for one kind of
+/// warning. Some subjects come from the store, so the set could otherwise grow without bound.
 const MAX_SUBJECTS: usize = 1_000;
 
 /// The subjects for which one kind of warning has been logged.

@@ -2,7 +2,7 @@
 //!
 //! Nothing in this module knows about distributed locks.
 
-// From the top down. A test checks the imports against this order.
+// Each module may import only the modules listed after it. A test enforces this.
 pub(crate) mod text;
 pub(crate) mod log_once;
 pub(crate) mod gauge;

@@ -126,7 +126,7 @@ pub(crate) fn start_with(
     }
     #[cfg(feature = "test-util")]
     if crate::base::clock::paused::now().is_some() {
-        // A new runtime wouldn't share the test's paused time.
+        // Stay on the current runtime, because a new one wouldn't share the test's paused time.
         spawn(work);
         return Ok(Handle::current());
     }

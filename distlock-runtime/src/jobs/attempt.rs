@@ -45,7 +45,8 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 /// first. If the process crashes during this time, the run is repeated.
 pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a call waits for the job's lock before it begins to mark triggers as taken.
+/// How long a call waits for the job's lock before it starts acknowledging queued triggers (see
+/// `take_triggers`).
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// The time within which a standby is certain to notice that a lock is free. A run that can't
@@ -63,8 +64,8 @@ pub(super) struct Ended {
 pub(super) enum Source {
     /// This replica ran the job's function and recorded the outcome in the state.
     OwnRun,
-    /// The outcome is in the job's state. This replica either decided, read or inferred the
-    /// outcome.
+    /// The outcome is already in the job's state. This replica read it, inferred it, or decided it
+    /// without running the job's function.
     State,
     /// This replica found the saved result of another replica's call, and hasn't read the state
     /// since.
@@ -104,7 +105,7 @@ enum Stage {
 #[derive(Clone, Copy)]
 enum IfHeld {
     Leave,
-    /// Wait in the store's queue, because the other replica's run should be over.
+    /// Wait in the store's queue. This is used when the other replica's run should already be over.
     Queue,
     /// Wait as a standby, because the other replica's run may take hours.
     StandBy,
@@ -166,8 +167,8 @@ impl RunCall<'_> {
     ) -> Result<Ended, NoOutcome> {
         let RunCall { job, id, .. } = self;
 
-        // Set if this replica decides the outcome. It holds a guard that delays a shutdown until
-        // the state is written.
+        // Set if this replica produces the outcome, rather than finding a saved one. It holds a
+        // guard that delays a shutdown until the job's state is written.
         let mut decided = None;
         let decide = async {
             *self.stage.lock() = Stage::Waiting;
@@ -194,14 +195,16 @@ impl RunCall<'_> {
         let run = match saved {
             Ok(saved) => Run::parse_outcome(id, &saved),
             Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
-            // The store rejected the outcome, so a tombstone was saved instead.
+            // The store rejected the outcome, so the key holds only a tombstone, which doesn't say
+            // how the run ended.
             Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
                 Run::skipped(id, SkipReason::NotSaved, Seconds::now())
             }
             Err(other) => return Err(other),
         };
 
-        // The result comes from another replica's call, and that replica records it.
+        // If another replica produced the outcome, leave it to that replica to update the job's
+        // state.
         if decided.is_none() {
             let source = Source::Result;
             return Ok(Ended { run, source });
@@ -220,8 +223,8 @@ impl RunCall<'_> {
         Ok(Ended { run, source })
     }
 
-    /// Completes when the job is stopped, unless the call has acquired the outer lock by then. The
-    /// wait for that lock can last as long as another replica's run.
+    /// Completes when the job is stopped, unless the call has acquired the outer lock by then. This
+    /// is used to cancel the wait for that lock, which could last as long as another replica's run.
     async fn stopped_while_acquiring(&self) {
         self.job.stop.stopped().await;
 
@@ -251,8 +254,8 @@ impl RunCall<'_> {
 
     /// Returns the request for the job's lock.
     ///
-    /// The run always joins the store's queue. If it polled as a standby, overlapping readers of the
-    /// job's key could keep it out forever.
+    /// The run always joins the store's queue. If it polled as a standby, a stream of overlapping
+    /// shared locks on the job's key could keep it out forever.
     fn inner_lock(&self, wait: Duration) -> LockRequest {
         // Release in the background, so that saving the outcome doesn't wait for the release.
         let request = self.job.own_lock().release(Release::Background);
@@ -267,7 +270,8 @@ impl RunCall<'_> {
     ) -> Result<Run, NoOutcome> {
         let (job, id) = (self.job, self.id);
         let time_to_start = job.last_start(id, StartKind::Repeat).remaining();
-        // If it is too late even to repeat the run, skip it without acquiring the job's lock.
+        // If it is too late to start the run, even as a repeat after an interruption, skip it
+        // without acquiring the job's lock.
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;
         }
@@ -317,11 +321,13 @@ impl RunCall<'_> {
         boxed(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
     }
 
-    /// Completes when the call for the job's lock has to stop, either because of the `outer` lock
-    /// or because the job was stopped before the run began.
+    /// Completes when the call for the job's lock should be cancelled. While the call is waiting,
+    /// that is when the job is stopped or `outer` is stopping. After that, only losing `outer` can
+    /// cancel it.
     async fn stopped(&self, outer: &Lease) {
-        // During a shutdown, a call that holds a lock may still wait for additional locks. This
-        // call holds the outer lock, so it has to cancel its own wait for the job's lock.
+        // A shutdown doesn't cancel the waits of a call that already holds a lock. This call holds
+        // the outer lock, so it has to watch for the shutdown and cancel its wait for the job's
+        // lock itself.
         let (stopping, stopped) = (outer.stopping(), self.job.stop.stopped());
         select(
             select(pin!(stopping), pin!(stopped)),
@@ -332,7 +338,7 @@ impl RunCall<'_> {
             return;
         }
 
-        // A run that has already started may continue until the shutdown's deadline.
+        // A run that has already started is allowed to continue until the shutdown's deadline.
         if self.job.on_lost == OnLost::Finish {
             pending::<()>().await;
         }
@@ -388,7 +394,8 @@ impl RunCall<'_> {
         // The requests may have outlasted the lease.
         lease.ensure_held()?;
 
-        // A permit covers only the requests of a step, so the function runs without one.
+        // Return the permit before the job's function runs. It is only needed for the store
+        // requests that start or end a run.
         self.replace_permit(Permit::default());
         let _running = job.log.started(&job.describe(self.id), overrun.0);
         let started = Time::now();
@@ -443,8 +450,9 @@ impl RunCall<'_> {
         // Call `work` inside the future, so that `contained` also catches a panic in `work` itself.
         let mut work = pin!(async { work(run).await });
 
-        // Poll the job as a finisher. No caller can cancel a job, so the locked functions that it
-        // calls can run to completion even if they borrow their arguments.
+        // No caller can cancel a job, so poll it as a finisher (a future that keeps running if its
+        // caller goes away). Locked functions inside the job can then run to completion even if
+        // they borrow their arguments.
         let finisher = Started::default();
         let mut poll = |cx: &mut Context<'_>| {
             contained(|| finishers::poll_in(&finisher, || work.as_mut().poll(cx)))

@@ -42,7 +42,7 @@ pub(super) struct Job {
     pub(super) name: String,
     /// The keys that each run locks. The first one is `name`.
     pub(super) keys: Vec<String>,
-    /// The options for both locks of a run.
+    /// The options for the two locks that a run holds: the job's lock and the run's outer lock.
     pub(super) options: Options,
     /// The time limit of a run. It isn't in `options`, because the outer lock has no such limit.
     pub(super) max_hold: Option<Duration>,
@@ -54,7 +54,8 @@ pub(super) struct Job {
     pub(super) triggers: Subscription,
     pub(super) stop: Arc<StopSignal>,
     pub(super) limiter: Arc<StepLimiter>,
-    /// The last due time for which this replica received a permit in time.
+    /// The last due time for which the step limiter granted this job a permit before it was too
+    /// late to start.
     pub(super) last_turn: Mutex<Seconds>,
     /// When this replica last checked the job's entry in the list of jobs.
     pub(super) listed: Mutex<Time>,
@@ -62,7 +63,7 @@ pub(super) struct Job {
     pub(super) log: JobLog,
     /// The function name that appears in each run's tracing span.
     pub(super) traced_as: &'static str,
-    /// The same function name, in the form that is saved in the job's state.
+    /// The name of the job's function, in the form that is saved in the job's state.
     pub(super) function: String,
 }
 

@@ -38,15 +38,15 @@ use crate::base::task;
 use crate::events::JobLog;
 use crate::{LockError, LockManager};
 
-/// The upper limit for a store without admission control.
+/// The maximum number of concurrent steps, if the store has no admission control.
 const DEFAULT_MAX_STEPS: usize = 128;
 
-/// The limit before the first write has been timed.
+/// The number of concurrent steps that is allowed before the first state write has been timed.
 const INITIAL_STEPS: usize = 16;
 
 const MIN_STEPS: usize = 4;
 
-/// The number of units per step. The limit is stored in these units so that it can change
+/// The concurrency limit is stored in units of `1 / FRACTIONS` of a step, so that it can change
 /// gradually.
 const FRACTIONS: usize = 4;
 
@@ -64,18 +64,18 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Priority {
-    /// The start of a triggered run, and any step that has waited long enough.
+    /// The start of a triggered run, or any step whose priority was raised after a long wait.
     Urgent,
     /// A step of a job that was woken by an announcement.
     Woken,
     /// The start of a scheduled run.
     Due {
-        /// The last due time for which this replica received a permit in time. The job that has
-        /// waited longest goes first, so no job starves.
+        /// The last due time for which the job received a permit before it was too late to start.
+        /// The job that has gone longest without one goes first, so no job starves.
         last_turn: Seconds,
-        /// Whether the job last ran on another replica. Each replica starts with the jobs that it
-        /// ran last, whose states it has cached, so replicas rarely compete until all jobs have
-        /// started.
+        /// Whether the job last ran on another replica. Each replica first starts the jobs that it
+        /// ran last time, because it has their states cached. As a result, replicas rarely compete
+        /// for a job until all jobs have started.
         is_foreign: bool,
         /// A random tiebreaker, so that replicas start otherwise equal jobs in different orders.
         draw: u32,
@@ -302,7 +302,8 @@ impl Limit {
             self.has_been_slow = true;
             self.current = (self.current - FRACTIONS / 2).max(min);
         } else {
-            // The limit is too low to cause queueing, so the store itself must have become slower.
+            // The limit is already at its minimum, so our own steps can't be causing the delay. The
+            // store itself must have become slower, so use this write as the new baseline.
             self.fastest = Some(write_time.min(MAX_NORMAL_WRITE));
         }
     }

@@ -46,7 +46,7 @@ mod triggers;
 mod stop;
 mod per_manager;
 
-// The API page of `LockManager` lists the methods in the order of these lines.
+// The order of these modules determines the order of the methods in `LockManager`'s API docs.
 mod running;
 mod status;
 mod operator;

@@ -130,8 +130,8 @@ impl LockManager {
         let check = |state: &mut State| check_due_time(state, due);
         let due = self.change_job(&key, check).await??;
 
-        // Find an unused key. If two redos of a period shared a key, the second would replay the
-        // outcome of the first instead of running.
+        // Pick a run ID that hasn't been used. If the same period were redone twice under one ID,
+        // the second run would replay the saved outcome of the first instead of running.
         let id = loop {
             let at = Millis(due.millis().0 + fastrand::u64(1..1_000));
             let asked = Some(Millis::now());
@@ -149,7 +149,8 @@ impl LockManager {
         let add = |state: &mut State| state.add_trigger(&self.engine.owner, own);
         let Run { id, owner, .. } = self.change_job(&key, add).await?;
 
-        // Triggers share a run only if they ask for the same period.
+        // If a run was already queued, this trigger can share it only if both ask for the same
+        // period.
         if id.redone() != own.redone() {
             let owner = owner.unwrap_or_default();
             return Err(LockError::Busy {
@@ -264,8 +265,8 @@ impl LockManager {
         match self.job_status(key).await {
             Ok(Some(_)) => {}
             Err(error) if error.is_transient() => return Err(error),
-            // Ignore permanent errors, because most keys aren't jobs and the caller may not have
-            // permission to read a job's state.
+            // Treat a permanent error as "no such job". Most keys aren't jobs, and the caller might
+            // lack permission to read job states.
             Ok(None) | Err(_) => return Ok(false),
         }
 
@@ -473,8 +474,8 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
         .into_iter()
         .flatten()
     {
-        // An error is normal here, because most keys aren't jobs. If the error has another cause,
-        // the replica still checks for the revocation itself.
+        // Ignore errors, which usually just mean that the key isn't a job. Even if it is one, the
+        // replica that is running it also checks for the revocation itself.
         if locks.change_job(job, mark).await.is_ok() {
             return;
         }

@@ -34,7 +34,7 @@ use crate::call::Purpose;
 /// interrupts the run during this delay, the run isn't taken over until that check.
 const MAX_LOOK_DELAY: Duration = Duration::from_secs(5);
 
-/// The time allowed for the store requests of a takeover.
+/// The time allowed for the store requests that are needed to take over another replica's run.
 const TAKEOVER_MARGIN: Duration = Duration::from_secs(5);
 
 impl Job {
@@ -87,8 +87,9 @@ impl Job {
             }
 
             if time_left().is_zero() {
-                // The next run needs to know whether this one is still in progress, so that it can
-                // wait for it as a standby.
+                // If another replica is handling this run, make sure that our cached state includes
+                // it. The next run needs to know whether it is still in progress, in order to wait
+                // for it as a standby.
                 let knows_run = self.state.with_latest(|state| state.find(id).is_some());
                 if is_elsewhere && knows_run != Some(true) {
                     let _ = boxed(self.refresh_state()).await;
@@ -135,8 +136,9 @@ impl Job {
 
     /// Records that this job has had its turn, so that other jobs go first at the next due time.
     ///
-    /// A turn that achieved nothing isn't recorded. On a slow store, the last turns in each period
-    /// come too late, and they would otherwise go to the same jobs every time.
+    /// The turn isn't recorded if the job couldn't use it. On a slow store, the jobs at the back of
+    /// the queue receive their permits too late to start. Recording those turns would leave the
+    /// same jobs at the back in every period.
     fn count_turn(&self, id: RunId, outcome: &Result<Ended, NoOutcome>) {
         let was_in_time = match outcome {
             Ok(ended) => ended.run.skip_reason() != Some(SkipReason::TooLate),
@@ -151,8 +153,8 @@ impl Job {
         }
     }
 
-    /// Waits for a permit. An announcement raises the priority, because a triggered run may be
-    /// waiting for this step to finish.
+    /// Waits for a permit. If an announcement wakes the job in the meantime, the priority is
+    /// raised, because a triggered run may be waiting for this step to finish.
     pub(super) async fn enter_unless_woken(
         &self,
         priority: Priority,
@@ -185,8 +187,9 @@ impl Job {
         Ok(permit)
     }
 
-    /// Returns how long a low-priority step lets other steps go first. This delay is acceptable
-    /// because a takeover after a crash takes just as long.
+    /// Returns how long a low-priority step lets other steps go first. This delay is acceptable,
+    /// because taking over from a crashed replica means waiting about as long for its lease to
+    /// expire.
     pub(super) fn look_patience(&self) -> Duration {
         self.ttl.max(MAX_LOOK_DELAY)
     }
@@ -228,13 +231,13 @@ impl Job {
             state.find(id).filter(|run| run.is_over()).cloned()
         };
 
-        // Errors can be ignored, because the call that waits for the run's lock will find the
-        // outcome.
+        // Ignore errors. Without an outcome, the replica falls back to waiting for the run's outer
+        // lock, and finds the outcome that way.
         Ok(boxed(self.look(outcome)).await.ok().flatten())
     }
 
-    /// Reads a run's saved outcome, but only if the job's state could then be inferred instead of
-    /// read.
+    /// Reads a run's saved outcome, so that the job's state can be inferred from it. Returns `None`
+    /// without sending a request if the state would have to be read anyway.
     async fn read_outcome(&self, id: RunId) -> Option<Run> {
         let may_infer = |state: &State| state.may_infer(&self.schedule, id, Millis::now());
         if !self.state.with_latest(may_infer)? {
@@ -269,8 +272,8 @@ impl Job {
     fn look_delay(&self, id: RunId) -> Duration {
         let mut delay = self.last_run_time().min(MAX_LOOK_DELAY) * 5 / 4 + MAX_END_DELAY * 3 / 2;
 
-        // Check before our backoff would end. If the attempt fails, this replica should retry
-        // before the replica on which it failed.
+        // If the other replica's attempt fails, this replica should be the first to retry. To
+        // notice a failure in time, wait no longer than this replica's backoff.
         if let Some(due) = id.due_time()
             && id.attempt() < self.schedule.attempts
         {
@@ -280,8 +283,8 @@ impl Job {
             delay = delay.min(pause);
         }
 
-        // Check no later than a takeover after a crash would happen, and while there is still time
-        // to start the run.
+        // Wait no longer than a crashed replica's lease would take to expire, and leave enough time
+        // to take over the run.
         let time_to_start = self.last_start(id, StartKind::Repeat).remaining();
         delay
             .min(MAX_LOOK_DELAY)
@@ -321,7 +324,8 @@ impl Job {
     /// outer lock. Such a run is blocking its thread, so it can't be stopped or taken over.
     async fn abandon_if_blocked(&self, run: &Run) -> Result<(), LockError> {
         let holders = self.locks.status(run.id.key(&self.name)).await?.holders;
-        // Compare tokens, which is the only way to tell the run's own process from a successor.
+        // Check that the outer lock is still held by the process that started the run. Only the
+        // token distinguishes that process from one that has taken over.
         if run.token.is_none() || !holders.iter().any(|holder| holder.token == run.token) {
             return Ok(());
         }
@@ -348,8 +352,8 @@ impl Job {
             Ok(state.next_in_line().is_some())
         };
 
-        // A skip doesn't wait for the run that is next in line, so wake this replica's loop to
-        // handle that run.
+        // A run can be skipped while an unfinished or triggered run is still waiting. If there is
+        // such a run, wake this replica's loop to handle it.
         if self.change(Purpose::Progress, end).await? {
             self.triggers.wake.notify_one();
         }

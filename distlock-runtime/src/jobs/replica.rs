@@ -57,8 +57,8 @@ impl Job {
         let Err(error) = self.run_due_times(work).await;
 
         if self.stop.is_stopped() {
-            // Use a deadline, so that an outage can't keep the job from stopping. If the removal
-            // fails, the job will be reported as overdue.
+            // Limit how long `remove_if_forgotten` can take, so that an outage can't keep the job
+            // from stopping. If the removal fails, the job will be reported as overdue.
             let (deadline, removal) =
                 (Time::after(2 * PATIENCE), boxed(self.remove_if_forgotten()));
             let _ = self.locks.engine.until(deadline, removal).await;
@@ -71,15 +71,16 @@ impl Job {
         }
     }
 
-    /// Completes a `forget` that was undone because replicas were still scheduling the job.
+    /// Removes the job again if it was removed with `forget`, but then restored by a replica that
+    /// was still scheduling it.
     async fn remove_if_forgotten(&self) -> Result<(), LockError> {
         let has_registered = self.state.with_latest(|_| ()).is_some();
         if !has_registered {
             return Ok(());
         }
 
-        // Although `look` changes nothing itself, it performs the removal, because every state
-        // change of a stopped job calls `State::withdraw`.
+        // This looks like a read, but it also removes the job. `look` goes through `change`, which
+        // calls `State::withdraw` once the job has been stopped.
         if self.look(State::is_forgotten).await? {
             self.locks.publish_removal(&self.name).await;
         }
@@ -132,15 +133,16 @@ impl Job {
     async fn try_to_register(&self, start: Seconds) -> Result<Option<Seconds>, LockError> {
         let _permit = self.turn_to_register(start).await?;
 
-        // Each run repeats this check, but the first run may be a long way off, so fail early.
+        // Check that none of the keys to lock is used for a job's state or outcomes. Each run
+        // checks this too, but the first run may be a long way off.
         let own_lock = self.own_lock().prepare(Identity::default())?.acquisition;
         self.locks
             .engine
             .ensure_no_job_record(&own_lock.request)
             .await?;
 
-        // Make `stop_job` wait until the job is listed too, so that a later `forget` finds the list
-        // entry and removes it.
+        // Make `stop_job` wait until the job has been both registered and added to the list of
+        // jobs, so that a later `forget` finds the list entry and removes it.
         let _in_flight = self.stop.begin_change();
         self.stop.ensure_not_stopped()?;
 
@@ -165,8 +167,8 @@ impl Job {
             Ok((missed, state.started, state.next_in_line().is_some()))
         };
         let list = async {
-            // Listing takes only one or two requests, so report its duration to the limiter like a
-            // state write. This lets the limit grow.
+            // Adding the job to the list takes only one or two requests, so report its duration as
+            // if it were a state write. The limiter needs these measurements to raise its limit.
             let begin = Time::now();
             self.list().await?;
             self.limiter.observe(begin.age());
@@ -204,7 +206,8 @@ impl Job {
             return Ok(permit);
         }
 
-        // Among jobs that have waited equally long, go after those that can start immediately.
+        // Among jobs that have waited equally long, let the registered ones go first, because they
+        // can start immediately.
         let priority = Priority::Due {
             last_turn: *self.last_turn.lock(),
             is_foreign: true,
@@ -243,8 +246,8 @@ impl Job {
         loop {
             let now = Seconds::now();
             if now + MIN_CLOCK_STEP < after {
-                // Without this reset, the job would sleep until the clock has reached `after`
-                // again.
+                // The clock was set back, so continue from the current time. Otherwise, the job
+                // would sleep until the clock reached `after` again.
                 self.log.clock_was_set_back(after.since(now).as_secs());
                 self.forget_future_run(after);
                 after = now;
@@ -255,7 +258,8 @@ impl Job {
                 return Ok(self.schedule.latest(next, now));
             }
 
-            // Rewrite the records once in each era, so that they don't expire between rare runs.
+            // Register again every 100 days, so that the job's records don't expire if it rarely
+            // runs.
             if *registered != era() {
                 *registered = era();
                 boxed(self.register()).await?;
@@ -343,8 +347,8 @@ impl Job {
             }
             if run.outcome != JobOutcome::Failed || attempt == self.schedule.attempts {
                 if source == Source::Result && !self.infer_state(&run) {
-                    // Reading the state updates the gauges, and avoids a conflict at the next
-                    // start.
+                    // Read the job's state to update the gauges and the cache. With an outdated
+                    // cache, the write that starts the next run would conflict.
                     self.look_later(id, time_left()).await?;
                 }
                 break;

@@ -112,8 +112,8 @@ pub(super) enum RunId {
     Due { due: Seconds, attempt: u32 },
     /// The run that an operator has triggered.
     ///
-    /// `at` is normally the time of the trigger. If the run redoes a period, `at` is instead a
-    /// millisecond within the second of that period's due time, and `asked` is the time of the
+    /// `at` is normally the time of the trigger. If the run redoes a period, `at` is instead that
+    /// period's due time plus a random fraction of a second, and `asked` is the time of the
     /// trigger. This ensures that an older version, which ignores `asked`, never runs the wrong
     /// period.
     Trigger { at: Millis, asked: Option<Millis> },

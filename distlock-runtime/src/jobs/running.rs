@@ -130,8 +130,8 @@ impl LockManager {
         let has_starting_jobs = !self.engine.jobs.starting.is_closed();
         let mut had_job = stop_all();
 
-        // The waits are bounded, because the store may be down, the job's runtime may be blocked, or the
-        // caller may be the very task that polls the job.
+        // Limit how long this method waits for the job. The store may be down, the job's runtime
+        // may be blocked, or the caller may be the very task that polls the job.
         let deadline = Time::after(PATIENCE);
 
         // A job can't be found until its task is first polled. Yield, so that a task that the
@@ -159,8 +159,9 @@ impl LockManager {
 }
 
 impl Job {
-    /// Warns if the job's `state` names a function that this lock manager has never scheduled. Each
-    /// such function causes only one warning, even if it shares several keys.
+    /// Warns that another program may be using this job's key, if `state` names a function that
+    /// this lock manager has never scheduled. Each such function causes only one warning, even if
+    /// it appears in the states of several jobs.
     ///
     /// Every start overwrites the function's name in the state, so the old name of a function that
     /// was moved soon disappears.

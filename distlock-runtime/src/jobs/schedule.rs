@@ -222,7 +222,7 @@ impl Schedule {
         successors(self.next(time), |due| self.next(*due))
     }
 
-    /// Returns the last due time from `first` to `now`.
+    /// Returns the latest due time in the range `first..=now`.
     ///
     /// This uses a binary search, because `first` may be long ago and the job may be due every
     /// second.
@@ -278,8 +278,8 @@ impl Schedule {
             .min(Options::MAX_KEEP)
     }
 
-    /// Returns the exponential backoff after a failed attempt. All pauses together take at most
-    /// half of the time in which an attempt may start.
+    /// Returns the exponential backoff after a failed attempt. Together, the backoffs for one due
+    /// time use at most half of the window in which its attempts are allowed to start.
     ///
     /// The fault may be local to the replica on which the attempt failed. The other replicas
     /// therefore use a shorter backoff, so that they go first even if that replica's clock is

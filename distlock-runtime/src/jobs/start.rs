@@ -63,8 +63,8 @@ impl Job {
         Decision::Start
     }
 
-    /// Applies rules 1 and 2. `too_late` is the reason to report if the deadline for starting has
-    /// passed.
+    /// Returns the outcome of a run that has already ended or has to be skipped (rules 1 and 2).
+    /// `too_late` is the reason to report if the deadline for starting has passed.
     pub(super) fn outcome_without_start(
         &self,
         state: &State,
@@ -81,8 +81,8 @@ impl Job {
         Some(Run::skipped(id, reason, now.seconds()))
     }
 
-    /// Applies rule 2, and returns the first reason that holds. `known` is the state's record of
-    /// the run `id`.
+    /// Returns the first reason to skip the run `id`, if there is one (rule 2). `known` is the
+    /// state's record of that run.
     fn skip_reason(
         &self,
         state: &State,
@@ -112,7 +112,8 @@ impl Job {
                     return Some(SkipReason::TriggerLost);
                 }
 
-                // An operator may trigger a paused job, so only a later pause stops the repeat.
+                // Operators are allowed to trigger a paused job, so a pause prevents an interrupted
+                // run from being repeated only if the pause began after the trigger.
                 if is_repeat && pause.is_some_and(|pause| pause.since > id.time()) {
                     return Some(SkipReason::Paused);
                 }
@@ -147,7 +148,7 @@ impl Job {
         run.is_revoked && (was_paused || self.is_stale(id, now.seconds()))
     }
 
-    /// Applies rules 3 and 4, and returns the run that has to go before `id`, if any.
+    /// Returns the unfinished or earlier run that has to go before `id`, if any (rules 3 and 4).
     fn run_before(&self, state: &State, id: RunId, now: Millis) -> Option<Run> {
         if let Some(running) = &state.running {
             return (running.id != id).then(|| running.clone());

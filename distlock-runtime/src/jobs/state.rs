@@ -36,8 +36,8 @@ const HISTORY: usize = 20;
 const HISTORY_ERROR_CHARS: usize = 160;
 
 /// How long a trigger waits for a replica while no run is in progress, in addition to the replicas'
-/// poll interval. The process that sent the trigger withdraws it much sooner, so this is a margin
-/// for errors in that process's clock.
+/// poll interval. The process that sent the trigger normally withdraws it much sooner. This limit
+/// is generous because the trigger's time comes from that process's clock, which may be wrong.
 const TRIGGER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long after a trigger its run may still start or be repeated.
@@ -191,7 +191,8 @@ impl State {
         queued.clone()
     }
 
-    /// Skips the queued trigger if it has waited too long: for a replica, or for another run.
+    /// Skips the queued trigger if it has waited too long, either for a replica to pick it up or
+    /// for another run to finish.
     fn expire_trigger(&mut self, now: Seconds) {
         let Some(Run { id, is_taken, .. }) = self.trigger else {
             return;
@@ -238,9 +239,10 @@ impl State {
     /// Records the outcome of a run, and that a replica with `schedule` has reached the run's due
     /// time.
     pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
-        // The cursors may have been set by a clock that has since been corrected, so they are
-        // trusted only up to this time. If this run was allowed to start, `job::order` has already
-        // decided to ignore any cursor that is in the future.
+        // `reached` and `done` may have been set by a clock that was ahead and has since been
+        // corrected, so ignore them if they are later than `credible_until`. A finished run needs
+        // no allowance for clock skew, because `job::order` already decided to ignore future due
+        // times when it let the run start.
         let credible_until = if run.has_finished() {
             now
         } else {
@@ -307,7 +309,8 @@ impl State {
             return;
         }
 
-        // A blocked run may report its outcome after later runs do, and must not overwrite theirs.
+        // A run that blocked its thread can report its outcome after later runs have finished.
+        // Don't let it replace them in `last` or `success`.
         let is_latest = |known: &Option<Run>| {
             own_start.is_some()
                 || known
@@ -322,9 +325,9 @@ impl State {
         }
     }
 
-    /// Returns whether a triggered run makes up for the due times before it, which requires it to
-    /// have succeeded. A redo doesn't qualify if its period is older than the latest period that
-    /// was meant to run.
+    /// Returns whether a triggered run makes up for earlier due times that failed or were missed.
+    /// The run must have succeeded. If it redoes a period, that period must be no older than the
+    /// latest one that was meant to run.
     fn ends_alarm(&self, run: &Run) -> bool {
         let history = self.history.iter();
         let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));

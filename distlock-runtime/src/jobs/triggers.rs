@@ -52,7 +52,7 @@ pub(super) struct Announcements {
     jobs: Mutex<BTreeMap<(u32, u64), Arc<Notify>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
-    /// The entries that have yet to be written, by a unique number.
+    /// The announcements that have yet to be written, keyed by a unique number.
     unwritten: Mutex<BTreeMap<u64, Announcement>>,
     /// Held while writing the list. The next writer sends all pending entries in one batch.
     writer: tokio::sync::Mutex<()>,
@@ -87,7 +87,7 @@ impl Announcements {
         // written.
         let _entry = Unwritten(self, number);
 
-        // The previous writer may have written this entry in its batch.
+        // While we wait for this lock, its holder may write our entry as part of its own batch.
         let _writer = self.writer.lock().await;
         if !self.unwritten.lock().contains_key(&number) {
             return Ok(());
@@ -231,8 +231,8 @@ async fn read_and_tidy(record: &SharedValue<List>) -> Result<List, LockError> {
     match record.change(Purpose::Progress, tidy).await {
         // Ignore a failure to shorten the list, because a long list still works.
         Err(_) if list.exists() => Ok(list),
-        // Prefer the original list, because this lock manager may not have seen the removed
-        // entries.
+        // Return the list as it was before it was shortened, because this lock manager might not
+        // have seen the removed entries yet.
         tidied => tidied.map(|tidied| if list.exists() { list } else { tidied }),
     }
 }

@@ -70,7 +70,7 @@ pub(super) struct Seen<T> {
 }
 
 impl<T> Seen<T> {
-    /// Wraps a value that was inferred, and not read.
+    /// Wraps a value that this process inferred instead of reading it from the store.
     pub(super) fn inferred(value: T) -> Seen<T> {
         Seen { text: None, value }
     }
@@ -152,7 +152,8 @@ impl<T: Format> SharedValue<T> {
 
         let mut value = parse(self.key(), text.as_deref())?;
         if let (None, Some(backup)) = (&text, &self.backup) {
-            // If the application uses the backup's key for something else, there is no backup.
+            // Treat an unparsable backup as missing, because the application may be using that key
+            // for something else.
             let copy = boxed(self.read_text(backup)).await?;
             value = parse(self.key(), copy.as_deref()).unwrap_or_default();
             // Read the main key again, because an older version may have saved the value and
@@ -263,8 +264,9 @@ impl<T: Format> SharedValue<T> {
         Ok(None)
     }
 
-    /// Like [`replace`](Self::replace), for a custom store that never overwrites a result. The
-    /// key's lock excludes other writers, but a crash between the two steps loses the value.
+    /// Like [`replace`](Self::replace), for a custom store that never overwrites a result. This
+    /// replaces the value by deleting it and then saving the new one. The key's lock excludes other
+    /// writers, but a crash between the delete and the save loses the value.
     async fn delete_and_save(
         &self,
         old: &Seen<T>,
@@ -327,7 +329,8 @@ fn record_of(value: &impl Format, old_length: usize) -> String {
     json.extend_from_slice(b",\"result\":");
     value.write(&mut json);
 
-    // The token makes the text unique, so a repeated request recognizes its own write.
+    // Add a random token to make the record unique, so that a retry can recognize its own earlier
+    // write.
     member(&mut json, "token", Some(task::uuid().to_string()));
     json.push(b'}');
     String::from_utf8(json).unwrap_or_default()

@@ -28,8 +28,8 @@ use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// How long a cleanup guards against an unanswered request, measured from when the store starts
-/// responding again.
+/// How long a cleanup keeps repeating its release in case a delayed request sets the lock again.
+/// This is measured from when the store starts responding again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// The initial backoff of a release.
@@ -46,10 +46,10 @@ pub(super) struct Cleanup {
     /// Whether this is the single extra cleanup that runs after an outage, for locks that had
     /// already been left to expire.
     pub(super) is_overdue: bool,
-    /// When to abandon an urgent cleanup. By this time, the locks would have expired, and so would
-    /// the result, if there is one.
+    /// When to stop retrying a release that keeps failing. By this time, the locks would have
+    /// expired, and so would the result, if there is one.
     pub(super) expires: Time,
-    /// When to abandon an unsettled cleanup.
+    /// When to stop repeating a successful release that a delayed request could still undo.
     pub(super) until: Time,
     pub(super) streak: Streak,
 }
@@ -59,8 +59,8 @@ pub(super) enum Kind {
     Release,
     /// Release the locks, unless the next local caller takes them over first.
     HandOver,
-    /// Release the locks for a call with `release = background`. Dropping the value wakes the local calls
-    /// that wait for this release.
+    /// Release the locks for a call with `release = background`. Dropping this variant wakes the
+    /// local calls that are waiting for the release.
     BackgroundRelease {
         _pending: PendingRelease,
     },
@@ -94,7 +94,8 @@ pub(super) enum Next {
 impl Cleanup {
     /// Creates a cleanup for locks that nobody has released yet.
     pub(super) fn new(acquisition: Acquisition, kind: Kind) -> Cleanup {
-        // A result is worth saving for as long as the store would have retained it.
+        // Keep retrying until the locks expire. If there is a result, keep trying to save it for at
+        // least as long as the store would have retained it.
         let ttl = acquisition.request.settings.ttl;
         let lasts = acquisition
             .result()
@@ -129,8 +130,8 @@ impl Cleanup {
     }
 
     /// Records that the store has rejected the result, and returns whether the first rejection was
-    /// at least one `ttl` ago. Until then, the lock keeps other callers out, just as it would after
-    /// a crash.
+    /// at least one `ttl` ago. The lock stays held for that `ttl`, so other callers are kept out
+    /// just as they would be after a crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
         now.saturating_since(*self.refused_at.get_or_insert(now))
             >= self.acquisition.request.settings.ttl

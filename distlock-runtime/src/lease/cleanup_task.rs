@@ -136,14 +136,14 @@ impl CleanupTask {
                 let has_tombstone = save_tombstone(store, &acquisition, timeout).await;
                 reporter.saving_refused(&error, has_tombstone);
                 result.close_mark(SaveOutcome::saved_if(has_tombstone));
-                // The save has been abandoned, but the lock wasn't lost, so the caller keeps its
-                // value just as it would after a successful save.
+                // Treat the abandoned save as a success. The lock wasn't lost, so the call should
+                // still return its value.
                 true
             }
         };
 
-        // Set `is_saved` before stopping the renewals. `LockGuard::is_result_safe` checks the two
-        // in the opposite order, so it can't miss both.
+        // Set `is_saved` before stopping the renewals. `LockGuard::is_result_safe` checks for
+        // renewals first and `is_saved` second, so at least one of its checks succeeds.
         result.is_saved.store(is_saved, Ordering::Release);
         result.is_final.store(true, Ordering::Release);
         if let Some(lease) = cleanup.lease() {
@@ -154,8 +154,9 @@ impl CleanupTask {
             reporter.result_lost("the lock was lost and another call has since acquired it");
         }
 
-        // Change `kind` only after reporting. If the application's logger panics, the retry must
-        // still know that a call holds the locks.
+        // Replace `kind` only after logging. If the application's logger panics, the cleanup is
+        // retried, and without its `Kind::Save` the retry would release locks that a call still
+        // holds.
         let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
         let Kind::Save(retention, holder) = kind else {
             cleanup.forget_result();
@@ -225,7 +226,8 @@ impl CleanupTask {
         let left = match next {
             Next::Done => None,
             Next::LeftToExpire => Some(Box::new(cleanup)),
-            // If the schedule is full, it returns the cleanup, and the locks are left to expire.
+            // If the schedule is full, `add` hands the cleanup back and the locks are left to
+            // expire.
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
 

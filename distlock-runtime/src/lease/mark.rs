@@ -19,7 +19,7 @@ use crate::request::Mark;
 pub(super) struct MarkState {
     /// The marks of this lease's own call and of any nested calls.
     marks: Vec<Weak<dyn Mark>>,
-    /// The in-doubt attempt that this call found.
+    /// The earlier attempt that left this call's key in doubt.
     #[cfg(feature = "idempotent")]
     doubt: Option<crate::Doubt>,
     /// When `max_hold` was restarted for a rerun after `recover`.
@@ -111,7 +111,7 @@ impl Lease {
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
 
-        // Zero makes the next renewal check the horizons.
+        // Make the next renewal check the marks' horizons, including the new mark's.
         self.0.next_horizon_check.store(0, Ordering::SeqCst);
     }
 
@@ -130,16 +130,18 @@ impl Lease {
             .unwrap_or_default()
     }
 
-    /// Gives up the lease if a renewal at `now` would extend it beyond a mark's horizon. Otherwise,
-    /// a successor could assume that the attempt is over while it is still running.
+    /// Gives up the lease if a renewal at `now` would extend it beyond a mark's horizon, the time
+    /// by which the function must have stopped. Otherwise, a later call could assume that the
+    /// attempt is over while it is still running.
     pub(super) fn check_horizons(&self, now: Time) {
         let next_check = &self.0.next_horizon_check;
         if now.as_nanos() < next_check.load(Ordering::SeqCst) {
             return;
         }
 
-        // Reset the time before reading the marks, and only ever lower it afterwards. A nested call
-        // may add a mark concurrently, and its request for a check must not be overwritten.
+        // Reset `next_check` before reading the marks, and only ever lower it afterwards. A nested
+        // call that adds a mark concurrently sets it to zero to request a check, and that zero must
+        // not be overwritten.
         next_check.store(Time::FAR_FUTURE.as_nanos(), Ordering::SeqCst);
         for mark in self.marks() {
             match mark.check_horizon(now, self.settings().ttl) {

@@ -261,7 +261,8 @@ mod stopping;
 mod mark;
 
 impl Lease {
-    /// Returns an ended lease, for a function body that runs outside of its call.
+    /// Returns a placeholder lease that has already ended. A function body receives it if the body
+    /// runs outside of its locked call.
     pub(crate) fn none() -> Lease {
         let acquisition = Acquisition::new(Arc::new(Request::nothing()));
         Lease::new(

@@ -101,8 +101,9 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a fencing token that was issued for the keys of all roots. The outer calls receive it
-    /// too, because their later writes would otherwise be rejected as stale.
+    /// Sets a fencing token that was issued for the keys of all the leases that this one depends on.
+    /// The outer calls receive the token too, because their later writes would otherwise be
+    /// rejected as stale.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {
             let mut known = lease.0.fencing_token.lock();

@@ -23,7 +23,8 @@ pub(crate) struct PendingReleases {
     /// One entry per key of each release, consisting of the key's hash and the release's number. A
     /// hash collision only costs an unnecessary wait and an extra request.
     in_flight: Mutex<BTreeSet<(u64, u64)>>,
-    /// The number of the latest release. While it is 0, calls skip the mutex.
+    /// The sequence number of the latest release. While it is 0, calls don't need to lock
+    /// `in_flight`.
     last: AtomicU64,
     /// Notified whenever a release finishes.
     ended: Notify,
@@ -50,8 +51,8 @@ impl PendingReleases {
         }
     }
 
-    /// Returns the number to pass to [`ended`](Self::ended), if one of these keys is being
-    /// released.
+    /// Returns the latest release's sequence number if any of `keys` is being released. Pass it to
+    /// [`ended`](Self::ended) to wait for those keys.
     pub(crate) fn find(&self, keys: &Keys) -> Option<u64> {
         let last = self.last.load(Ordering::Relaxed);
         (last > 0 && self.has(keys, last)).then_some(last)

@@ -164,7 +164,8 @@ impl Renewals {
         }
     }
 
-    /// Returns once the store has answered a later ping, and should have answered the renewal too.
+    /// Pings the store, and returns once the renewal appears to have been lost: the store has
+    /// answered a later ping, and has had enough time to answer the renewal too.
     ///
     /// When a ping times out, the store replaces its connection. The next successful ping then
     /// shows that the renewal was lost along with the old connection. If no ping fails, the store
@@ -191,9 +192,9 @@ impl Renewals {
                 ..key_only(key.as_str(), timeout)
             };
             let Err(error) = self.shared.store.ping(lock).await else {
-                // The renewal may need one more round trip than the ping, so wait that long. The
-                // ping's duration can include a login, though, so cap the wait to leave most of the
-                // lease for the retry.
+                // The renewal may need one more round trip than the ping, so wait for as long as
+                // the ping took. That time can include connecting and logging in, so cap the wait
+                // to leave most of the lease for a retry.
                 let end = self.sent.saturating_add(left);
                 let round_trip = sent.age().min(timeout).min(end.remaining() / 4);
                 return sleep(round_trip.max(earliest.remaining())).await;
@@ -201,8 +202,8 @@ impl Renewals {
 
             self.shared.admission.breaker.record_key(key, Some(&error));
 
-            // After a failed ping, the renewal may have been lost, so don't give the store any
-            // extra time.
+            // The renewal may have been lost along with this ping. Once a ping succeeds, retry
+            // without waiting for half of `left` to pass.
             earliest = self.sent;
             sleep(PING_PAUSE.min(timeout / 4).saturating_sub(sent.age())).await;
         }
@@ -249,7 +250,7 @@ impl Renewals {
 
         match answer {
             // The call may have handed the lock over while this renewal was in flight. In that
-            // case, the loss applies to its successor, which has the same token.
+            // case, the loss applies to the new holder, which uses the same token.
             Ok(Renewed::Lost) if lease.has_ended() && lease.settings().wait.is_some() => {
                 self.shared.lose(lease.token(), reason);
             }

@@ -47,8 +47,8 @@ impl Lease {
         })
     }
 
-    /// Seals the lease unless it is retained. Returns `true` if it is now sealed, which means that
-    /// the locks may be released.
+    /// Seals the lease, so that no more work can delay its release. Returns `true` if the locks can
+    /// now be released, or `false` if a retention still exists and the lease wasn't sealed.
     pub(crate) fn seal(&self) -> bool {
         self.seal_unless_retained().is_none()
     }

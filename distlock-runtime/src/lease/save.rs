@@ -15,8 +15,8 @@ pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","f
 /// Renews the locks after a failed save, so that nobody else repeats the work in the meantime.
 ///
 /// Returns whether the save's `error` means that the store rejected the result. This is the case if
-/// the error is permanent even though the store responds to a plain renewal, which shows that there
-/// is no outage to wait out.
+/// the error is permanent and the renewal receives a reply. The reply shows that the save didn't
+/// fail because of an outage.
 pub(super) async fn renew_unsaved(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -66,8 +66,8 @@ pub(super) async fn save_tombstone(
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     let with_identity = mark.map(|mark| mark.attempt.tombstone());
 
-    // The plain tombstone is shorter, so the store may accept it even after rejecting the one that
-    // includes the call's identity.
+    // Try the tombstone that includes the call's identity first. If the store rejects it, the
+    // shorter, plain tombstone may still be accepted.
     for text in with_identity.as_deref().into_iter().chain([TOMBSTONE]) {
         if let Ok(is_saved) = save(store, acquisition, Some(text), timeout).await {
             return is_saved;

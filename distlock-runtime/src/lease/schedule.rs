@@ -92,8 +92,9 @@ impl Schedule {
         progress.answered(verdict, sent, now, fastrand::f64());
 
         let goes_on = match verdict {
-            // An ended lease can't be extended, but it is only in the schedule because its result
-            // is unsaved. Keep renewing it as long as the reply arrived in time.
+            // `extend` fails for a lease whose call has ended. Such a lease is still in the
+            // schedule only because its result is unsaved, so keep renewing it if the reply arrived
+            // in time.
             Verdict::Extended => {
                 lease.extend(progress.end(), now) || lease.has_ended() && now < end
             }
@@ -101,8 +102,8 @@ impl Schedule {
             Verdict::Lost => false,
         };
 
-        // In the usual case, `RenewalState::sent` has already set this time, so the map key is
-        // still valid.
+        // The time of the next action is usually unchanged, because `RenewalState::sent` assumed
+        // that the renewal would succeed. The lease can then stay where it is in the map.
         if goes_on && progress.next() == due {
             *lease.progress() = Some(progress);
             return due;

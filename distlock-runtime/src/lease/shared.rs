@@ -32,7 +32,7 @@ pub(super) struct Workload {
     /// The number of cleanups that have left the schedule and are either in flight or waiting for a
     /// permit. This includes those announced by `Watchdog::expect_release`.
     pub(super) releasing: usize,
-    /// Whether the handle has been dropped, which tells the thread to exit.
+    /// Whether the `Watchdog` handle has been dropped, which tells the thread to exit.
     pub(super) ending: bool,
 }
 
@@ -106,8 +106,8 @@ impl Shared {
         let parked = state.schedule.take_parked(token);
         drop(state);
 
-        // Both steps have to run with the mutex unlocked. A loss invokes the application's logger
-        // and wakers, and a release locks the mutex again.
+        // The mutex must be unlocked by now. Losing a lease invokes the application's logger and
+        // wakers, and scheduling a release locks the mutex again.
         if let Some(lease) = lease {
             lease.lose(reason, 0);
         }

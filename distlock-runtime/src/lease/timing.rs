@@ -211,8 +211,9 @@ fn hold_limit(acquired: Time, settings: &Settings) -> Time {
 }
 
 /// Returns the backoff after a failed renewal, which is a thirtieth of the `ttl` plus up to the
-/// same amount of jitter. The bounds avoid overloading a struggling server, while still leaving
-/// time for several retries.
+/// same amount of jitter. Before the jitter is added, the backoff is clamped to between 5 and
+/// 250 ms. This avoids overloading a struggling server, while still leaving time for several
+/// retries.
 fn pause(ttl: Duration, jitter: f64) -> Duration {
     let base = (ttl / 30).clamp(Duration::from_millis(5), Duration::from_millis(250));
     base + base.mul_f64(jitter)

@@ -19,8 +19,9 @@ impl Lease {
     #[cfg(feature = "postgres")]
     pub(crate) fn hold_in_transaction(&self) {
         self.0.transaction.holds.store(true, Ordering::Relaxed);
-        // Pairs with the fence below. The caller checks the lease next, and a call ends its lease
-        // before reading this flag, so at least one of them sees the other's write.
+        // Pairs with the fence in `is_held_in_transaction`. The transaction sets this flag and then
+        // checks the lease, while the call ends the lease and then reads the flag. At least one of
+        // them therefore sees the other's write.
         fence(Ordering::SeqCst);
     }
 

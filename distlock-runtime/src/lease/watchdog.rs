@@ -79,7 +79,8 @@ impl Watchdog {
 
     /// Fails in a forked child process, where nothing would renew the locks.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
-        // A guard reports each fork only once, so check a clone.
+        // `detected_fork` returns `true` only once per fork. Call it on a clone of the guard, so
+        // that later checks detect the fork too.
         let is_forked = |mut guard: forkguard::Guard| guard.detected_fork();
         if !self.forks.clone().is_some_and(is_forked) {
             return Ok(());
@@ -214,8 +215,8 @@ impl Watchdog {
         self.park_cleanup(Cleanup::new(acquisition.clone(), kind), MAX_PARKED_TIME)
     }
 
-    /// Parks a result while its call saves it. After `time`, the watchdog saves the result and
-    /// releases the locks.
+    /// Schedules a fallback for a call that is saving its result. Unless the call cancels it within
+    /// `time`, the watchdog saves the result and releases the locks.
     pub(crate) fn park_result(
         &self,
         lease: &Lease,
@@ -296,7 +297,8 @@ impl Watchdog {
         Expected(self.shared.clone())
     }
 
-    /// Schedules another release of locks that a request in flight may still set again.
+    /// Schedules another release of these locks, because a request that is still in flight could
+    /// set them again.
     pub(crate) fn release_again(&self, acquisition: Acquisition) {
         let at = Time::after(FIRST_PAUSE);
         self.shared.release(Cleanup::unsettled(acquisition), at);
@@ -314,7 +316,7 @@ impl Watchdog {
         self.shared
             .release(Cleanup::new(acquisition, kind), Time::now());
 
-        // The store rejects the result only if the lock is no longer ours.
+        // The answer is `false` only if the save failed because the lock is no longer ours.
         if answer.await == Ok(false) {
             root.lose(LostReason::Gone, 0);
         }

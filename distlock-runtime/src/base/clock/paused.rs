@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::base::sync::Mutex;
 
-/// Whether `follow` was ever called. If not, `now` skips the mutex.
+/// Whether `follow` was ever called. If not, `now` doesn't need to lock `RUNTIMES`.
 static IS_USED: AtomicBool = AtomicBool::new(false);
 
 /// The runtimes that follow Tokio's clock. Each entry records when `follow` was called, both as a

@@ -27,7 +27,7 @@ use crate::base::clock::Time;
 use crate::jobs::schedule::MAX_SKEW;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How late the other replica's next run is allowed to start.
+/// Extra time, beyond one period, for a replica whose clock is ahead to start its next run.
 const MARGIN: Duration = Duration::from_secs(5);
 
 /// The last run whose due time was in the future when this replica learned of it.
@@ -58,7 +58,8 @@ impl Job {
     pub(in crate::jobs) fn track_run(&self, due: Seconds, now: Seconds) {
         let mut run = self.future_run.lock();
         if due > now && run.due != due {
-            // If `run.due` is set, this process has seen the saved time change.
+            // Trust a due time that is more than `MAX_SKEW` ahead only if we have already seen a
+            // different future due time. That shows that another replica is still running the job.
             let is_credible = run.due != Seconds(0) || due <= now + MAX_SKEW;
             let period = self.schedule.next(due).unwrap_or(due).since(due);
             *run = FutureRun {

@@ -70,7 +70,8 @@ impl Format for State {
         };
 
         state.adopt_older_run();
-        // The current change didn't produce the adopted run, so don't report it.
+        // `adopt_older_run` may have added a run to the history. Another process recorded that run,
+        // so don't report it as new.
         state.added.clear();
         state
     }
@@ -107,8 +108,9 @@ impl Format for State {
         member(object, "trigger", self.trigger.as_ref());
         member(object, "pause", self.pause.as_ref());
 
-        // Save a triggered run with `started` as its due time. Older versions skip every due time
-        // before `last.due`, and a trigger must not affect the schedule.
+        // If `last` is a triggered run, save `started` as its due time. Older versions skip every
+        // due time before `last.due`, so saving the trigger's time could make them skip a scheduled
+        // run.
         let last = self.last.as_ref();
         member(
             object,
@@ -146,7 +148,8 @@ impl Format for State {
 }
 
 impl State {
-    /// Adds `last` to the history, if an older version has written it since the last entry.
+    /// Adds `last` to the history if it is newer than the history's entries, and was written by an
+    /// older version of distlock that doesn't maintain the history.
     fn adopt_older_run(&mut self) {
         let Some(last) = self.last.as_ref().filter(|last| last.start.is_none()) else {
             return;

@@ -17,7 +17,8 @@ use crate::jobs::run::{JobOutcome, Run, RunId, SkipReason};
 use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How long a run may be ready to start, with nothing running, before the job is overdue.
+/// How long a run that is ready to start can wait, while no other run is in progress, before the
+/// job is overdue.
 const GRACE: Duration = Duration::from_secs(5 * 60);
 
 /// After this many consecutive interruptions, repeating a run is no longer treated as progress. A
@@ -71,7 +72,7 @@ struct Alarm {
     from: Seconds,
 }
 
-/// A job's state, together with the other inputs to the rule.
+/// A job's state, together with everything else that determines whether the job needs attention.
 pub(in crate::jobs) struct Health<'a> {
     state: &'a State,
     /// The schedules to check the job against, each with the time at which it took effect.
@@ -97,9 +98,9 @@ impl State {
         wait: Wait,
         now: Millis,
     ) -> Health<'_> {
-        // The last run may have been on a replica of the old deployment, so consider the deployed
-        // schedule as well as that run's schedule. If the state doesn't say which schedule is
-        // deployed, it could be any newer one.
+        // During a deployment, the last run may have been on an old replica, so check both its
+        // schedule and the newly deployed one. If the state doesn't say which schedule is deployed,
+        // include every schedule that is newer than the last run's.
         let current_since = self.schedules.get(&self.schedule);
         let may_be_in_use = |(text, since): &(&String, &Seconds)| {
             let may_be_deployed = self.deployed.is_empty() && Some(*since) > current_since;
@@ -133,8 +134,8 @@ impl Health<'_> {
             return Some(JobProblem::Hanging);
         }
 
-        // If no replica has reached a due time since the failure, that matters more than the
-        // failure itself.
+        // If the last run failed and a later due time has also been missed, report the missed due
+        // time, which matters more.
         let Some(failure) = self.failure() else {
             return self.problem_after(self.covered_until());
         };
@@ -206,7 +207,7 @@ impl Health<'_> {
         waiting.map_or(end, Seconds::before)
     }
 
-    /// Returns the time from which `run` made scheduled runs wait.
+    /// Returns the time from which scheduled runs had to wait for `run`.
     fn begin_of(&self, run: &Run) -> Seconds {
         if let Some(due) = run.id.due_time() {
             return due;
@@ -217,8 +218,9 @@ impl Health<'_> {
         let asked = run.id.time();
         let begin = run.start.map_or(asked, |start| start.min(asked)).seconds();
 
-        // If the operator's clock is behind, a run with a later due time may have finished before
-        // the triggered run. That run didn't have to wait, so move past its due time.
+        // If the operator's clock is behind, `begin` may be too early. A scheduled run that
+        // finished before the triggered run didn't have to wait for it, so return a time no earlier
+        // than that scheduled run's due time.
         let history = self.state.history.iter().rev();
         let earlier = history.skip_while(|later| later.id != run.id);
         earlier
@@ -259,7 +261,7 @@ impl Health<'_> {
         alarms.max_by_key(|alarm| alarm.from)
     }
 
-    /// Moves `after` past the due times that pauses excuse.
+    /// Advances `after` past the due times that don't need a run because the job was paused.
     fn after_pauses(&self, mut after: Seconds) -> Seconds {
         // The state stores only the latest pause, so search the history for due times that earlier
         // pauses skipped.
@@ -277,7 +279,8 @@ impl Health<'_> {
             return after;
         };
 
-        // Once a pause is over, it no longer excuses a due time from before the pause.
+        // Once the pause is over, a due time that was missed before the pause needs attention
+        // again.
         let is_over = self.state.pause_at(self.now).is_none();
         let next = self.next_due_time(after);
         if is_over && next.is_some_and(|due| due.millis() < pause.since) {
@@ -286,8 +289,8 @@ impl Health<'_> {
         after.max(pause.until.unwrap_or(self.now).seconds())
     }
 
-    /// Applies the rule, and returns the time from which a due time without a success needs
-    /// attention.
+    /// Returns the alarm for a due time that hasn't had a successful run. The alarm says when the
+    /// job will need attention, and why.
     fn alarm(&self, schedule: &Schedule, due: Seconds) -> Alarm {
         let period = schedule.next(due).unwrap_or(Seconds::NEVER).since(due);
         let too_late = self.last_start(schedule, due);
@@ -303,7 +306,7 @@ impl Health<'_> {
         Alarm { problem, from }
     }
 
-    /// Reads the standing of a due time from the state.
+    /// Works out from the job's state why `due` hasn't had a successful run yet.
     fn standing(&self, due: Seconds) -> Standing {
         let state = self.state;
         let is_of_due = |run: &&Run| run.id.due_time() == Some(due);

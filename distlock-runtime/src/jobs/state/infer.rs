@@ -13,8 +13,8 @@ use crate::jobs::run::{JobOutcome, Run, RunId};
 use crate::jobs::time::Millis;
 
 impl State {
-    /// Returns whether the next state can be inferred if the run `id` succeeds. This requires that
-    /// no other change is expected.
+    /// Returns whether a successful outcome of the run `id` would be enough to infer the job's next
+    /// state. This requires that no other change to the state is expected.
     pub(in crate::jobs) fn may_infer(&self, schedule: &Schedule, id: RunId, now: Millis) -> bool {
         let RunId::Due { due, attempt: 1 } = id else {
             return false;

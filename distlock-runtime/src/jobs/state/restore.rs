@@ -22,8 +22,9 @@ impl State {
     /// Restores anything that is missing from this state but present in `known`, the last state
     /// that the replica saw.
     pub(super) fn repair(&mut self, known: &State) -> Option<Repair> {
-        // A replica saves a run's outcome before it updates the state. An inferred run that still
-        // appears to be running therefore doesn't prove that a write was lost.
+        // We may have read a run's outcome before its replica updated the state, because the
+        // outcome is saved first. If the state still shows that run as in progress, record the
+        // outcome instead of assuming that a write was lost.
         let is_running = |run: &&Run| self.running.as_ref().is_some_and(|own| own.id == run.id);
         if let Some(run) = known.inferred_run().filter(is_running) {
             self.record(run);

@@ -20,7 +20,8 @@ use crate::jobs::Schedule;
 use crate::jobs::run::JobOutcome;
 use crate::jobs::time::Seconds;
 
-/// The cap on the number of schedules in a state, not counting the writer's.
+/// The maximum number of schedules in a state, not counting the schedule of the replica that is
+/// writing it.
 const MAX_SCHEDULES: usize = 15;
 
 impl State {
@@ -42,14 +43,14 @@ impl State {
     /// example, a job may change from nightly to weekly, and back again before any weekly run. The
     /// nights in between aren't missed runs.
     ///
-    /// Only call this on a replica that changes schedules at run time. A canary that was deployed
-    /// and then removed leaves the same state behind, but in that case a starting replica does have
-    /// to catch up.
+    /// Only call this on a replica that changes schedules at run time. The state looks the same
+    /// after a canary with another schedule was deployed and removed. In that case, the original
+    /// schedule stayed in use, so a starting replica does have to catch up.
     pub(in crate::jobs) fn retire_if_replaced(&mut self, schedule: &Schedule, now: Seconds) {
         let own = schedule.to_string();
 
-        // Keep the schedule if a replica has reached a due time since it was replaced, because it
-        // may still be in use.
+        // Keep `schedule` if any replica has reached a due time since the replacement was deployed,
+        // because that replica may still be using `schedule`.
         if own != self.deployed
             && let Some(replaced) = self.schedules.get(&self.deployed)
             && let Some(due) = self.unreached_due_time(schedule, now)
@@ -62,7 +63,8 @@ impl State {
     /// Removes the job. A replica that registers it later treats it as new, and doesn't catch up on
     /// missed runs.
     ///
-    /// The pause and the cursors are preserved, because a replica may still be scheduling the job.
+    /// The pause and the `reached`, `started` and `done` times are preserved, because a replica may
+    /// still be scheduling the job.
     pub(in crate::jobs) fn unregister(&mut self) {
         self.schedule.clear();
         self.schedules.clear();
@@ -87,8 +89,9 @@ impl State {
         self.deployed.is_empty()
     }
 
-    /// Corrects a write by a stopped job, so that the write neither restores a forgotten job nor
-    /// replaces a successor's schedule with the old `schedule`.
+    /// Adjusts a state that a stopped job is about to write. The write must not bring back a job
+    /// that was removed with `forget`, or replace a newer schedule with the stopped job's
+    /// `schedule`.
     ///
     /// `start_within` is the value that the state had before the write.
     pub(in crate::jobs) fn withdraw(

@@ -108,7 +108,7 @@ impl StateRecord {
         Ok(changed)
     }
 
-    /// Puts the job on the list of jobs, unless it was put there in this era.
+    /// Adds the job to the list of jobs, unless it was already added in the current 100-day era.
     pub(in crate::jobs) async fn list(&self) -> Result<(), LockError> {
         let write_era = |saved: &mut Value| {
             *saved = era().into();

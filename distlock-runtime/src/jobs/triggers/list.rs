@@ -90,8 +90,8 @@ impl List {
     pub(super) fn tidy(&mut self, now: Seconds) {
         if !self.exists() {
             self.epoch = Some(fastrand::u32(..).into());
-            // Add a placeholder, so that every reader has a last entry to remember. It uses the
-            // empty key, which no job can have.
+            // Add a placeholder entry, because a reader detects missed entries by looking for the
+            // last entry that it saw. The placeholder uses the empty key, which no job can have.
             self.entries.insert(0, Announcement::new("", now));
         }
 
