@@ -39,8 +39,8 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     )?;
 
     let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
-    // This timeout covers the whole login. If the server doesn't respond at all, the attempt fails
-    // after a single `connect_timeout`.
+    // Allow one `connect_timeout` for each round trip that a login may need. If the server doesn't
+    // respond at all, a connection attempt still fails after a single `connect_timeout`.
     Ok(Arc::new(RecordStore::new(
         table,
         config.connect_timeout() * MAX_ROUND_TRIPS,

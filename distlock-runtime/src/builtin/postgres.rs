@@ -47,8 +47,9 @@ struct PostgresStore {
     checks: Checks,
     cleaning: Cleaning,
     leases: Leases,
-    /// How many upcoming acquisitions should skip the plain `INSERT`, on the assumption that their
-    /// key already has a row.
+    /// How many upcoming acquisitions should call the SQL function directly, instead of first
+    /// trying a plain `INSERT`. This is set when an `INSERT` finds an existing row, on the
+    /// assumption that the next keys will have rows too.
     inserts_to_skip: AtomicU8,
     /// The locks whose acquisition received no reply and may still reach the server. Releasing such
     /// a lock leaves a tombstone, which makes the server reject the late request.

@@ -17,9 +17,9 @@
 //!
 //! # Silent connections
 //!
-//! A batch on a connection that has stopped responding keeps its slot, so a few such batches would
-//! stall the batcher. We could close connections after a short timeout, but that would flood a slow
-//! server with logins.
+//! A batch on a connection that has stopped responding still counts towards `MAX_IN_FLIGHT`, so a
+//! few such batches would stall the batcher. We could close connections after a short timeout, but
+//! that would flood a slow server with logins.
 //!
 //! Instead, when a batch is overdue, the pool tries a new connection. If the new connection logs in
 //! and completes a read before the batch receives its reply, the batch is abandoned. Any
@@ -83,24 +83,25 @@ pub(super) struct BatchReply {
 /// How the requests of a batcher may be sent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A batch may be sent twice.
+    /// A batch is safe to send twice.
     Repeatable,
-    /// Like `Repeatable`, for quick reads. An overdue batch may be resent while its callers wait.
+    /// Like `Repeatable`, but for reads that are normally quick. If a reply is overdue, the batch
+    /// can be resent while its callers are still waiting.
     Read,
     /// A batch is sent at most once.
     Write,
-    /// Like `Write`, but a batch becomes overdue without waiting for the command timeout, because
-    /// its leases could expire in the meantime.
+    /// Like `Write`, but we don't wait for the command timeout before treating a reply as overdue,
+    /// because the leases being renewed could expire in the meantime.
     Renewal,
-    /// Like `Write`, but a lone request may be sent as a prepared statement.
+    /// Like `Write`, but a batch with only one request can be sent as a prepared statement.
     PreparedWrite,
 }
 
 /// The queue for one kind of request.
 pub(super) struct Batcher {
     worker: Arc<Worker>,
-    /// The channel to the worker task. The first request creates the channel and spawns the task,
-    /// because requests run on the store's runtime.
+    /// The channel to the worker task. We spawn the worker on the first request, because requests
+    /// run on the store's runtime, which is where the worker must run too.
     queue: OnceLock<mpsc::UnboundedSender<Queued>>,
 }
 
@@ -216,7 +217,8 @@ impl Worker {
                 drop((permit, slot));
             });
 
-            // On a slow link, spread the batches evenly over a round trip.
+            // On a slow link, wait longer before sending the next batch, so that the batches in
+            // flight are spread evenly over a round trip.
             let spacing = *self.round_trip.lock() / MAX_IN_FLIGHT;
             if !is_full {
                 let _ = timeout(STALL_TIMEOUT.max(spacing), task).await;
@@ -236,9 +238,10 @@ impl Worker {
 
         loop {
             let mut connection = next?;
-            // The server may have closed the connection while it was idle in the pool. New
-            // connections also pass through the pool, so if the server keeps closing them, the
-            // retries continue until a login fails or all of the batch's callers have given up.
+            // Allow a retry if the connection was idle, because the server may have closed it in
+            // the meantime. `was_idle` is also set for new connections, since they pass through the
+            // pool. If the server keeps closing connections, we therefore retry until a login fails
+            // or all of the batch's callers have given up.
             let may_repeat =
                 connection.was_idle && matches!(self.kind, Kind::Repeatable | Kind::Read);
 

@@ -1,8 +1,8 @@
 //! Caches the server's clock and recently used rows, so that a write doesn't need a read first.
 //!
 //! The cache holds each row as this process last read or wrote it. Stale entries are harmless,
-//! because the server checks both the row's stamp and the time as part of the write. If that check
-//! fails, the step reads the row.
+//! because the server checks both the row's stamp and our estimate of its clock as part of the
+//! write. If that check fails, the record store reads the row and tries again.
 
 use std::collections::HashMap;
 
@@ -16,12 +16,13 @@ const MAX_ROWS: usize = 4_096;
 /// The size above which a record isn't cached.
 const MAX_RECORD_BYTES: usize = 1_024;
 
-/// A margin that is subtracted from the estimated time, so that jitter rarely puts the estimate
-/// ahead of the server's clock. A lease's allowance for clock drift covers this margin.
+/// A margin that we subtract from our estimate of the server's clock, so that jitter rarely puts
+/// the estimate ahead of that clock. The margin is safe because it fits within a lease's allowance
+/// for clock drift.
 const JITTER_MICROS: u64 = 1_000;
 
-/// The maximum age of a usable clock reading. The estimate runs slightly fast, and by this age it
-/// has gained more than [`JITTER_MICROS`].
+/// How long a reading of the server's clock can be used to estimate the server's time. Our estimate
+/// runs slightly fast, so after this long it has drifted by more than [`JITTER_MICROS`].
 const MAX_READING_AGE_MICROS: u64 = 2_100_000;
 
 #[derive(Default)]
@@ -37,8 +38,8 @@ impl Cache {
     /// Predicts what a read of `key` would return. Returns `None` if there is no recent clock
     /// reading, or if the record is too large to cache.
     ///
-    /// The estimated time errs on the late side, so that no lease expires early. Elapsed time is
-    /// measured from before the reading was taken, and the estimate runs 0.05% fast.
+    /// We prefer to overestimate the server's time, so that no lease expires early. To do this, we
+    /// measure the elapsed time from when the clock reading was requested, and add 0.05%.
     pub(super) fn guess(&self, key: &str) -> Option<Found<u64>> {
         let (reading, sent) = self.clock?;
         let elapsed = u64::try_from(sent.age().as_micros()).ok()?;
@@ -61,8 +62,9 @@ impl Cache {
 
     /// Saves a reading of the server's clock.
     ///
-    /// If the reply was slow, turns off guessing instead. The estimate would be so imprecise that
-    /// guesses would often fail, and a write with a failed guess takes three round trips.
+    /// If the reading took too long to arrive, discards it, so that `guess` returns `None`. An
+    /// estimate based on that reading would be so imprecise that the server would often reject our
+    /// writes, and each such write would take three round trips in total.
     pub(super) fn set_clock(&mut self, reading: Option<u64>, sent: Time) {
         self.clock = if let Some(reading) = reading
             && sent.age().as_micros() < MAX_GUESS_LAG_MICROS.into()

@@ -43,8 +43,9 @@ const SESSION: &str = "SET completion_type = 0; ROLLBACK; \
     innodb_lock_wait_timeout = 1, lock_wait_timeout = 1, wait_timeout = 30; \
     SELECT 1 INTO @stamps FROM DUAL FOR UPDATE SKIP LOCKED";
 
-/// How many lone writes a connection sends as text before it switches to prepared statements.
-/// Preparing a statement takes a round trip, which isn't worthwhile for a short-lived process.
+/// How many unbatched writes a connection sends as plain SQL before it switches to prepared
+/// statements. Preparing a statement takes a round trip, which isn't worthwhile for a short-lived
+/// process.
 const TEXT_WRITES: u32 = 16;
 
 /// The error codes for a prepared statement that is unknown, unsupported or outdated.
@@ -299,7 +300,7 @@ impl Connection {
         matches!(self.query(sql).await, Ok(_) | Err(Error::Server(_)))
     }
 
-    /// Counts a lone write, and returns whether to send it as a prepared statement.
+    /// Counts an unbatched write, and returns whether to send it as a prepared statement.
     pub(super) fn should_prepare(&mut self) -> bool {
         let before = self.writes_until_prepared;
         self.writes_until_prepared = before.map(|writes| writes.saturating_sub(1));
@@ -375,7 +376,8 @@ impl Drop for Connection {
 
 /// Converts our TLS settings into the driver's.
 fn ssl_options(tls: &Tls) -> SslOpts {
-    // Filter the roots, because the driver fails at the first one that it can't parse.
+    // Filter out the system's invalid root certificates, because the driver fails if there is even
+    // one that it can't parse.
     static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
         let mut roots = rustls_native_certs::load_native_certs().certs;
         roots.retain(|root| RootCertStore::empty().add(root.clone()).is_ok());

@@ -92,8 +92,8 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     }
 
     for host in &target.hosts {
-        // A host is up if any of its addresses is reachable, because a server may listen only on
-        // IPv4.
+        // Treat a host as up if any of its addresses is reachable. A host may have an IPv6 address
+        // even though its server listens only on IPv4.
         let is_up = servers.reachable.lock().iter().any(|found| match found {
             (Endpoint::Tcp(name, _), is_up) => name == host && *is_up,
             (Endpoint::Socket(_), _) => true,
@@ -201,7 +201,7 @@ fn settings(variables: &Variables) -> Vec<Finding> {
 }
 
 /// Checks whether a failover can lose locks. `count` is the number of replicas, or `None` if the
-/// user may not list them. `hosts` is the number of hosts in the URL.
+/// user doesn't have permission to list them. `hosts` is the number of hosts in the URL.
 fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Finding {
     let is = |name: &str, value: &str| variables.get(name).is_some_and(|found| found == value);
     let number = |name: &str| variables.get(name)?.parse::<usize>().ok();
@@ -272,9 +272,10 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
     }
 }
 
-/// Checks whether every replica that could be promoted confirms every write. `awaited` is the
-/// number of replicas that the server waits for, `all` is the number that it lists, and `semi_sync`
-/// is how many of those are semi-synchronous.
+/// Checks whether every replica that could be promoted confirms every write.
+///
+/// `awaited` is the number of replicas that must confirm a write. `all` is the total number of
+/// replicas that the server reports, and `semi_sync` is how many of them are semi-synchronous.
 fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Finding {
     match all.max(semi_sync) {
         Some(replicas) if replicas > awaited => Finding::warning(

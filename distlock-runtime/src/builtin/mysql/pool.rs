@@ -28,10 +28,11 @@ use crate::store::StoreError;
 /// `wait_timeout`.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(15);
 
-/// How often to close idle connections and check whether a probe is due.
+/// How often to close old idle connections, and to check whether it is time to probe the other
+/// hosts.
 const MAINTENANCE: Duration = Duration::from_secs(2);
 
-/// How often to check whether any of the other hosts is writable.
+/// How often to check whether a host other than the one in use is writable.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 /// The limit on the pool's connections.
@@ -43,8 +44,8 @@ const MAX_CONNECTING: usize = 8;
 /// The backoff after a refused login.
 const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 
-/// The query that tests a new connection. It reads our table, so that a table lock that blocks a
-/// batch also blocks the test.
+/// The query that tests a new connection when a batch's reply is overdue. It reads our table, so
+/// that if the batch is only waiting for a table lock, the test has to wait too.
 const TRIAL_READ: &str = "SELECT 1 FROM distlock_records LIMIT 1";
 
 pub(super) struct Pool {
@@ -58,18 +59,19 @@ pub(super) struct Pool {
     /// One permit for each batch that may be in flight on an unreserved connection. When a batcher
     /// is created, it removes the permits for its reserved connections from this semaphore.
     pub(super) spare: Arc<Semaphore>,
-    /// Limits concurrent logins. There is only one permit until the first login succeeds, so that a
-    /// process whose login is rejected doesn't leave a second handshake unfinished.
+    /// Limits concurrent logins. There is only one permit until the first login succeeds.
+    /// Otherwise, a process that gives up after a rejected login could leave a second login's
+    /// handshake unfinished.
     connecting: Semaphore,
     has_logged_in: Once,
     /// Set at shutdown, and cleared by the next request. Probes are paused while this flag is set,
     /// because they would open new connections.
     is_closed: AtomicBool,
-    /// The error and time of the last rejected login. Callers receive this error during the
-    /// backoff.
+    /// The error and time of the last rejected login. For the next `LOGIN_PAUSE`, we return this
+    /// error instead of trying to log in again.
     refusal: Mutex<Option<(StoreError, Instant)>>,
-    /// When the last successful trial of a new connection began. The mutex is held while a trial
-    /// runs.
+    /// When the last successful call to `try_new_connection` began. The mutex is held during each
+    /// call, so that only one runs at a time.
     last_trial: Arc<tokio::sync::Mutex<Option<Time>>>,
 }
 
@@ -171,8 +173,8 @@ impl Pool {
         connected
     }
 
-    /// Returns once a connection that was opened after `since` has answered a read. Concurrent
-    /// callers share one trial.
+    /// Waits until a read succeeds on a connection that was opened after `since`. Concurrent
+    /// callers share one test connection.
     pub(super) async fn until_new_connection_works(self: &Arc<Self>, since: Time) {
         loop {
             let mut last_trial = self.last_trial.clone().lock_owned().await;
@@ -192,8 +194,8 @@ impl Pool {
                 }
             });
 
-            // If the driver panicked, the task never reached its pause, so pause here before
-            // retrying.
+            // The task normally sleeps after a failure, but not if the driver panicked. In that
+            // case, sleep here before retrying.
             if trial.await.is_err() {
                 sleep(LOGIN_PAUSE).await;
             }
@@ -253,7 +255,8 @@ impl Pool {
         connection.was_idle = true;
 
         let mut idle = self.idle.lock();
-        // A relayed connection is slower, so it goes to the bottom of the stack.
+        // A connection that goes through the loopback relay is slower, so put it at the bottom of
+        // the stack, where it is reused last.
         let position = if connection.is_relayed { 0 } else { idle.len() };
         idle.insert(position, (connection, Instant::now()));
         self.returned.notify_waiters();

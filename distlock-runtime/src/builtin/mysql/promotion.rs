@@ -48,8 +48,8 @@ impl Replication {
             let is_later = |it: &Gtid| it.domain == last.domain && it.sequence > last.sequence;
             let is_own_and_later = |it: &Gtid| it.origin == self.server_id && is_later(it);
 
-            // The last condition rules out a failback, after which `other` would have replicated
-            // this server's later transactions.
+            // The last condition checks that `other` hasn't become the primary again. If it had, it
+            // would have replicated this server's later transactions first.
             last.origin == other.server_id
                 && self.logged.iter().any(is_own_and_later)
                 && !other.received.iter().any(is_later)

@@ -42,7 +42,7 @@ use crate::builtin::net::names;
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
 
-/// The advice that goes with each report of a rival.
+/// The advice to show when two servers are writable at the same time.
 pub(super) const FIX: &str =
     "set `read_only = ON` in the configuration of every server but the primary";
 
@@ -51,7 +51,8 @@ pub(super) struct Servers {
     pub(super) dialer: Dialer,
     /// The endpoint and identity of the server in use.
     chosen: Mutex<Option<(Endpoint, Vec<u8>)>>,
-    /// The warning for each rival, keyed by the rival's identity.
+    /// The warning to report for each rival, keyed by the rival's identity. A rival is a server
+    /// that was writable at the same time as the chosen server.
     pub(super) rivals: Mutex<HashMap<Vec<u8>, String>>,
     /// Describes a rival that comes before the chosen server in the URL, or a server that was
     /// promoted to replace the chosen server. No connections are handed out while this is set.
@@ -74,7 +75,7 @@ struct Probed {
 enum Writable {
     /// A member of the chosen server's cluster.
     Member(Endpoint, Box<Connection>),
-    /// A rival, with the message to report.
+    /// An independent server that could grant the same locks, with the message to report.
     Rival(String),
     /// A server that was promoted to replace the chosen server, with the message to report.
     Successor(String),
@@ -123,7 +124,8 @@ impl Servers {
                 moved = Some(first.clone());
                 endpoints.push(first);
             } else {
-                // A failed DNS lookup is no reason to leave the chosen server.
+                // We haven't confirmed that the host name has moved (the DNS lookup may simply have
+                // failed), so still try the chosen server first.
                 endpoints.insert(0, first);
             }
         }
@@ -248,8 +250,8 @@ impl Servers {
         let (endpoints, _) = self.endpoints().await;
         if self.has_left(&chosen, &endpoints).await {
             *self.conflict.lock() = None;
-            // We connect only to choose the new server. The pool then drops its connections to the
-            // old one.
+            // Call `connect` only for its side effect of choosing the new server. The pool then
+            // drops its connections to the old server.
             let _ = self.connect().await;
             return;
         }
@@ -357,9 +359,9 @@ impl Servers {
 
     /// Returns a message if `other` was promoted to replace `ours`, and logs it the first time.
     async fn promotion(&self, ours: &mut Connection, other: &mut Connection) -> Option<String> {
-        // Never treat a known rival as promoted, because it is just a replica without `read_only`.
-        // A local write while its replication is stopped would look like a promotion, and this
-        // process would lose its locks for no reason.
+        // If we already know `other` as a rival, it is just a replica without `read_only`, so never
+        // treat it as promoted. Otherwise, a write to that replica while its replication is stopped
+        // would look like a promotion, and this process would lose its locks for no reason.
         if self.rivals.lock().contains_key(&other.identity) {
             return None;
         }

@@ -4,11 +4,11 @@
 //! or by `sql_mode`.
 //!
 //! A batch is a single multi-statement request that includes its own `COMMIT`, so a client that is
-//! paused or partitioned never holds a row lock. The transaction returns a list of stamps, which
-//! tells each caller whether its write was applied. A lone write runs in autocommit mode instead,
-//! and its caller checks the number of affected rows.
+//! paused or partitioned never holds a row lock. The transaction returns a list of row stamps (see
+//! `table`), which tells each caller whether its write was applied. A write that is sent alone runs
+//! in autocommit mode instead, and its caller checks the number of affected rows.
 //!
-//! A lone write also has a [`Prepared`] form, which saves the server from parsing it.
+//! Such a write also has a [`Prepared`] form, which saves the server from parsing it.
 
 use std::fmt::{self, Display, Write};
 use std::sync::LazyLock;
@@ -68,8 +68,8 @@ pub(super) struct Guess {
 }
 
 impl Guess {
-    /// Returns the earliest and latest times that the server's clock may show if the write is sent
-    /// now.
+    /// Returns the range that the server's clock must be in for a write that relies on this
+    /// estimate to succeed, assuming that the write is sent now.
     ///
     /// The upper bound advances while the write waits for a connection. Waiting doesn't make the
     /// estimate wrong, and failing the write for that reason would cost two more round trips on a
@@ -82,7 +82,8 @@ impl Guess {
 }
 
 /// A write in the form of a single prepared statement. The statement blocks if another session has
-/// locked the row, so a batcher uses it only when it has no other requests.
+/// locked the row. To avoid delaying other requests, a batcher uses this form only if the write is
+/// its only request.
 pub(super) struct Prepared {
     pub(super) statement: &'static str,
     pub(super) parameters: Vec<Value>,
@@ -133,8 +134,8 @@ pub(super) fn prepared(prefix: &str, write: &Request) -> Prepared {
 }
 
 /// A function that builds a batch's SQL from the key prefix (as an SQL literal) and the requests.
-/// The flag is set if the batcher is busy, meaning that it has more than one request in this batch
-/// or in flight.
+/// The `bool` argument is `true` if the batcher is busy, meaning that this batch has several
+/// requests or another batch is in flight.
 pub(super) type Compose = fn(&str, &[&Request], bool) -> String;
 
 /// Joins the requests' SQL without changing it.
@@ -269,9 +270,12 @@ pub(super) fn change(prefix: &str, batch: &[&Request], _: bool) -> String {
     }
 }
 
-/// Builds the condition that guards writes based on a guess. No read has checked the server for
-/// these writes, so the condition requires that the server is writable and that its clock confirms
-/// every guess. Other writes are matched by their key in `column`, and always pass.
+/// Builds an SQL condition for the writes that rely on the cache instead of reading their row
+/// first.
+///
+/// The condition checks what the read would have told us: the server must be writable, and its
+/// clock must agree with each write's estimate. The batch's other writes are exempt, and are
+/// identified by their key in `column`.
 fn guard(batch: &[&Request], column: &str) -> String {
     let windows = batch.iter().filter_map(|request| request.guess);
     let common = windows

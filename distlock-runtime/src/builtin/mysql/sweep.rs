@@ -1,4 +1,4 @@
-//! Tracks the sweep's position among the keys of a prefix.
+//! Tracks how far the sweep for expired records has progressed through the keys of a prefix.
 //!
 //! Each process starts at a random key, because it may exit after sweeping only one page. A *pass*
 //! stops at whichever key was last when the pass began, and the next pass starts at the first key.

@@ -261,9 +261,11 @@ impl Backend for Table {
             .is_some_and(|record| record.len() > MAX_SHORT_BYTES)
         {
             // A large record is sent alone, so it is acceptable for an insert to wait for a row
-            // lock. (Updates never wait.) The SQL includes the time window for a guess, and is
-            // built before we have a connection. If we then wait too long for a connection, the
-            // write misses its window and is retried.
+            // lock. (Updates never wait.)
+            //
+            // Here we build the SQL before we have a connection. If the write relies on an estimate
+            // of the server's clock, a long wait for a connection makes the estimate in the SQL
+            // outdated. The write then has no effect, and is retried.
             self.long
                 .submit(raw(compose(
                     &self.prefix,
@@ -316,8 +318,8 @@ impl Backend for Table {
         };
 
         let (mut keys, mut end) = self.scan("expires <=", &position.after).await?;
-        // A page with no expired keys would stop the sweep. If this page covered only the last few
-        // rows, it says little about the rest of the table, so scan again from the start.
+        // The caller stops sweeping if we return no expired keys. If this page covered only the
+        // last few rows, the rest of the table may still have some, so scan again from the start.
         if keys.is_empty() && end.is_none() && !position.after.is_empty() {
             position = Position::default();
             (keys, end) = self.scan("expires <=", &position.after).await?;
@@ -332,8 +334,9 @@ impl Backend for Table {
         self.query("DO 0").await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
 
-        // Fail only if the user's privileges are incomplete. The table may not have been created
-        // yet, and a read-only user can still inspect locks.
+        // Fail only if the user could acquire a lock but not renew or release it. Ignore other
+        // errors, because the table may not have been created yet, and a read-only user can still
+        // inspect locks.
         match self.check_rights().await {
             Err(error) if error.is(Cause::IncompleteRights) => Err(error),
             _ => Ok(()),

@@ -177,8 +177,9 @@ fn tls(
     // If `ssl-mode` isn't set, derive the mode from the flags that other clients use in their URLs.
     let default = match (verifies.or(checks_name), uses) {
         (Some(true), _) => SslMode::VerifyIdentity,
-        // `require_ssl` implies verification in `mysql_async`, but not in Connector/J. A URL
-        // without Connector/J's `useSSL` follows `mysql_async`.
+        // `require_ssl` implies certificate verification in `mysql_async`, but not in Connector/J.
+        // This URL doesn't have Connector/J's `useSSL` parameter, so interpret it as `mysql_async`
+        // would.
         (None, None) if requires => SslMode::VerifyIdentity,
         _ if requires || uses == Some(true) => SslMode::Required,
         (_, Some(false)) => SslMode::Disabled,
@@ -289,7 +290,8 @@ impl SslMode {
             "disabled" | "disable" => Ok(SslMode::Disabled),
             "preferred" => Ok(SslMode::Preferred),
             "required" => Ok(SslMode::Required),
-            // The driver can't verify the authority without also verifying the host name.
+            // Treat `verify_ca` like the stricter modes, because the driver can't verify the
+            // certificate authority without also verifying the host name.
             "verify_ca" | "verify_identity" | "verify_full" => Ok(SslMode::VerifyIdentity),
             _ => {
                 let modes = "`DISABLED`, `PREFERRED`, `REQUIRED`, `VERIFY_CA` or `VERIFY_IDENTITY`";

@@ -87,8 +87,8 @@ impl Pem {
     /// could be a pasted key or part of a password.
     fn shown(path: &Path) -> String {
         let text = path.to_string_lossy();
-        // Even the shortest private key takes 64 characters in base64, and base64 never contains a
-        // dot.
+        // Treat a long string without a dot as a possible private key. Even the shortest key takes
+        // 64 characters in base64, and base64 never contains a dot.
         let may_be_key =
             text.len() > 200 || text.contains("-----") || text.len() >= 64 && !text.contains('.');
         if !path.exists() && (may_be_key || text.contains(['@', '='])) {

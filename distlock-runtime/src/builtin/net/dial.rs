@@ -44,8 +44,8 @@ impl DialError for StoreError {
 /// Connects to the first of a host's `addresses` for which `greet` succeeds. `greet` must wait for a
 /// reply, since a frozen server still accepts connections. `failed` converts I/O errors.
 ///
-/// `time` is the caller's timeout. This function uses it only to shorten the head start, so the
-/// caller must enforce the timeout itself.
+/// `time` is the caller's timeout. This function uses it only to shorten the delay between
+/// attempts, so the caller must enforce the timeout itself.
 ///
 /// # Errors
 ///
@@ -97,11 +97,11 @@ pub(crate) fn keepalive() -> TcpKeepalive {
 }
 
 /// Runs `attempt` for each candidate in order, and returns the first success. The next attempt
-/// starts when one fails, or after the head start.
+/// starts when an earlier one fails, or after a short delay of at most `HEAD_START`.
 ///
-/// After an error that satisfies `is_final`, we wait only for the head start, even if there are no
-/// more candidates to try. Otherwise, an unresponsive candidate would trigger the caller's timeout,
-/// which would hide that error.
+/// Once all attempts have started, we normally wait for them to finish. However, if any error
+/// satisfies `is_final`, we give up when no attempt finishes within that same delay. Otherwise, an
+/// unresponsive candidate would trigger the caller's timeout, which would hide that error.
 pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
     candidates: Vec<I>,
     time: Duration,
@@ -138,7 +138,8 @@ pub(crate) async fn first_of<I, C, E, F: Future<Output = Result<C, E>> + Send>(
 /// `time` in total. This detects a dead server after `time`, while still allowing a slow one to
 /// finish.
 ///
-/// Each poll is treated as a sign of life from the server, so nothing else may share the waker.
+/// This future assumes that the server has sent something whenever it is polled, so it must not
+/// share its waker with any other future.
 pub(crate) async fn handshake<T>(time: Duration, mut steps: Boxed<'_, T>) -> Option<T> {
     let end = Instant::now() + time * MAX_ROUND_TRIPS;
     let mut silence = pin!(sleep(time));

@@ -99,9 +99,10 @@ pub(crate) struct Peer {
 }
 
 impl Target {
-    /// Connects to the first server for which `greet` succeeds, and serves that connection until it
-    /// closes. The next attempt starts with the following server. `trial` creates the [`Trial`] for
-    /// a host.
+    /// Connects to the first server for which `greet` succeeds, and drives that connection until it
+    /// closes. The next call starts with the following server in the list.
+    ///
+    /// `trial` creates the [`Trial`] that tests a host's new address after a DNS change.
     pub(crate) async fn serve<C: Send, F: Future<Output = Result<(C, Driver)>> + Send>(
         &self,
         attempt: ConnectAttempt<C>,

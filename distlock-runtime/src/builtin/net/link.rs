@@ -73,7 +73,8 @@ pub(crate) struct Connection<C> {
     phase: watch::Sender<ConnectionPhase>,
     /// Counts the requests in flight.
     requests: Gauge,
-    /// Counts the requests that pin the connection. A timeout doesn't retire a pinned connection.
+    /// Counts the requests that have pinned the connection. While it is pinned, `timed_out` doesn't
+    /// retire it, so another request's short timeout can't interrupt these requests.
     pub(crate) pins: Gauge,
 }
 
@@ -132,12 +133,12 @@ impl<C> Link<C> {
         timeout(time, self.get()).await.unwrap_or_else(late)
     }
 
-    /// Retires the open connection if it has been silent for `time`, even if it is pinned. Called
-    /// when a renewal, or a ping sent on behalf of a renewal, times out.
+    /// Retires the open connection if it has been silent for `time`, regardless of its `pins`.
+    /// Called when a renewal, or a ping sent on behalf of a renewal, times out.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         let connection = self.attempt.lock().connection();
-        // Half of `MIN_SILENCE` is enough here. By the time a ping is sent, the renewal that
-        // triggered it has already waited for the same amount of time.
+        // Require only half of `MIN_SILENCE` here. By the time a ping is sent, the renewal that
+        // triggered it has already waited for the other half.
         if let Some(connection) = connection
             && connection.silence.record_timeout(time) >= time.max(MIN_SILENCE / 2)
         {
@@ -157,7 +158,9 @@ impl<C> ConnectAttempt<C> {
     pub(crate) async fn serve(self, connection: Arc<Connection<C>>, driver: impl Future) {
         self.0.send_replace(Some(Ok(connection.clone())));
 
-        // The channel closes when the link is dropped, or has moved on to another attempt.
+        // Let the requests in flight finish once the connection is retired or the `Link` no longer
+        // needs it. `self.0.closed()` completes when the `Link` is dropped or starts another
+        // connection attempt.
         let unused = async {
             select(pin!(self.0.closed()), pin!(connection.retired())).await;
             let _ = timeout(MAX_DRAIN, connection.drained(DRAIN_CHECK)).await;
@@ -237,7 +240,7 @@ impl<C> Connection<C> {
             .send_modify(|phase| *phase = ConnectionPhase::Retired.max(*phase));
     }
 
-    /// Retires the connection once its host name has moved. Never returns.
+    /// Retires the connection once its host name points to another server. Never returns.
     pub(crate) async fn retire_when_moved(&self, peer: &NameWatch) {
         peer.moved().await;
         self.retire();

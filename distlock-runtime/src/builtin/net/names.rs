@@ -66,10 +66,12 @@ pub(crate) struct Names {
     thread: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// Tells a connection whether its host name has moved. The default value never reports a move.
+/// Tells a connection whether its host name has moved to another address. The default value never
+/// reports a move.
 ///
-/// The address is treated as in use for as long as the watch exists. Drop the watch when the socket
-/// closes, because a dead server's address may soon belong to an unrelated server.
+/// As long as this value exists, the connection's address is treated as in use, so new connections
+/// prefer it. Drop the value when the socket closes, because a dead server's address may soon
+/// belong to an unrelated server.
 #[derive(Clone, Default)]
 pub(crate) struct NameWatch(Option<Arc<Moved>>);
 
@@ -78,8 +80,9 @@ pub(crate) struct NameWatch(Option<Arc<Moved>>);
 struct Peer {
     /// The connections that may use the address.
     connections: Vec<Weak<Moved>>,
-    /// Whether the name has moved to this address since the thread's last round. If so, the address
-    /// is treated as in use, so that new connections use it even if the name flips back.
+    /// Whether the background thread's latest check found that the host name has moved to this
+    /// address. If so, the address is treated as in use, so that new connections use it even if DNS
+    /// flips back to the old address.
     is_destination: bool,
     /// Whether we have already warned that the name has moved from this address to an unusable one.
     has_warned: bool,
@@ -88,8 +91,8 @@ struct Peer {
 struct Moved {
     is_set: Arc<AtomicBool>,
     notify: Notify,
-    /// The trial is owned by the connection to avoid a reference cycle, because the trial itself
-    /// owns the store's [`Names`].
+    /// Tests the host name's new addresses. This closure owns the store's [`Names`], so the
+    /// connection owns the closure to avoid a reference cycle.
     trial: Trial,
 }
 
@@ -123,14 +126,15 @@ impl Names {
         // If the lookup failed, keep the addresses that are in use.
         let mut answer = answer.unwrap_or_default();
         if answer.iter().any(|address| in_use.contains(address)) {
-            // Try the addresses that are in use first. The rest haven't passed a trial, and may
-            // belong to replicas.
+            // Try the addresses that are in use first. We haven't checked that the other addresses
+            // accept writes, so they might belong to replicas.
             sort_by_key(&mut answer, |address| !in_use.contains(address));
             return Ok(answer);
         }
 
-        // Limit the trial to a third of the timeout. The current server may have just died, so one
-        // unresponsive address must not use up the time needed to try the rest.
+        // Spend at most a third of the timeout on testing the new addresses. If the current server
+        // has just died, the caller needs time to try every address, and one unresponsive address
+        // must not use up that time.
         if let Some(trial) = trial
             && let Ok(Ok(new)) =
                 timeout(time / 3, boxed(better_address(&trial, old, &answer))).await
@@ -141,11 +145,12 @@ impl Names {
         Ok([in_use, answer].concat())
     }
 
-    /// Fails if connecting to `address` would mean leaving the current server for one that fails
-    /// the trial.
+    /// Checks that a new connection can use `address`. Fails if we are already connected to another
+    /// of the host's addresses, and the server at `address` doesn't pass the store's `Trial`.
     ///
-    /// When the current server is slow, a later entry in [`addresses`](Self::addresses) may reply
-    /// first. A store must call this method if its handshake doesn't reject replicas.
+    /// A store must call this method if its handshake doesn't reject replicas. When the current
+    /// server is slow, a later entry in [`addresses`](Self::addresses) may reply first, and that
+    /// entry could be a replica.
     pub(crate) async fn admit(&self, host: &str, address: SocketAddr) -> Result<()> {
         let (in_use, trial) = self.in_use(host, address.port());
         if let Some((old, trial)) = in_use.first().zip(trial)
@@ -162,8 +167,8 @@ impl Names {
         self.has_several_servers.load(Ordering::Relaxed)
     }
 
-    /// Returns the host's addresses that are in use, and the trial from any one connection to those
-    /// addresses.
+    /// Returns the host's addresses that are in use, and a `Trial` for testing new addresses. The
+    /// `Trial` is taken from any one of the host's connections.
     fn in_use(&self, host: &str, port: u16) -> (Vec<SocketAddr>, Option<Trial>) {
         let mut addresses = Vec::new();
         let mut trial = None;
@@ -265,7 +270,8 @@ impl Peer {
 }
 
 impl NameWatch {
-    /// Returns the flag that is set when the name moves. The flag doesn't keep the address in use.
+    /// Returns a flag that is set when the host name moves to another address. Unlike holding the
+    /// `NameWatch`, holding the flag doesn't mark the old address as in use.
     pub(crate) fn flag(&self) -> Arc<AtomicBool> {
         let flag = self.0.as_ref().map(|moved| moved.is_set.clone());
         flag.unwrap_or_default()
@@ -372,8 +378,9 @@ async fn better_address(
     answer: &[SocketAddr],
 ) -> Result<SocketAddr> {
     let attempt = async |new| match trial(new).await {
-        // A user who may write only its own keys can't pass the trial on any server. For such a
-        // user, a successful login is enough.
+        // We logged in, but weren't allowed to make the test write. A user who is restricted to
+        // certain keys gets this error on every server, so reject the new address only if the same
+        // test passes on the old one.
         Err(error) if error.is(Cause::Forbidden) => match timeout(PERIOD / 2, trial(old)).await {
             Ok(Ok(())) => Err(error),
             _ => Ok(new),

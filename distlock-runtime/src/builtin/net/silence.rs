@@ -14,8 +14,8 @@
 //! renewals and pings.
 //!
 //! Only our own Redis client notices a reply that arrives after its caller has given up. With other
-//! clients, the silence ends when the server replies to the release that follows the abandoned
-//! request.
+//! clients, such a late reply doesn't reset the timer. However, the abandoned request is followed
+//! by a release, and the reply to that release does reset it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -141,8 +141,9 @@ impl Target {
         }
     }
 
-    /// Returns the tolerance for a connection whose handshake began at `begin` and has just
-    /// finished.
+    /// Returns the settings that determine how long a new connection can be silent before we
+    /// replace it. Call this as soon as the handshake finishes. `begin` is when the handshake
+    /// started.
     pub(crate) fn tolerance(&self, begin: Time) -> Tolerance {
         Tolerance {
             command_timeout: self.command_timeout,

@@ -31,9 +31,10 @@ pub(crate) enum Trust {
 }
 
 impl Trust {
-    /// Returns a warning for `doctor` unless the host name is verified. The warning applies even to
-    /// a local address, which may be a tunnel: a user who asks for TLS doesn't trust the path to
-    /// the server.
+    /// Returns a warning for `doctor` unless the host name is verified.
+    ///
+    /// We warn even for a local address. That address could be one end of a tunnel, and enabling
+    /// TLS shows that the user doesn't trust the network path to the server.
     pub(crate) fn warning(self, fix: &str) -> Option<Finding> {
         let found = match self {
             Trust::Unchecked | Trust::Anybody => {
@@ -137,9 +138,10 @@ impl Tls {
         loaded.certificates.clone()
     }
 
-    /// Fails if TLS can't be set up, for example because no certificate authority is known. The
-    /// connection may turn out not to use TLS, so this method doesn't install a provider, and
-    /// succeeds if there is none.
+    /// Fails if TLS can't be set up, for example because no certificate authority is known.
+    ///
+    /// This method doesn't install a crypto provider, because the connection might not use TLS
+    /// after all. If no provider is available, the check is skipped.
     #[cfg(feature = "postgres")]
     pub(crate) fn check(&self) -> Result<(), LockError> {
         if let Some(provider) = provider::available() {

@@ -62,8 +62,8 @@ impl<'a> Url<'a> {
         }
     }
 
-    /// Returns `true` if a later `@` may be the real end of the password. In that case, messages
-    /// must not quote any part of the URL.
+    /// Returns `true` if there is another `@` after the credentials, so that we can't be sure where
+    /// the password ends. In that case, messages must not quote any part of the URL.
     pub(crate) fn is_ambiguous(&self) -> bool {
         self.credentials.is_some() && (self.location.contains('@') || self.query.contains('@'))
     }
@@ -168,9 +168,9 @@ pub(crate) fn take_parameters<const N: usize>(
             continue;
         };
 
-        // Reject a value that seems to contain another parameter after the wrong separator. The
-        // extra text would become part of the value, and a wrong prefix would store the locks in
-        // the wrong place.
+        // Reject a value that seems to contain another parameter, because the user probably typed
+        // another character instead of `&`. If the extra text became part of a key prefix, the
+        // locks would be stored in the wrong place.
         let has_parameter = value
             .split_once([';', ',', ' '])
             .is_some_and(|(_, rest)| rest.contains('='));

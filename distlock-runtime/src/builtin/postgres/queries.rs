@@ -30,8 +30,8 @@ const NUMBERS: Type = Type::INT8_ARRAY;
 const FLAG: Type = Type::BOOL;
 /// The parameter types of `distlock_acquire_or_queue`.
 const ASK: &[Type] = &[TEXTS, TEXTS, TEXT, Type::INT4, NUMBER, TEXTS, FLAG, NUMBER];
-/// The parameter types of a replacement: the key, the old and the new result, and how long to keep
-/// the new one.
+/// The parameter types for replacing a saved result: the key, the old result, the new result, and
+/// how long to keep the new result.
 const REPLACE: &[Type] = &[TEXT, TEXT, TEXT, NUMBER];
 
 /// The fields of a member in a batch of acquisitions, and in a batch of releases.
@@ -132,7 +132,8 @@ pub(crate) struct Queries {
     /// Like `ask`, with a fast path for a single reader or permit. Requests for this query and for
     /// `ask` go into the same batches.
     pub(crate) ask_share: Query,
-    /// The read that a standby uses to poll a lock.
+    /// Reads the time left on a lock's lease. A standby for a leader or a job uses this query to
+    /// poll the lock.
     pub(crate) busy_for: Query,
     pub(crate) renew: Query,
     /// Renews one lock, and saves its result.
@@ -141,8 +142,8 @@ pub(crate) struct Queries {
     pub(crate) release: Query,
     /// Like `release`, but faster if the lock has no waiters, and slower if it does.
     pub(crate) release_plain: Query,
-    /// Releases one lock, and saves its result. These requests are batched separately, because they
-    /// have to wait for a flush and plain releases don't.
+    /// Releases one lock, and saves its result. These requests are batched separately from plain
+    /// releases, which don't have to wait for a flush to disk.
     pub(crate) release_saving: Query,
     /// Like `release_saving`, and also deletes the mark of a call with `at_most_once`.
     pub(crate) release_unmarking: Query,

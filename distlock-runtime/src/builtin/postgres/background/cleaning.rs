@@ -59,14 +59,16 @@ pub(crate) struct Cleaning {
 }
 
 impl Cleaning {
-    /// Starts a round immediately, because the process may exit before a whole period has passed.
+    /// Starts a cleaning round immediately, because a short-lived process might exit before the
+    /// first `PERIOD` has passed.
     pub(crate) fn start(&self) {
         self.is_stopped.store(false, Ordering::Relaxed);
         self.started.notify_one();
     }
 
-    /// Starts a round if a period has passed since the last one. Rounds are triggered by use,
-    /// because a timer alone would wake a sleeping server.
+    /// Notes that the store is in use, which starts a cleaning round if `PERIOD` has passed since
+    /// the last one. We don't rely on a timer alone, because that would wake a server that sleeps
+    /// while it is idle.
     pub(crate) fn note_use(&self) {
         self.used.notify_waiters();
     }
@@ -78,7 +80,7 @@ impl Cleaning {
         self.sweeping.wait().await;
     }
 
-    /// Runs the rounds. Never returns.
+    /// Runs a cleaning round whenever one is due. Never returns.
     pub(crate) async fn run(&self, pools: &Arc<Pools>, schema: &str) {
         loop {
             self.until_due().await;
@@ -189,7 +191,7 @@ impl Sweeps {
         })
     }
 
-    /// Cleans one batch of each table, and returns the pause before the next turn.
+    /// Cleans one batch of each table, and returns how long to pause before the next call.
     async fn turn(&mut self, pools: &Arc<Pools>) -> Duration {
         let mut pauses = Duration::ZERO;
         for mut sweep in std::mem::take(&mut self.running) {
@@ -221,7 +223,7 @@ struct Sweep {
 enum SweepStep {
     ContinueAfter(Duration),
     Finished,
-    /// Another process has taken the batch.
+    /// Another process has already claimed this batch, and has taken over the sweep.
     Taken,
 }
 
@@ -258,7 +260,8 @@ impl Sweep {
             self.limit /= 2;
         }
 
-        // Use at most half of one connection's time, and less while there is nothing to delete.
+        // Pause for as long as the batch took, so that cleaning occupies a connection at most half
+        // of the time. Pause for longer if there was nothing to delete.
         let factor = if row.get("deleted")? == Some(0_i64) {
             10
         } else {

@@ -17,7 +17,8 @@ const RELISTEN_SECS: u32 = 30;
 /// Listens for notifications until an error occurs, and returns that error.
 pub(crate) async fn subscribe(pools: &Pools) -> StoreError {
     let Err(error) = listen(pools).await;
-    // Report the connection limit as permanent, so that the caller backs off for much longer.
+    // If the server has reached its connection limit, report a permanent error, so that the caller
+    // waits much longer before retrying.
     if is_connection_limit(&error) {
         StoreError::permanent(error.to_string())
     } else {

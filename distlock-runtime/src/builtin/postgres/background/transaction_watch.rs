@@ -84,7 +84,8 @@ impl TransactionWatch {
                 wakeups.wake(&token);
             }
 
-            // Leave the connection free for other work half of the time, even with many keys.
+            // With many keys, the query can be slow. Pause so that the connection is still free for
+            // other work half of the time.
             if sent.age() > MIN_PAUSE {
                 sleep(sent.age()).await;
             }
@@ -92,7 +93,7 @@ impl TransactionWatch {
     }
 }
 
-/// A handle that a waiter uses to register with the watch.
+/// A handle that a waiter uses to register with the `TransactionWatch`.
 pub(crate) struct Waiter<'a> {
     watch: &'a TransactionWatch,
     lock: &'a Lock<'a>,

@@ -54,7 +54,8 @@ pub(crate) struct Connection {
     address: String,
     /// Whether the host name has moved to another server.
     has_moved: Arc<AtomicBool>,
-    /// The [`Health::term`] in which this connection may be used.
+    /// The connection is usable only while [`Health::term`] has this value. The term changes
+    /// whenever our choice of primary does.
     term: u64,
     /// Whether we have sent a ping and haven't yet seen its reply.
     is_suspect: AtomicBool,
@@ -68,14 +69,14 @@ pub(crate) struct Connection {
     /// Whether a request is still waiting for its reply, or an error has closed the connection.
     is_busy: AtomicBool,
     /// Whether the last query was one that saves a result. We must not terminate such a query's
-    /// backend process, because the result would become visible before it reached a synchronous
-    /// standby.
+    /// backend process. If its commit is waiting for a synchronous standby, terminating it would
+    /// make the result visible before the standby has a copy.
     is_saving: AtomicBool,
     health: Arc<Health>,
     /// The value of [`Health::timeouts`] at this connection's last reply or ping.
     survived: AtomicU64,
-    /// The outcome of a ping that nobody has awaited yet: whether the server replied in
-    /// time.
+    /// Receives whether the server replied to our ping in time. `None` unless there is a ping that
+    /// nobody has awaited yet.
     ping: Mutex<Option<oneshot::Receiver<bool>>>,
 }
 
@@ -146,7 +147,8 @@ impl Connection {
             );
             let client = &connection.client;
 
-            // Only the settings are essential. Locks also work if the server rejects the rest.
+            // Only the session settings have to succeed. Locks still work if the server doesn't let
+            // us configure keepalives or terminate abandoned backend processes.
             let (is_set, ..) = join3(
                 client.batch_execute(&settings),
                 client.batch_execute(include_str!("../sql/keepalive.sql")),
@@ -324,8 +326,8 @@ impl Connection {
     /// Converts a driver error, and in most cases closes the connection. It is safer to reconnect,
     /// because the error may be specific to this connection or may have left a transaction open.
     fn close_after(&self, error: Error) -> StoreError {
-        // These errors concern only one statement. Keep the connection, since a full server might
-        // not accept a new one.
+        // Keep the connection after the errors listed here, which affect only one statement. If we
+        // closed it, a server at its connection limit might not accept a new one.
         if !matches!(
             error.code(),
             Some(

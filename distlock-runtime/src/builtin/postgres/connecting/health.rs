@@ -16,7 +16,7 @@ use crate::types::options::COMMAND_TIMEOUT;
 /// The lower bound of [`Health::grace`].
 const MIN_GRACE: Duration = Duration::from_millis(300);
 
-/// The interval at which the warning about a synchronous standby is repeated.
+/// How often to repeat the warning that commits are waiting for a synchronous standby.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 
 /// Identifies a backend process by its pid and its start time in microseconds since 1970, formatted
@@ -63,8 +63,9 @@ impl Health {
         *self.last_reply.lock() = now;
     }
 
-    /// Records a timeout, which makes all connections suspect. The timeout is ignored if `time` was
-    /// too short for this server and other requests are still receiving replies.
+    /// Records that a request timed out after `time`, so that every connection is pinged before its
+    /// next use. The timeout is ignored if `time` was too short for this server's latency and other
+    /// requests are still receiving replies.
     pub(super) fn timed_out(&self, time: Duration) {
         let expected = (2 * *self.latency.lock()).min(COMMAND_TIMEOUT);
         if time.max(self.last_reply.lock().age()) >= expected {
@@ -72,9 +73,9 @@ impl Health {
         }
     }
 
-    /// Returns how long to wait for a reply on a busy or suspect connection before closing it. We
-    /// wait longer on a slow server, because opening a new connection would take several round
-    /// trips.
+    /// Returns how long to wait for the reply to a ping or a cancelled request before closing its
+    /// connection. We wait longer on a slow server, because opening a new connection would take
+    /// several round trips.
     pub(super) fn grace(&self) -> Duration {
         (2 * *self.latency.lock()).clamp(MIN_GRACE, COMMAND_TIMEOUT)
     }

@@ -10,13 +10,14 @@ use std::time::Duration;
 /// waits. A statement that times out is retried.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The `lock_timeout` for the smaller batches that a rolled-back batch is split into. Each of these
-/// batches may be blocked in turn while other callers wait, so the timeout is short. It is still
-/// longer than a flush of the write-ahead log.
+/// The `lock_timeout` that applies when a rolled-back batch is retried as several smaller batches.
+/// The timeout is short, because these batches could block one after another while other callers
+/// wait. It is still longer than a flush of the write-ahead log.
 pub(crate) const SPLIT_LOCK_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The `lock_timeout` for renewals. Another statement may hold a renewal's row while that statement
-/// is itself blocked, so renewals wait longer than other statements do.
+/// The `lock_timeout` for renewals. A renewal's row might be locked by a statement that is itself
+/// waiting for another row. Renewals have a longer timeout, so that the other statement gives up
+/// first.
 pub(crate) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a client may go without reading or sending before the server aborts its transaction.

@@ -70,7 +70,8 @@ pub(crate) fn tls(
         .get("host")
         .is_some_and(|host| host.starts_with('/'));
     if mode == SslMode::Require && !is_socket {
-        // TLS will definitely be used, so install the provider now, even for a lazy connection.
+        // TLS will definitely be used, so install the crypto provider now, even if the store
+        // doesn't connect until later.
         tls.config()?;
     } else {
         tls.check()?;
@@ -92,7 +93,8 @@ impl<'a> Files<'a> {
         certificates: &Certificates,
         mode: SslMode,
     ) -> Result<Files<'a>, LockError> {
-        // Environment variables never override the builder, and apply only if TLS is required.
+        // Use a certificate path from the environment only if TLS is required and the builder
+        // doesn't supply that certificate.
         let file = |name, may_default| {
             if may_default {
                 parameters.get(name)

@@ -34,9 +34,9 @@ use crate::store::StoreError;
 /// The maximum number of members in a batch.
 pub(crate) const MAX_BATCH_LEN: usize = 128;
 
-/// The budget for saved results in the reply to one batch, so that the reply fits into a socket's
-/// buffer. The server commits only after it has written the reply, so a client that doesn't read
-/// would otherwise keep the rows of all members locked.
+/// The maximum total size of the saved results in the reply to one batch, so that the reply fits
+/// into a socket's buffer. The server commits only after it has written the reply. With a larger
+/// reply, a client that stopped reading would keep all of the batch's rows locked.
 const MAX_RESULT_BYTES: i64 = 32 << 10;
 
 /// A member's row, or `None` if its batch was rolled back.
@@ -45,7 +45,8 @@ type MemberReply = Result<Option<Row>>;
 /// The batches of one pool.
 #[derive(Default)]
 pub(crate) struct Batches {
-    /// Counts the requests in `query_once`. A request joins a batch only if there are others.
+    /// Counts the requests that are in progress in `query_once`. A request joins a batch only if at
+    /// least one other request is in progress.
     pub(crate) callers: Gauge,
     /// Serializes the retries of requests that hit a `lock_timeout`, so that these retries occupy
     /// only one connection at a time.

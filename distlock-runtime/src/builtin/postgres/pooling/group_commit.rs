@@ -73,8 +73,8 @@ impl Pools {
                 return Ok(vec![row]);
             }
 
-            // Both batches were rolled back, possibly because this request's row is locked. Use a
-            // short `lock_timeout` the first time that the request is sent alone.
+            // This request was rolled back in two batches in a row, possibly because its row is
+            // locked. Send it alone, with a short `lock_timeout` for the first attempt.
             limits.lock_timeout = SPLIT_LOCK_TIMEOUT;
         }
 
@@ -91,8 +91,8 @@ impl Pools {
         member: Arc<str>,
         time: Duration,
     ) -> Result<Option<Row>> {
-        // A batch runs with the longest timeout of its members, so each member needs its own
-        // deadline, too. The deadline is extended while the pool connects to a slow server.
+        // Enforce this request's own deadline here, because the batch uses the longest timeout of
+        // all its requests. The deadline is extended while the pool connects to a slow server.
         let mut deadline = pin!(async {
             sleep(self.target.connect_timeout).await;
             while pool.is_connecting() {

@@ -39,15 +39,16 @@ pub(crate) struct Pool {
     pub(crate) runtime: Handle,
     /// One permit for each connection that is in use or being opened.
     pub(crate) slots: Arc<Semaphore>,
-    /// Extra permits that every request except a renewal must also acquire. There is one fewer than
-    /// in `slots`, which reserves a connection for renewals. Only the watchdog's pool has these.
+    /// Reserves one connection for renewals. Every other request must acquire a permit from this
+    /// semaphore as well as from `slots`, and this semaphore has one permit fewer. Set only for the
+    /// watchdog's pool.
     pub(crate) unreserved: Option<Arc<Semaphore>>,
     /// Counts the connections that are open or being opened.
     pub(crate) connections: Gauge,
     /// Counts the connections that are open.
     pub(crate) established: Gauge,
-    /// Keeps callers in FIFO order while the pool isn't allowed to grow, and therefore has more
-    /// slots than connections.
+    /// Keeps callers in FIFO order while the pool isn't allowed to grow. `slots` can't do this,
+    /// because the pool then has more slots than connections.
     pub(crate) turn: tokio::sync::Mutex<()>,
     /// Notified when a connection becomes idle.
     pub(crate) returned: Notify,

@@ -40,7 +40,8 @@ use crate::store::StoreError;
 /// How long a pool stops growing after it hits the server's connection limit.
 const BACKOFF: Duration = Duration::from_secs(3);
 
-/// How long a renewal waits for an open connection before it ignores the backoff.
+/// How long a renewal waits for an existing connection before it tries to open a new one, even
+/// though the pool is backing off.
 const MAX_RENEWAL_WAIT: Duration = Duration::from_millis(100);
 
 /// How long the server may take to notice that a connection was closed.
@@ -57,7 +58,7 @@ pub(crate) struct Pools {
     pub(super) runtimes: Runtimes,
     /// Tells the notification listener to close its connection. Waiters then poll.
     pub(crate) evict_listener: watch::Sender<()>,
-    /// Ensures that the notice about a pooler is logged only for the first subscription.
+    /// Ensures that we log only once that notifications are unavailable behind a pooler.
     pub(crate) pooler_notice: Once,
     /// Whether the latest call failed because the server had reached its connection limit.
     pub(super) is_yielding: AtomicBool,
@@ -66,7 +67,7 @@ pub(crate) struct Pools {
 /// The priority of a request for a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// May use the reserved connection.
+    /// A renewal, which is allowed to use the connection that the watchdog's pool reserves.
     Renewal,
     Other,
 }
@@ -181,7 +182,8 @@ impl Pools {
         self.target.confirm_primary().await;
         loop {
             match self.get_from(&pool, purpose).await {
-                // The pool was retired in the meantime, so try again with its replacement.
+                // This runtime has switched to another pool in the meantime, so try again with that
+                // pool.
                 Err(error) if is_connection_limit(&error) && !Arc::ptr_eq(&pool, &self.pool()?) => {
                 }
                 result => return result,
@@ -193,9 +195,10 @@ impl Pools {
     async fn get_from(&self, pool: &Arc<Pool>, purpose: Purpose) -> Result<Pooled> {
         let deadline = Instant::now() + self.target.connect_timeout;
 
-        // A task that sends requests back to back, such as the cleaning task, would take its
-        // connection again before a waiting renewal or call could run. Returning the connection has
-        // already woken the waiting request, so yielding once lets it go first.
+        // Let waiting requests go first. Otherwise, a task that sends requests back to back, such
+        // as the cleaning task, would take back the connection that it just returned before they
+        // could run. Yielding once is enough, because returning the connection has already woken
+        // them.
         if purpose != Purpose::Renewal && (pool.waiting.get() > 0 || pool.has_waiting_renewals()) {
             yield_now().await;
         }
@@ -208,7 +211,8 @@ impl Pools {
         };
         let slot = self.permit(&pool.slots, deadline).await?;
 
-        // During a backoff, leave any idle connection to the callers that are already queued.
+        // If the pool isn't allowed to grow, leave any idle connection to the callers that are
+        // already queued.
         let idle = if pool.may_grow() {
             pool.reuse().await
         } else {
@@ -241,8 +245,8 @@ impl Pools {
         }
     }
 
-    /// The slow path of [`get`](Self::get): opens a connection or, during a backoff, waits for one
-    /// to return.
+    /// The slow path of [`get`](Self::get). Opens a connection or, if the pool isn't allowed to
+    /// grow, waits for one to be returned.
     async fn open_or_queue(
         &self,
         pool: &Arc<Pool>,
@@ -276,8 +280,9 @@ impl Pools {
                     Err(failed) => failed,
                 };
 
-                // At the connection limit, another attempt that is in progress may still succeed,
-                // so count it as usable. With any other error, that attempt will fail too.
+                // Check whether the pool has another connection that we can wait for. If we hit the
+                // connection limit, include connections that are still being opened, because they
+                // may yet succeed. After any other error, they will fail too.
                 let is_full = is_connection_limit(&error);
                 let usable = if is_full {
                     &pool.connections
@@ -348,9 +353,9 @@ impl Pools {
 
     /// Like [`open`](Self::open), but uses an existing connection if one becomes idle first.
     async fn open_or_take_idle(&self, pool: &Arc<Pool>, slot: OwnedSemaphorePermit) -> Opened {
-        // Don't wait for an idle connection in the watchdog's pool. The new connection keeps its
-        // slot while it is being opened, so the request would take the second slot, which is
-        // reserved for renewals.
+        // In the watchdog's pool, wait only for the new connection. That connection occupies one
+        // slot while it is being opened, so taking an idle connection would need a second slot,
+        // which is reserved for renewals.
         if pool.unreserved.is_some() {
             return self.open(pool, slot).await;
         }
@@ -393,9 +398,12 @@ impl Pools {
         })
     }
 
-    /// Frees up a server connection for the pool `needy`. If the largest other pool has several
-    /// connections, it closes one. Failing that, the notification listener closes its connection,
-    /// and as a last resort the retired pools close theirs. Returns `false` if none of them can.
+    /// Frees up a server connection for the pool `needy`, and returns `false` if that isn't
+    /// possible.
+    ///
+    /// We first try to close a connection in the largest other pool, provided that it has several.
+    /// Failing that, we close the notification listener's connection. As a last resort, the
+    /// application's runtimes give up their own pools and move to the shared pool.
     async fn make_room(&self, needy: &Arc<Pool>) -> bool {
         let pools = self.runtimes.all();
         let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));

@@ -34,7 +34,8 @@ use crate::store::StoreError;
 /// programs connect on one runtime and do their work on another.
 const MAX_OWN_POOLS: usize = 2;
 
-/// How long the connections of a retired pool may still count against the server's limit.
+/// How long a pool's connections might still count against the server's connection limit after we
+/// stop using the pool.
 const MAX_CLOSE_DELAY: Duration = Duration::from_secs(3);
 
 /// Tracks which of a store's pools belongs to each runtime.

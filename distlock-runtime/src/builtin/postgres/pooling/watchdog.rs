@@ -34,9 +34,11 @@ impl Pools {
         Ok(())
     }
 
-    /// Closes the idle connections after the server has rejected a connection that a call needs.
-    /// Otherwise, processes that wake up together could each hold one of the two connections they
-    /// need, and block each other.
+    /// Closes the idle connections after a call has hit the server's connection limit, unless we
+    /// hold any locks.
+    ///
+    /// A process needs two connections: one for the call and one for the watchdog. If processes
+    /// that wake up together each kept just one, they could block each other.
     pub(crate) fn yield_connections(&self, leases: &Leases) {
         if leases.any() {
             return;
@@ -63,8 +65,8 @@ impl Pools {
         loop {
             sleep(2 * IDLE_CHECK).await;
 
-            // The circuit breaker's ping reopens the connection that a failed call gave up, so
-            // close it again.
+            // After `yield_connections` closes the idle connections, the circuit breaker's ping
+            // opens a new one. Close that connection too, so that other processes can connect.
             let holds_locks = leases.any();
             if !holds_locks && self.is_yielding.load(Ordering::Relaxed) {
                 self.close_idle();

@@ -53,8 +53,9 @@ pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
         keep,
         unanswered,
     } = arguments;
-    // Acquisitions never use a token with this suffix, so the second call doesn't need a tombstone
-    // to block a late acquisition.
+    // The second `distlock_release` passes `false`, so it leaves no tombstone. A tombstone only
+    // serves to block a late acquisition, and acquisitions never use a token that ends in
+    // `.revoked`.
     let release = format!(
         "CASE WHEN public.distlock_release({key}, {token}, {result}, {keep}, {unanswered}) \
          THEN true \
@@ -81,8 +82,8 @@ pub(super) fn for_batch(sql: &str, columns: &str) -> String {
 /// the result (NULL if it exceeds `longest` bytes) and its length. `keys` is the SQL array of
 /// requested keys.
 pub(super) fn with_answer(sql: &str, keys: &str, longest: impl Display) -> String {
-    // Check for a revoked holder here. We can't change the SQL function to do this, because several
-    // versions of distlock share it.
+    // Check for a revoked holder in the statement itself. We can't add this check to
+    // `distlock_acquire_or_queue`, because several versions of distlock share that function.
     let holder = format!(
         "CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT '{}' \
          FROM public.distlock_locks r WHERE r.key = {keys}[refused] \

@@ -158,8 +158,8 @@ impl<'a> Catalog<'a> {
             };
             match self.details("column", &format!("{table}.{column}")).next() {
                 _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
-                // Don't add this index to an existing table. Locks work without it, and building it
-                // would block lock calls.
+                // Don't add a `UNIQUE` constraint to an existing table. Locks work without it, and
+                // building its index would block lock calls.
                 _ if column == "UNIQUE" && missing.is_empty() => {}
                 None => missing.push(line.to_owned()),
                 Some(found) if found != kind => {

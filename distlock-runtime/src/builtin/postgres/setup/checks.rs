@@ -19,7 +19,7 @@ use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, TEXT};
 use crate::store::{Cause, Finding, StoreError};
 
-/// Tracks which warnings may still be logged, so that each is logged at most once.
+/// Tracks which warnings haven't been logged yet, so that each is logged at most once.
 pub(crate) struct Checks {
     search_path: AtomicBool,
     roles: AtomicBool,

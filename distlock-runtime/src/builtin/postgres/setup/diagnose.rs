@@ -252,8 +252,8 @@ fn transport(target: &Target) -> Finding {
     let trust = target.tls.trust;
     let is_required = target.config.get_ssl_mode() == SslMode::Require;
 
-    // Use the trust level's warning only if the user asked for TLS. The default mode also accepts
-    // any certificate, but is handled below.
+    // Warn about weak certificate verification only if the user asked for TLS. The default
+    // `sslmode` also accepts any certificate, but that case is handled below.
     let is_requested = is_required || trust == Trust::Authority;
     let uses_tcp = target.hosts.iter().any(|host| !host.is_socket());
     if is_requested

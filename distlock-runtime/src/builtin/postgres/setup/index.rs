@@ -31,17 +31,17 @@ const INFIX: &str = "%distlock.";
 /// A table up to this size can be scanned or indexed within milliseconds.
 const SMALL_TABLE_BYTES: i64 = 1 << 20;
 
-/// The timeout of each request before the build.
+/// The timeout for each request that prepares to build the index.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the build may take, including any time spent waiting for a backup.
+/// The timeout for building the index, including any time spent waiting for a backup to finish.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(86_400);
 
-/// How long `migrate` waits for the build.
+/// How long `migrate` waits for the index to be built.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
-/// How long the builder's `migrate` waits for the build. This is shorter because that migration
-/// runs on the watchdog and delays all calls.
+/// Replaces `MAX_WAIT` for a migration that the builder's `migrate` option started. The wait is
+/// shorter because that migration runs on the watchdog and delays all calls.
 const MAX_WAIT_AT_START: Duration = Duration::from_millis(100);
 
 /// Returns whether the index is valid and covers all keys that end with `suffix`.
@@ -151,9 +151,10 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
         ));
     }
 
-    // Don't wait for the advisory lock, because a waiting statement would hold a snapshot and
-    // deadlock with the build. The lock is released when the session ends. After acquiring it,
-    // check the index again, because the previous holder may have finished the build.
+    // Take an advisory lock, so that only one process builds the index. The lock is released when
+    // the session ends. Don't wait for it, because a waiting statement would hold a snapshot and
+    // deadlock with the other process's build. After acquiring the lock, check the index again,
+    // because the previous holder may have finished building it.
     let lock = "SELECT pg_try_advisory_lock(hashtext('distlock index'), hashtext($1))";
     let lock = Query::new(lock, schema, &[TEXT]);
     let locked = connection

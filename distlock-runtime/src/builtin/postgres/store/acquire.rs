@@ -64,9 +64,9 @@ impl PostgresStore {
                 }));
             }
 
-            // A caller that is about to queue doesn't need to know the holder, so skip the second
-            // request. The exception is a call with an earlier unanswered request, which may have
-            // arrived late and locked the row itself.
+            // A caller that is about to queue doesn't need to know who holds the lock, so skip the
+            // request that would find out. We can't skip it if one of this call's earlier requests
+            // went unanswered. That request may have arrived late, making this call the holder.
             if lock.next_try == WILL_QUEUE && !self.has_unanswered(locks) {
                 return Ok(Acquired::Refused(Refusal::by_another_caller(
                     Duration::ZERO,

@@ -222,8 +222,9 @@ impl PostgresStore {
         let in_flight = &self.pools.pool()?.renewals_in_flight;
         let _counted = in_flight.count();
         if in_flight.get() > 1 {
-            // Renewals now occupy several connections, and all may be dead. Time out early, so that
-            // a slot is free in time for the ping that detects the outage.
+            // Several connections are now busy with renewals, and they might all be dead. Use a
+            // shorter timeout, so that the pool has a free slot by the time we send a ping to check
+            // for an outage.
             time = (time / 2).min(COMMAND_TIMEOUT);
         }
 

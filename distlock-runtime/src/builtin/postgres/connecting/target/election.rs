@@ -69,8 +69,9 @@ pub(super) enum Outcome<'a> {
 }
 
 impl History {
-    /// Applies the rules. `is_complete` says whether every address has answered. If several
-    /// addresses lead to the winner, the first of them is returned.
+    /// Chooses the primary, following the rules in the module documentation. `is_complete` says
+    /// whether every address has answered. If several addresses lead to the winner, the first of
+    /// them is returned.
     pub(super) fn elect<'a>(&self, sightings: &'a [Sighting], is_complete: bool) -> Outcome<'a> {
         let writable = || sightings.iter().filter(|sighting| sighting.is_writable);
         let better = |best: &'a Sighting, next: &'a Sighting| {
@@ -129,7 +130,8 @@ impl History {
         self.standbys.drain(..excess(self.standbys.len()));
     }
 
-    /// Applies rules 4 and 5. Returns the last winner if it keeps `server` from winning.
+    /// Returns the last election's winner if it has replaced `server`, which means that `server`
+    /// can't win. See rules 4 and 5 in the module documentation.
     fn absent_successor(
         &self,
         server: Server,
@@ -151,7 +153,8 @@ impl History {
         self.replaced.iter().any(|replaced| replaced.is(server))
     }
 
-    /// Applies rule 1.
+    /// Returns whether `one` is a newer primary than `other`. See rule 1 in the module
+    /// documentation.
     fn supersedes(&self, one: Server, other: Server) -> bool {
         let is_this_pair =
             |(standby, primary): &(Server, Server)| standby.is(one) && primary.is(other);

@@ -41,17 +41,17 @@ use crate::builtin::Result;
 use crate::builtin::net::dial::HEAD_START;
 use crate::builtin::postgres::connecting::connection::Connection;
 
-/// The interval between checks while the store is receiving requests.
+/// How often to check the other addresses for a new primary while the store is receiving requests.
 const CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// The interval between checks if all addresses lead to the same server, as with a load balancer.
 const ONE_SERVER_CHECK_PERIOD: Duration = Duration::from_secs(60);
 
-/// How long a check may be overdue before requests wait for it.
+/// If the check for a new primary is overdue by more than this, requests wait for it to finish.
 const MAX_CHECK_DELAY: Duration = Duration::from_secs(2);
 
-/// The maximum time that requests wait for a check. The wait is limited because the check may be
-/// running on a blocked runtime.
+/// The maximum time that requests wait while we check for a new primary. The wait is limited
+/// because the check might be running on a blocked runtime.
 const MAX_CHECK_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a survey that has found a primary waits for the other servers' logins.
@@ -62,7 +62,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(30);
 
 /// Tracks which server a store has chosen as its primary.
 pub(super) struct Primary {
-    /// When the next check is due, in nanoseconds. It is never due before the first survey.
+    /// When the next check for a new primary is due, in nanoseconds. No check is due before the
+    /// first survey.
     next_check: AtomicU64,
     state: Mutex<State>,
 }
@@ -163,16 +164,16 @@ impl Primary {
 
 impl State {
     fn elect<'a>(&self, survey: &'a Survey) -> Outcome<'a> {
-        // Treat a survey as incomplete if it began before the current server was chosen. Its
-        // answers are too old to prove that this server is gone.
+        // Treat a survey as incomplete if it began before the current primary was chosen. Such a
+        // survey is too old to prove that the current primary is gone.
         let is_complete = survey.is_complete() && survey.began >= self.changed;
         self.history.elect(&survey.sightings, is_complete)
     }
 }
 
 impl Target {
-    /// Opens a connection to the chosen server. Holds an election if that server doesn't accept the
-    /// connection promptly.
+    /// Opens a connection to the chosen server. If that server doesn't accept the connection
+    /// promptly, looks for the primary among all the addresses.
     pub(super) async fn connect_to_primary(self: &Arc<Self>, config: Config) -> Result<Connection> {
         let mut survey = Survey::new(self, config);
 
@@ -264,8 +265,8 @@ impl Target {
         (connection, conflict)
     }
 
-    /// Starts a check if one is due. If the previous check is too old to rely on, also waits for
-    /// the new check. Every request calls this method before it takes a connection.
+    /// Starts a check for a new primary if one is due. If the previous check is too old to rely on,
+    /// also waits for the new check. Every request calls this method before it takes a connection.
     pub(crate) async fn confirm_primary(self: &Arc<Self>) {
         if !self.primary.is_needed() {
             // Start running checks if the host name now resolves to several servers. A standby may

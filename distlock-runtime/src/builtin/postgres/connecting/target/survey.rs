@@ -273,8 +273,9 @@ impl Survey {
     }
 
     fn not_dialed(&mut self, endpoint: &Endpoint, error: Option<io::Error>) {
-        // An IPv6 address with no route doesn't make the survey incomplete. A machine without IPv6
-        // can never use such an address, so it isn't missing a server that it could connect to.
+        // Don't treat the survey as incomplete just because there is no route to an IPv6 address. A
+        // machine without IPv6 can never use such an address, so the survey hasn't missed any
+        // server that we could connect to.
         let has_no_route = |error: &io::Error| {
             matches!(
                 error.kind(),
