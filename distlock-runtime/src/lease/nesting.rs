@@ -101,7 +101,7 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a fencing token that was issued for the keys of all the leases that this one depends on.
+    /// Sets a fencing token that was issued for the keys of every lease that this one depends on.
     /// The outer calls receive the token too, because their later writes would otherwise be
     /// rejected as stale.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
