@@ -77,9 +77,9 @@ struct Client {
     link: Link<MemberConnection>,
     /// The runtime of the store's thread.
     runtime: Handle,
-    /// The newest lease of each class.
+    /// The newest etcd lease of each `Class`, cached so that later keys can share it.
     leases: Mutex<HashMap<Class, SharedLease>>,
-    /// The ids of the recent leases that this process revokes once they are empty.
+    /// The IDs of this process's recent leases that it will revoke once their keys are gone.
     own_leases: Mutex<HashSet<i64>>,
     /// When a batched transaction last ended without a reply.
     last_unanswered: Mutex<Time>,

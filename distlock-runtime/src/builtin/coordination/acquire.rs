@@ -22,8 +22,8 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let mut acquired = self.acquire_or_undo(locks).await;
 
-        // The connection may have died while it was idle. If the first request left a node behind,
-        // the second request recognizes that node by our token.
+        // Retry once, because the connection may have died while it was idle. If the failed request
+        // created a node, the retry recognizes that node by our token.
         if acquired.as_ref().is_err_and(StoreError::is_interrupted) {
             let again = |&lock| Lock {
                 asked_before: true,
@@ -85,9 +85,9 @@ impl<S: Service> CoordinatedStore<S> {
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
-                // Undo the grant. If a node remained, `acquire_all` would report this permanent
-                // error as transient, and the node would block other callers while the call
-                // retries.
+                // The fencing token couldn't be issued, so release the granted keys below. If a
+                // node remained, `acquire_all` would report this permanent error as transient, and
+                // the node would block other callers while the call retries.
                 Err(error) if !error.is_transient() => Err(error),
                 answer => return answer,
             },
@@ -117,8 +117,8 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Builds the grant, with a fencing token if the lock requests one. Tokens increase across all
-    /// keys, so one key's token is valid for the whole call.
+    /// Builds the grant, with a fencing token if the lock requests one. All keys share one
+    /// increasing sequence of fencing tokens, so a call with several keys needs only one token.
     pub(super) async fn granted(
         &self,
         lock: Option<&Lock<'_>>,

@@ -48,8 +48,8 @@ pub(super) const MAX_ROUNDS: usize = 12;
 pub(super) enum OnRefusal {
     /// No node.
     Leave,
-    /// A [reservation](Entry::reserves), but only if the lock is shared by callers in another mode.
-    /// A reservation is never renewed, and remains even if its call is dropped.
+    /// A [reservation](Entry::reserves), but only if the lock is held in a shared mode that differs
+    /// from the caller's. A reservation is never renewed, and remains even if its call is dropped.
     Reserve(Entry),
     /// A waiter's node, which later attempts keep alive.
     Wait(Entry),
@@ -63,8 +63,8 @@ type Decision = (Acquired, Duration);
 /// The outcome of one round of an attempt.
 enum Step {
     End(Decision),
-    /// Start over with this view. `is_fresh` is set if the caller has just created its node as a
-    /// holder, so that a grant needs no second write.
+    /// Start another round with this view. `is_fresh` is set if the caller has just created a
+    /// holder's node. In that case, the lock can be granted without writing the node again.
     Again {
         view: View,
         is_fresh: bool,
@@ -97,9 +97,10 @@ impl<S: Service> CoordinatedStore<S> {
         decision
     }
 
-    /// Fetches the first view, and runs rounds until one reaches a decision. `is_new` enables the
-    /// fast path, and is set if the caller has no node, has no unanswered request that may have
-    /// created a node, and isn't a waiter.
+    /// Fetches the key's state, and calls `step` until it reaches a decision.
+    ///
+    /// If `is_new` is set, this first tries the fast path, `Service::create_first`. A caller is new
+    /// if it isn't a waiter, has no node, and has no unanswered request that may have created one.
     async fn decide(
         &self,
         lock: &Lock<'_>,
@@ -218,8 +219,11 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Finds an admitted reservation that another caller of this store made for the same kind of
-    /// mode. The caller adopts that node, and so moves ahead of the waiters behind the reservation.
+    /// Finds a reservation that the caller can adopt as its own node, which moves the caller ahead
+    /// of any waiters behind that reservation.
+    ///
+    /// The reservation must be admitted, and must have been made by another caller of this store
+    /// for the same kind of mode.
     fn usable_reservation<'a>(
         &self,
         lock: &Lock<'_>,
@@ -230,8 +234,8 @@ impl<S: Service> CoordinatedStore<S> {
             node.entry.reserves()
                 && node.entry.mode.is_like(lock.mode)
                 && rules::admitted(modes.chain([lock.mode])) > *position
-                // The registry tracks only this store's nodes, so a match means that the node is
-                // ours.
+                // Check that this store made the reservation. The registry contains only this
+                // store's callers.
                 && self.registry.get(&Lock { token: &node.entry.token, ..*lock }).is_some()
                 && !self.service.is_orphaned(node)
         })
@@ -351,8 +355,8 @@ impl<S: Service> CoordinatedStore<S> {
             .begin_create(lock, |used| self.service.charge(lock.key, used))?;
         let answer = request.await;
 
-        // Restore the previous value instead of clearing it, because an earlier request may still
-        // be unanswered.
+        // Once the reply has arrived, restore `unanswered_since` to its previous value. Don't clear
+        // it, because an earlier request may still be unanswered.
         if !answer.as_ref().is_err_and(StoreError::is_unanswered) {
             self.registry
                 .change(lock, |caller| caller.unanswered_since = earlier);

@@ -22,7 +22,7 @@ pub(crate) struct Entry {
     pub(crate) ttl: Duration,
     /// When the lock was acquired, in milliseconds since 1970, or 0. Only for display.
     pub(crate) since: u64,
-    /// When the node was last written, in the same form.
+    /// When the node was last written, in milliseconds since 1970, or 0.
     pub(crate) written: u64,
     pub(crate) is_revoked: bool,
 }
@@ -59,8 +59,8 @@ impl Entry {
         }
     }
 
-    /// Returns the entry that this entry's caller writes to acquire or renew the lock. A renewal
-    /// preserves the time of acquisition and any revocation.
+    /// Returns the entry that replaces `self` when its caller acquires or renews the lock. A
+    /// renewal preserves the time of acquisition and any revocation.
     pub(super) fn renewed(&self, lock: &Lock<'_>) -> Entry {
         let holding = Entry::holding(lock);
         if self.waits() {

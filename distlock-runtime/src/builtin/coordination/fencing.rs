@@ -36,8 +36,8 @@ const STEP: i128 = FencingToken::STEP as i128;
 
 const MAX_TOKEN: i128 = FencingToken::MAX.get() as i128;
 
-/// The smallest revision that is assumed to be a timestamp, because no store performs this many
-/// writes. A timestamp may grow too fast for `STEP * revision`.
+/// Revisions of this size or larger are assumed to be timestamps, because no store performs this
+/// many writes. A timestamp can grow too fast to be used in `STEP * revision`.
 const LARGE_REVISION: i64 = 1 << 40;
 
 /// The stored state from which tokens are made.
@@ -126,9 +126,9 @@ impl<S: Service> CoordinatedStore<S> {
             }
 
             if new.last.is_some() && turn.is_none() {
-                // Every token requires a write to the counter, so after losing a race, this store's
-                // callers take turns. Continue after the timeout, because the mutex's holder may be
-                // stalled.
+                // We lost a race for the counter, which must be written for every token. Lock the
+                // mutex so that this store's callers take turns instead of racing again. If that
+                // times out, continue without the mutex, because its holder may be stalled.
                 turn = timeout(lock.timeout, self.counter.lock()).await.ok();
             }
         }

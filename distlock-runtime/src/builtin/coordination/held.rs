@@ -20,8 +20,8 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::store::{Acquired, Lock, LockMode, Released, Renewed, StoreError};
 
-/// How long the background task ignores a caller while that caller's release searches for its
-/// nodes.
+/// How long a release can search for a caller's nodes before the background task is allowed to
+/// start its own cleanup of that caller.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// What a rewrite does with a node that an operator has revoked.
@@ -49,8 +49,9 @@ impl<S: Service> CoordinatedStore<S> {
             return Err(StoreError::revoked());
         }
 
-        // Even if the node is gone, the renewal succeeds as long as its result is saved, either by
-        // an earlier request whose reply was lost or now as a late result.
+        // A renewal that carries a result succeeds if that result gets saved, even if the node is
+        // gone. An earlier request whose reply was lost may have saved the result already.
+        // Otherwise, `save_late` may still be able to save it.
         let is_extended = renewed.is_some()
             || self.is_saved(lock).await?
             || is_late && boxed(self.save_late(lock)).await?;
@@ -135,12 +136,12 @@ impl<S: Service> CoordinatedStore<S> {
             (Some(node), None) if self.remove_own(lock, node, &caller).await? => {
                 (self.holds_by(node, &caller), true)
             }
-            // The cached version is outdated.
+            // The removal failed because the cached node is outdated, so search by token instead.
             (Some(_), None) => (boxed(self.remove_all(lock, &caller)).await?, true),
         };
 
-        // If a request can still create a node, the caller stays registered for up to one ttl. The
-        // background task then looks for that node.
+        // If an unanswered request could still create a node, keep the caller in the registry for
+        // up to one ttl. After that, the background task looks for the node and removes it.
         self.registry.remove_if(lock, |caller| {
             caller.clear_node();
             caller.keep_until = caller.keep_until.min(Time::after(lock.ttl));
@@ -153,9 +154,11 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Removes the nodes of a caller that has unanswered requests to create a node. The first of
-    /// those requests was sent at `since`. Returns whether the caller held the lock, and whether
-    /// the release is settled.
+    /// Removes a caller's nodes when some of its requests to create a node have had no reply.
+    /// `since` is when the first of those requests was sent.
+    ///
+    /// Returns whether the caller held the lock, and whether the release is settled, meaning that
+    /// no delayed request can still create a node.
     async fn remove_unanswered(
         &self,
         lock: &Lock<'_>,
@@ -168,8 +171,9 @@ impl<S: Service> CoordinatedStore<S> {
             caller.keep_until = caller.keep_until.max(Time::after(MAX_SEARCH_TIME));
         });
 
-        // A search that overtakes the creation finds nothing and must be repeated, so wait for the
-        // creation first. Don't wait if a node is already known, because it blocks other callers.
+        // Wait for the unanswered requests before searching. A search that overtook them would find
+        // nothing and have to be repeated. Skip the wait if we already know of a node, because that
+        // node blocks other callers until we remove it.
         let timeout = if caller.node.is_some() {
             Duration::ZERO
         } else {

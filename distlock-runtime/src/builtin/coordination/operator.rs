@@ -142,7 +142,7 @@ fn status(key: &str, view: &View, result: Option<SavedResult>) -> LockStatus {
     status
 }
 
-/// Returns each node of a view, with whether it holds the lock.
+/// Returns each node of a view, paired with `true` if the node holds the lock.
 fn holding(view: &View) -> impl Iterator<Item = (&Node, bool)> {
     let admitted = rules::admitted(view.nodes.iter().map(|node| node.entry.mode));
     view.nodes

@@ -32,7 +32,8 @@ pub(super) struct Registry(Mutex<Callers>);
 struct Callers {
     /// The callers by key and token.
     callers: HashMap<(String, String), CallerState>,
-    /// The sum of the callers' charges. See [`Service::charge`](super::Service::charge).
+    /// How much of the session's size budget all callers' nodes use together. See
+    /// [`Service::charge`](super::Service::charge).
     used: usize,
 }
 
@@ -41,14 +42,14 @@ struct Callers {
 pub(super) struct CallerState {
     /// The caller's node, as it was last seen.
     pub(super) node: Option<Node>,
-    /// Whether the caller was told that it holds the lock through that node.
+    /// Whether the caller was granted the lock with its current `node`.
     pub(super) is_granted: bool,
     /// When the earliest unanswered request that may have created a node was sent.
     pub(super) unanswered_since: Option<Time>,
     /// When the last write of `node` was confirmed.
     pub(super) written: Time,
-    /// The caller doesn't expire before this time, even if the node's ttl has passed. This covers
-    /// writes in flight, and a result that is still unsaved.
+    /// The earliest time at which the caller can expire, even if its node's ttl has passed. This
+    /// protects the node from cleanup while a write is in flight or a result is still unsaved.
     pub(super) keep_until: Time,
     /// How many requests this caller has sent to create a node.
     creations: usize,
@@ -133,8 +134,8 @@ impl CallerState {
         }
     }
 
-    /// Records that the nodes of this expired caller were removed. If an attempt keeps the caller
-    /// registered, it expires again after one ttl.
+    /// Records that the nodes of this expired caller were removed. If the caller stays in the
+    /// registry because an attempt is still running, the caller expires again after one ttl.
     pub(super) fn cleaned(&mut self, now: Time) {
         self.keep_until = now.saturating_add(self.ttl);
     }
@@ -187,8 +188,8 @@ impl Registry {
     /// Marks a request that creates a node as unanswered, before it is sent. Returns the previous
     /// `unanswered_since`, which the caller restores when the reply arrives.
     ///
-    /// `charge` receives the amount of the session's budget that is in use, and returns the cost of
-    /// the node. Each caller is charged only once.
+    /// `charge` computes how much of the session's size budget the node needs, given the amount
+    /// already in use (see `Service::charge`). Each caller is charged only once.
     pub(super) fn begin_create(
         &self,
         lock: &Lock<'_>,

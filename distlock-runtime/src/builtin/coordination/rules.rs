@@ -86,8 +86,9 @@ pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }
 
-/// Returns `true` if the lock is held by readers or permit holders in another mode. Such holders
-/// can overlap indefinitely, so a caller that retries needs a reservation.
+/// Returns `true` if the lock is held in a shared mode (readers or permits) of a different kind
+/// than `mode`. Such holders can overlap indefinitely, so a caller that retries could starve
+/// without a reservation.
 pub(super) fn is_shared_by_others(ahead: &[(&Entry, Duration)], mode: LockMode) -> bool {
     ahead.iter().any(|(entry, _)| {
         entry.state == EntryState::Holds && entry.mode.is_shared() && !entry.mode.is_like(mode)

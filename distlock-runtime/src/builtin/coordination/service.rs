@@ -17,9 +17,10 @@ pub(crate) type Page<T> = (Vec<T>, Option<String>);
 
 /// A client of a coordination service.
 ///
-/// Each method gives up after its `timeout` argument, or after its lock's timeout. A read may be
-/// stale, although it sees every write that was confirmed before this client's last write. For that
-/// reason, a lock is never granted on the basis of a read alone.
+/// Each method gives up after its `timeout` argument, or after its lock's timeout.
+///
+/// A read can be stale, so a lock is never granted on the basis of a read alone. However, a read
+/// does see every write that was confirmed before this client's last write.
 pub(crate) trait Service: Send + Sync + 'static {
     /// Whether a key can have several nodes, so that waiters can queue.
     const HAS_QUEUE: bool;
@@ -47,8 +48,10 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Checks that the service accepts writes, without changing anything.
     fn ping(&self, lock: &Lock<'_>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Replaces the connection if it has been silent for `time`, which is how long a renewal, or a
-    /// ping on behalf of a renewal, waited for its reply.
+    /// Replaces the connection if it has been silent for `time`.
+    ///
+    /// The store calls this when a renewal, or a ping on behalf of a renewal, receives no reply.
+    /// `time` is that request's timeout.
     fn retire_if_silent_for(&self, time: Duration);
 
     /// Reads the nodes of a key, and the result if the lock is idempotent.
@@ -160,8 +163,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         async { false }
     }
 
-    /// Returns `true` if no request sent after `since` can still take effect. The caller must
-    /// already have received the reply to a later read.
+    /// Returns `true` if no request sent after `since` can still take effect. Call this only after
+    /// receiving the reply to a read that was sent after those requests.
     fn is_settled(&self, since: Time) -> bool;
 
     /// Returns `true` if one of our nodes belongs to a session that has ended.
@@ -169,8 +172,9 @@ pub(crate) trait Service: Send + Sync + 'static {
         false
     }
 
-    /// Returns how much of the session's budget a new node for `key` would use. `used` is the
-    /// amount that our other nodes already use.
+    /// Returns how much of the session's size budget a new node for `key` would use. `used` is the
+    /// amount that our other nodes already use. On ZooKeeper, this budget limits the total length
+    /// of a session's paths.
     ///
     /// # Errors
     ///
@@ -278,8 +282,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if writing `entry` only extends a held lock: the write saves no result, and
-    /// neither entry is a waiter's.
+    /// Returns `true` if writing `entry` to this node only extends a held lock. That requires that
+    /// `lock` has no result to save, and that neither the old nor the new entry is a waiter's.
     pub(crate) fn is_renewed_by(&self, lock: &Lock<'_>, entry: &Entry) -> bool {
         lock.save.is_none() && !self.entry.waits() && !entry.waits()
     }

@@ -76,7 +76,8 @@ impl<S: Service> CoordinatedStore<S> {
                     .is_some_and(|node| self.service.is_orphaned(node))
             };
             for lock in self.registry.select(self.timeout, is_lost) {
-                // Check again: since `select`, a new attempt may have been granted another node.
+                // Check `is_lost` again, because the caller may have reacquired the lock with a new
+                // node since `select` returned.
                 self.registry
                     .change(&lock.get(), |caller| caller.is_granted &= !is_lost(caller));
                 lost(lock.get().token);
@@ -99,7 +100,8 @@ impl<S: Service> CoordinatedStore<S> {
         fastrand::shuffle(&mut expired);
 
         let mut is_clean = true;
-        // Clean one caller first, so that an outage costs one request and not a whole chunk.
+        // Start with a single caller, so that during an outage we stop after one failed request
+        // instead of sending many concurrently.
         let (first, rest) = expired.split_at(expired.len().min(1));
         for chunk in [first].into_iter().chain(rest.chunks(S::MAX_IN_FLIGHT / 4)) {
             for removed in join_all(chunk.iter().map(|lock| self.remove_expired(lock.get()))).await

@@ -22,13 +22,13 @@ use crate::builtin::wait::ask_until_granted;
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::store::{Acquired, Lock, OnWaitEvent, Refusal};
 
-/// The minimum ttl of a waiter's node. A crashed waiter doesn't block the queue for this long,
-/// because the waiters behind it evict it when it misses its turn.
+/// The minimum ttl of a waiter's node. A crashed waiter doesn't block the queue for the whole ttl,
+/// because the waiters behind it evict its node when it misses its turn.
 const MIN_TTL_SECS: u64 = 21;
 
-/// A waiter's ttl in seconds is the store's number of waiters divided by this constant. Each waiter
-/// writes about three times per ttl, so all waiters together perform at most about
-/// `3 * WAITERS_PER_SECOND` writes per second.
+/// Scales a waiter's ttl with the load: the ttl in seconds is the store's number of waiters divided
+/// by this constant. Each waiter writes about three times per ttl, so all waiters together perform
+/// at most about `3 * WAITERS_PER_SECOND` writes per second.
 const WAITERS_PER_SECOND: u64 = 150;
 
 /// How long a process waits before it requests a lock that it has just released, if the service has
@@ -83,7 +83,8 @@ impl<S: Service> CoordinatedStore<S> {
         select(pin!(asking), pin!(watching)).await.factor_first().0
     }
 
-    /// Makes one attempt as a waiter. For a refusal, the duration says when to read again.
+    /// Makes one attempt as a waiter. Returns the outcome and, for a refusal, how long to wait
+    /// before reading the key again.
     async fn ask_in_queue(&self, lock: &Lock<'_>) -> Result<(Acquired, Duration)> {
         let ttl =
             Duration::from_secs((self.waiters.get() as u64 / WAITERS_PER_SECOND).max(MIN_TTL_SECS));

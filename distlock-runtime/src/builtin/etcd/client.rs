@@ -83,7 +83,8 @@ impl Client {
             let mut answer = member.within(time, member.call(path, body.clone())).await?;
 
             if answer.as_ref().is_err_and(Failure::needs_login) {
-                // etcd has rejected the request, so nothing is applied if the login fails.
+                // Log in again and retry. If the login fails, report that nothing was applied,
+                // because etcd rejected the original request.
                 let logged_in = member.within(time, member.log_in(&self.target)).await;
                 logged_in
                     .and_then(|logged_in| logged_in)

@@ -57,8 +57,9 @@ fn version(Status { version }: Status) -> Finding {
     Finding::of_version("etcd", &version, "3.4.20")
 }
 
-/// Checks for alarms, and that the history gets compacted. etcd doesn't report its flags, so this
-/// tries to read the first revision, which fails after a compaction.
+/// Checks that etcd has no alarms and compacts its history. etcd doesn't report its command-line
+/// flags, so we detect compaction by reading the first revision. That read fails once the history
+/// has been compacted.
 async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
     let fix = "run etcd with `--auto-compaction-retention=1h`";
 

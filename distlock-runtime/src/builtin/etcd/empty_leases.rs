@@ -48,8 +48,9 @@ const CONCURRENCY: usize = 8;
 /// The maximum number of keys that one request lists.
 const MAX_PAGE_LEN: i64 = 1_000;
 
-/// The minimum age at which another process's lease is revoked. A younger lease may be about to
-/// receive its first key, and its process retries with a new lease only once.
+/// The minimum age at which we revoke another process's lease. A younger lease may be about to
+/// receive its first key. Revoking it would make that write fail, and the other process retries
+/// with a new lease only once.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// How long a process waits before each attempt to revoke its own lease. A lease that survives all

@@ -93,12 +93,13 @@ impl Layout {
         self.own("tokens")
     }
 
-    /// Returns the key whose lease measures the current hour. See `leases`.
+    /// Returns the key that acts as a one-hour timer by expiring with its lease. See `leases`.
     pub(super) fn timer(&self) -> Range {
         self.own("hour")
     }
 
-    /// Returns the key that is written once per hour. Its version is the number of the hour.
+    /// Returns the key that counts hours. It is written once per hour, so its version is the number
+    /// of the current hour.
     pub(super) fn hours(&self) -> Range {
         self.own("hours")
     }
@@ -108,19 +109,21 @@ impl Layout {
         self.own("leases/").key
     }
 
-    /// Returns the key that lists the lease `id` for revocation in the hour `end`.
+    /// Returns the key that schedules the lease `id` for revocation when the hour counter reaches
+    /// `end`. See `leases`.
     pub(super) fn long_lease(&self, end: i64, id: i64) -> String {
         self.own(&format!("leases/{end:010}.{id:x}")).key
     }
 
-    /// Returns the range of the listed leases that are due in `hour` or earlier.
+    /// Returns the range of the `long_lease` keys whose leases are due for revocation in `hour` or
+    /// earlier.
     pub(super) fn long_leases_until(&self, hour: i64) -> Range {
         let end = self.own(&format!("leases/{:010}", hour + 1));
         Range::between(self.leases_folder(), end.key)
     }
 
-    /// Returns the key that exists while keys may be attached to the revocable lease `id`. See
-    /// `empty_leases`.
+    /// Returns the key that marks the revocable lease `id` as open, which allows new keys to be
+    /// attached to the lease. See `empty_leases`.
     pub(super) fn open_lease(&self, id: i64) -> Range {
         self.own(&format!("leases/revocable/{id:x}.open"))
     }

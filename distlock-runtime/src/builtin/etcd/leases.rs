@@ -27,7 +27,7 @@
 //!
 //! A counted hour can be longer than a real one but never shorter, so no lease is revoked early.
 //!
-//! A long lease for marks or job state is revoked once it is empty (see `empty_leases.rs`).
+//! A long lease for marks or job state is revoked once those keys are gone (see `empty_leases.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,17 +53,21 @@ const MAX_KEYS: u32 = 1_000;
 /// on the lease during each put.
 const MAX_CHECKED_KEYS: u32 = 50;
 
-/// The age at which a pending grant stops being shared, because its connection may be dead.
+/// How long new callers can join a lease request that is still waiting for its reply. After that,
+/// they send a new request, because the first one's connection may be dead.
 const SLOW_GRANT: Duration = Duration::from_secs(2);
 
-/// The longest time for which an exact lease is shared. See [`seconds`].
+/// The longest time during which new keys are attached to a `LeaseFit::Exact` lease. See
+/// [`seconds`].
 const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
 
-/// An empty lease of up to this many seconds is left to expire instead of being revoked.
+/// The length of the longest lease that is left to expire, rather than revoked, once its keys are
+/// gone.
 const MAX_UNREVOKED_SECS: i64 = 300;
 
-/// The value stored in a lease's listing. It must not be empty, because some earlier versions of
-/// distlock would then revoke the lease without closing it first.
+/// The value of the key that schedules a lease for revocation (its *listing*). The value must not
+/// be empty, because some earlier versions of distlock would then revoke the lease without first
+/// closing it to new keys.
 pub(super) const LISTED: &str = "2";
 
 /// How closely a lease fits the ttl of its keys.
@@ -71,9 +75,11 @@ pub(super) const LISTED: &str = "2";
 pub(super) enum LeaseFit {
     /// The lease may exceed a long ttl by 1%, so that many keys can share the lease.
     Loose,
-    /// The lease is shared for at most [`MAX_EXACT_SHARING`], however long the ttl is, so that a
-    /// mark's age can be derived from the lease's remaining time. A long exact lease is revoked
-    /// once it is empty.
+    /// The lease stays close to the ttl, so that a mark's age can be derived from the lease's
+    /// remaining time. However long the ttl is, new keys are attached to the lease for at most
+    /// [`MAX_EXACT_SHARING`].
+    ///
+    /// If the lease is longer than `MAX_UNREVOKED_SECS`, it is revoked once its keys are gone.
     Exact,
 }
 
@@ -83,7 +89,7 @@ pub(super) struct Class {
     /// The length of the lease.
     seconds: i64,
     is_listed: bool,
-    /// Whether the lease is revoked once it is empty.
+    /// Whether the lease is revoked once its keys are gone.
     pub(super) is_revocable: bool,
 }
 
@@ -98,7 +104,7 @@ pub(super) struct Lease {
 #[derive(Clone, Copy)]
 pub(super) enum Terms {
     None,
-    /// The transaction lists the lease for revocation in this hour.
+    /// The transaction writes the key that schedules the lease for revocation in `last_hour`.
     Listed {
         last_hour: i64,
     },
@@ -122,7 +128,7 @@ pub(super) struct SharedLease {
 #[derive(Clone)]
 pub(super) struct LeaseGrant(watch::Receiver<Option<Result<Lease>>>);
 
-/// One reading of the hour count in etcd.
+/// A snapshot of the hour counter that the store maintains in etcd to find overdue leases.
 pub(super) struct Hour {
     number: i64,
     /// The revision of the key `%hour`, or 0 if that key has expired.
@@ -144,8 +150,9 @@ impl Client {
         let class = Class {
             seconds: lease,
             is_listed: self.layout.is_result(name) || lease > HOUR,
-            // Exact leases are shared only briefly, and a mark is usually deleted long before its
-            // ttl. Without a revocation, empty leases would pile up in etcd.
+            // `LeaseFit::Exact` creates many leases, because each is shared only briefly. Their
+            // marks are usually deleted long before the ttl, so unused leases would pile up in etcd
+            // unless we revoked them.
             is_revocable: fit == LeaseFit::Exact && lease > MAX_UNREVOKED_SECS,
         };
 
@@ -181,7 +188,8 @@ impl Client {
 
         // Forget the classes whose newest lease has expired.
         latest.retain(|class, shared| now.saturating_since(shared.asked) < length(class.seconds));
-        // The key count includes the lease's listing and state key, which are also attached to it.
+        // Count the caller's key, plus the bookkeeping keys under `%leases/` that are attached to
+        // the same lease.
         latest.insert(
             class,
             SharedLease {
@@ -228,8 +236,11 @@ impl Client {
         LeaseGrant(receiver)
     }
 
-    /// Returns the terms of a new lease that must be listed. A revocable lease is listed and opened
-    /// immediately.
+    /// Computes the hour in which a new lease becomes overdue, and returns the `Terms` for using
+    /// the lease.
+    ///
+    /// For a revocable lease, this also writes the keys that schedule its revocation and mark it as
+    /// open to new keys.
     async fn list(&self, id: i64, class: Class, now: &Hour, time: Duration) -> Result<Terms> {
         // Add one hour because the division rounds down, and another because the current hour may
         // be almost over.
@@ -270,10 +281,11 @@ impl Client {
         })
     }
 
-    /// Starts the next hour if the current one is over, and revokes the overdue leases.
+    /// Advances the hour counter in etcd if the current hour is over, and revokes overdue leases.
     ///
-    /// Restarts extend the lease of `%hour` too, so an hour is also considered over once this
-    /// process has seen it unchanged for an hour. `seen` carries that observation between calls.
+    /// An hour normally ends when the `%hour` key expires, but each restart of etcd extends that
+    /// key's lease. An hour therefore also ends once this process has seen the key unchanged for an
+    /// hour. `seen` carries that observation between calls.
     pub(super) async fn revoke_overdue(
         &self,
         seen: &mut Option<Hour>,

@@ -43,7 +43,7 @@ pub(super) struct Range {
     pub(super) key: String,
     #[prost(string, tag = "2")]
     pub(super) end: String,
-    /// Only for reads, like the next two fields.
+    /// `limit`, `revision` and `keys_only` apply only to reads.
     #[prost(int64, tag = "3")]
     pub(super) limit: i64,
     #[prost(int64, tag = "4")]
@@ -337,7 +337,8 @@ impl Txn {
 }
 
 impl TimeToLive {
-    /// Returns a lower bound on the time since the grant. An election resets this time.
+    /// Returns a lower bound on the time since the lease was granted. A leader election resets this
+    /// age.
     pub(super) fn age(&self) -> Duration {
         // etcd rounds the remaining time down.
         let seconds = self.granted.saturating_sub(self.seconds).saturating_sub(1);

@@ -14,17 +14,17 @@ use crate::builtin::Result;
 use crate::store::Lock;
 
 impl Etcd {
-    /// Returns `true` if `lock` may save a result and the permission to do so hasn't been confirmed
-    /// yet. An operator's lookup has no ttl and saves nothing.
+    /// Returns `true` if this call might save a result, and we haven't yet confirmed that the etcd
+    /// user is allowed to. A lock with a zero ttl is an operator's lookup, which saves nothing.
     pub(super) fn must_check_rights(&self, lock: &Lock<'_>) -> bool {
         lock.idempotent && !lock.ttl.is_zero() && !self.may_save.load(Relaxed)
     }
 
-    /// Fails if the user may not save the result of `lock`.
+    /// Fails if the etcd user doesn't have permission to save the result of `lock`.
     pub(super) async fn check_rights(&self, lock: &Lock<'_>) -> Result<()> {
         let layout = &self.layout;
-        // Saving a result also reads the hour and lists the lease for revocation (see `leases`), so
-        // check those permissions too.
+        // Saving a result also reads `%hour` and `%hours`, and writes a key under `%leases/` (see
+        // `leases`), so check the permissions for those keys too.
         let save = |key| {
             vec![
                 Op::put(layout.result(key).key, String::new(), 0),

@@ -44,8 +44,8 @@ use crate::store::{Cause, StoreError};
 /// the other waits for the disks.
 const MAX_IN_FLIGHT: usize = 2;
 
-/// Once this much time has passed since the last send, the next transaction may exceed
-/// [`MAX_IN_FLIGHT`].
+/// The delay after the last send before another transaction can start, if [`MAX_IN_FLIGHT`]
+/// transactions are already in flight.
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The shortest timeout of a transaction, however short the lock manager's command timeout is.
@@ -54,9 +54,11 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// One caller's part of a transaction.
 pub(super) struct TxnPart {
     operations: Vec<Op>,
-    /// The leases that these operations use. Their `Terms` are added once to the whole transaction
-    /// rather than to each part, because callers share leases and a transaction may write a key
-    /// only once.
+    /// The leases that these operations use.
+    ///
+    /// Using a lease can require an extra put or comparison (see `Terms`). Those are added once per
+    /// transaction rather than once per part, because callers share leases and etcd doesn't allow a
+    /// transaction to write the same key twice.
     leases: Vec<Lease>,
     timeout: Duration,
     answer: oneshot::Sender<Result<TxnAnswer>>,
@@ -290,8 +292,8 @@ impl Client {
         let _ = request.answer.send(answer);
     }
 
-    /// Sends the operations of `batch` as one transaction, together with the listings and
-    /// comparisons that their leases require.
+    /// Sends the operations of `batch` as one transaction, together with the extra puts and
+    /// comparisons that their leases require (see `Terms`).
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
         // Use the longest timeout, even though a caller may give up sooner. If a transaction times
         // out, every caller that is left without a reply has to repeat its release.

@@ -79,9 +79,10 @@ impl Etcd {
         })
     }
 
-    /// Reads a result in its own transaction. The result's length is unknown, so the read reserves
-    /// one HTTP/2 stream window of the download limit, which is the most that flow control allows
-    /// in flight.
+    /// Reads a result in its own transaction, within the limit on bytes being downloaded at once.
+    ///
+    /// The result's length is unknown, so the read is counted as one HTTP/2 stream window. That is
+    /// the most that flow control lets the server have in flight for one reply.
     async fn download(&self, lock: &Lock<'_>) -> Result<Option<KeyValue>> {
         let read = self.client.get(self.layout.result(lock.key), lock.timeout);
         Ok(self
@@ -205,7 +206,8 @@ impl Service for Etcd {
     }
 
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<(bool, View)> {
-        // Pick a random slot, from a range that is large enough to make a collision unlikely.
+        // Name the node with a random number, from a range large enough to make collisions
+        // unlikely.
         let name = self
             .layout
             .node(lock.key, fastrand::usize(..64 + 4 * seen.nodes.len()));
@@ -328,8 +330,9 @@ impl Service for Etcd {
         };
         let txn = Op::when(vec![is_free, is_expected], writes, self.reads(lock));
 
-        // This may write a mark, whose age the callers compute from its remaining time. A loose
-        // lease would make the mark look younger than it is.
+        // Use `LeaseFit::Exact`, because the value may be a mark. Callers compute a mark's age from
+        // its lease's remaining time, so a longer lease would make the mark look younger than it
+        // is.
         let answer = self
             .send_with(
                 Scope::key(lock.key),
@@ -459,9 +462,11 @@ impl Service for Etcd {
         self.client.watch(&watches, wakeup).await;
     }
 
-    /// Returns `true` unless a transaction has ended without a reply after `since`. No other
-    /// creation can still be applied, because a read waits for any creation in flight for its key,
-    /// and a queued creation is dropped along with its caller.
+    /// Returns `true` unless a transaction has ended without a reply after `since`.
+    ///
+    /// Only such a transaction could still create a node. The caller has already read the key, and
+    /// that read waited for any request in flight that creates one of the key's nodes. A request
+    /// that is still queued is dropped along with its caller.
     fn is_settled(&self, since: Time) -> bool {
         *self.client.last_unanswered.lock() < since
     }

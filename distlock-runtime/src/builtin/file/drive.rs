@@ -16,7 +16,7 @@ const FIX: &str = "use a local NTFS drive; to share locks between machines, use 
 pub(super) fn refuse_network(folder: &Path) -> io::Result<()> {
     match is_on_network(folder) {
         Ok(true) => Err(io::Error::new(ErrorKind::Unsupported, ON_NETWORK)),
-        // `risk` reports a drive that can't be checked.
+        // Accept a drive that can't be checked. `risk` reports that case separately.
         Ok(false) | Err(_) => Ok(()),
     }
 }
@@ -62,7 +62,8 @@ fn is_on_network(folder: &Path) -> io::Result<bool> {
     // Also try the ancestors, because a user who can't open the folder may still be able to open a
     // parent on the same drive.
     for path in folder.ancestors().filter(|path| path.exists()) {
-        // This resolves a mapped drive or a link to the share behind it.
+        // If the path is a mapped drive or a link to a network share, `canonicalize` returns the
+        // share's own path.
         match path.canonicalize() {
             Ok(real) if is_share(&real) => return Ok(true),
             Ok(_) => break,

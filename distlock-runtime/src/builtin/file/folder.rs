@@ -236,8 +236,8 @@ impl Folder {
             is_guess: change.guessed_now.is_some(),
         };
 
-        // Run an expendable write on this thread. It only touches the page cache, which is faster
-        // than switching threads.
+        // If the file needs no sync, write it on this thread. Such a write only touches the page
+        // cache, which is faster than switching threads.
         if swap.kind == FileKind::Expendable
             && let Some(folder) = self.tree.subfolder(number, IfMissing::ReturnNone)?
         {
@@ -269,7 +269,8 @@ impl Folder {
     ) -> io::Result<Written> {
         let (name, old) = (&swap.name, swap.old.as_deref());
 
-        // Verify a guess first, so that a wrong guess doesn't create a file for nothing.
+        // If `old` was guessed rather than read, check it first. Otherwise, a wrong guess would
+        // make us write a temporary file for nothing.
         if swap.is_guess && swap.new.is_some() {
             let found = self.read(folder, name, MAX_HEAD_BYTES)?;
             if found.as_ref().map(|(bytes, _)| &bytes[..]) != old {
@@ -282,8 +283,9 @@ impl Folder {
             self.owes_test.store(false, Ordering::Relaxed);
         }
 
-        // After losing a race for this file, lock it before the slow write. Otherwise, a busy
-        // process could change the record during each of our tries.
+        // If our last swap of this file lost a race, take `flock` before the slow step of writing
+        // the temporary file. Otherwise, a busy process could change the record during every
+        // attempt.
         let contended = self.contended.get(usize::from(swap.number));
         let has_lost = contended.is_some_and(|last| *last.lock() == *name);
         let mut locked = None;

@@ -22,7 +22,7 @@ use crate::base::task;
 /// The number of file descriptors that are kept in reserve.
 const SPARE_DESCRIPTORS: usize = 8;
 
-/// The flags for everything below the root.
+/// The flags used to open any file or folder below the root.
 const OPEN_FLAGS: OFlags = OFlags::NOFOLLOW
     .union(OFlags::NONBLOCK)
     .union(OFlags::CLOEXEC);
@@ -49,7 +49,7 @@ pub(super) enum IfMissing {
 }
 
 impl Tree {
-    /// Makes the tree of a prefix. Doesn't touch the disk.
+    /// Creates a `Tree` for the records that are stored under `prefix`. Doesn't touch the disk.
     pub(super) fn new(root: PathBuf, prefix: &str) -> Tree {
         Tree {
             root,
@@ -127,7 +127,7 @@ impl Tree {
         let temporary = temporary_name();
         mkdirat(parent, &temporary, Mode::RWXU)?;
 
-        // The umask may remove even the owner's permissions.
+        // Restore the owner's permissions if the umask has removed them.
         if accessat(parent, &temporary, Access::READ_OK, AtFlags::empty()) == Err(Errno::ACCESS) {
             chmodat(parent, &temporary, Mode::RWXU, AtFlags::empty())?;
         }

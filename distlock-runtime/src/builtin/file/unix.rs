@@ -74,7 +74,8 @@ impl Backend for Files {
     /// switching threads would take longer.
     const MAY_BLOCK: bool = true;
 
-    /// The files are on this machine, so a second write costs no round trip.
+    /// A release also deletes the call's mark. The extra write needs no round trip, because the
+    /// files are on this machine.
     const DELETES_MARKS: bool = true;
 
     async fn connect(&self) -> Result<()> {

@@ -70,7 +70,8 @@ fn windows_path(location: &str) -> Result<String, LockError> {
     match path.as_bytes() {
         [drive, b':', b'/', ..] if drive.is_ascii_alphabetic() => Ok(path),
         _ if location.starts_with("//") => Err(invalid("url", ON_NETWORK)),
-        // There may be a quote or a variable before the drive letter, or in its place.
+        // The path doesn't start with a drive letter. Report a more specific error if the cause is
+        // a stray quote or an unexpanded variable.
         _ => paste::check_path(&path).and(Err(invalid(
             "url",
             "a `file://` URL requires an absolute path on a local drive, as in \

@@ -146,10 +146,12 @@ impl Backend for Files {
     /// The number of a subfolder.
     type Cursor = u8;
 
-    /// The store has the same threads as on Unix, although [`Disk`] runs all file operations here.
+    /// Gives the store the same threads as on Unix, even though on Windows all file operations run
+    /// on [`Disk`]'s threads.
     const MAY_BLOCK: bool = true;
 
-    /// The files are on this machine, so a second write costs no round trip.
+    /// A release also deletes the call's mark. The extra write needs no round trip, because the
+    /// files are on this machine.
     const DELETES_MARKS: bool = true;
 
     async fn connect(&self) -> Result<()> {
@@ -203,8 +205,9 @@ impl Backend for Files {
         let write = move |path: &Path| {
             let swap_to = |new| swap(path, old.as_deref(), new, change.is_durable);
             match swap_to(new.as_deref()) {
-                // Delete the record to free up space. Fencing tokens are based on the time, so they
-                // keep increasing without it.
+                // The disk is full and the record would store only a fencing token, so delete the
+                // record to free up space. Tokens are based on the time, so they keep increasing
+                // without the record.
                 Err(error) if is_full(&error) && change.is_only_token => swap_to(None),
                 written => written,
             }
@@ -344,8 +347,8 @@ fn try_all_steps(path: &Path) -> io::Result<()> {
                 new,
                 /* is_durable */ false,
             )? {
-                // No other writer knows this name, so another program has the file open.
-                // `patiently` repeats the step after this error.
+                // No other writer knows the test file's name, so a conflict must mean that another
+                // program has the file open. Return an error that makes `patiently` retry.
                 Written::Conflict => Err(io::Error::from_raw_os_error(ERROR_SHARING_VIOLATION)),
                 Written::Done => Ok(()),
                 Written::Unsynced(error) => Err(error),

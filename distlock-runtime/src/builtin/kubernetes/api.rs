@@ -67,12 +67,13 @@ pub(super) enum Rights {
     Unread,
     /// The server has listed all RBAC rules of our user.
     Rules(Vec<Value>),
-    /// The server didn't list a complete set of rules, but it allowed dry runs on a Lease that no
-    /// Role names.
+    /// Our permissions cover every Lease. The server didn't list a complete set of RBAC rules, but
+    /// it allowed dry runs on a test Lease that no Role mentions by name.
     All,
-    /// The server didn't list a complete set of rules, and also rejected the dry runs. The Role may
-    /// name individual Leases, so each Lease is tested before its first use. The set contains the
-    /// Leases that have passed.
+    /// Each Lease must be tested before its first use, and the set contains those that have passed.
+    ///
+    /// The server didn't list a complete set of RBAC rules, and rejected dry runs on a test Lease,
+    /// so the Role might cover only specific Leases.
     Tried(BTreeSet<String>),
 }
 
@@ -377,8 +378,9 @@ pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found
 
     let detail = |path| found.as_ref()?.text(path);
     match response.status().as_u16() {
-        // Report an error instead if the namespace is missing, or if the reply doesn't say which
-        // kind of object it refers to.
+        // These statuses normally mean that the Lease is missing, exists already or has changed.
+        // Treat them as errors if the namespace is missing, or if the reply doesn't say which kind
+        // of object it refers to.
         404 | 409 if detail("/details/kind").is_some_and(|kind| kind != "namespaces") => Ok(None),
         200..300 if found.is_some() => Ok(found),
         _ => Err(explain(

@@ -65,7 +65,7 @@ pub(super) fn created(key: &str, entry: &Entry) -> Value {
     json!({ "metadata": metadata, "spec": spec(entry, Some(0)) })
 }
 
-/// Returns a new Lease without a holder, for a result.
+/// Returns a new Lease that has no holder and is used only to store a result.
 pub(super) fn created_free(key: &str) -> Value {
     let annotations = json!({ "distlock/key": key });
     let metadata =
@@ -73,8 +73,8 @@ pub(super) fn created_free(key: &str) -> Value {
     json!({ "metadata": metadata, "spec": { "holderIdentity": "", "leaseDurationSeconds": 1 } })
 }
 
-/// Returns a patch that makes `entry` the holder, if the Lease is still at `version`. A new holder
-/// passes `transitions`, and a renewal passes `None`.
+/// Returns a patch that makes `entry` the holder, if the Lease is still at `version`. `transitions`
+/// is the new `leaseTransitions` count for an acquisition, or `None` for a renewal.
 pub(super) fn held(key: &str, entry: &Entry, version: &str, transitions: Option<u64>) -> Value {
     let metadata = json!({ "resourceVersion": version, "annotations": annotations(key, entry) });
     json!({ "metadata": metadata, "spec": spec(entry, transitions) })
@@ -118,7 +118,8 @@ fn annotations(key: &str, entry: &Entry) -> Value {
 
 fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
     let now = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
-    // Add a second, because client-go compares times to the second, and can miss a renewal.
+    // Add a second to the duration. client-go compares times in whole seconds, so it can miss a
+    // renewal and consider the Lease expired too early.
     let seconds = entry.ttl.as_millis().div_ceil(1_000) + 1;
     let mut spec = json!({
         "holderIdentity": identity(entry), "leaseDurationSeconds": seconds, "renewTime": now
@@ -128,7 +129,7 @@ fn spec(entry: &Entry, transitions: Option<u64>) -> Value {
         && let Value::Object(spec) = &mut spec
     {
         spec.insert("acquireTime".to_owned(), now.into());
-        // The field is a signed 32-bit number.
+        // Wrap the count around, because `leaseTransitions` is a signed 32-bit number.
         spec.insert(
             "leaseTransitions".to_owned(),
             (transitions % (1 << 31)).into(),

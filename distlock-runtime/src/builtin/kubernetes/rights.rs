@@ -17,11 +17,11 @@ use crate::store::{Cause, Finding, StoreError};
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews";
 
-/// The verbs that a holder needs on its Lease. A ping checks `create`.
+/// The RBAC verbs that a holder needs on its Lease. `create` is checked separately, by a ping.
 const VERBS: [&str; 3] = ["get", "patch", "delete"];
 
-/// The maximum number of names in [`Rights::Tried`]. This limit is reached only if the Role has
-/// since been extended to more Leases.
+/// The maximum number of names in [`Rights::Tried`]. The set only grows this large if the Role is
+/// extended to more Leases after we first checked our permissions.
 const MAX_TRIED: usize = 1_000;
 
 impl Kubernetes {

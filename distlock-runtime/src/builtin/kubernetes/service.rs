@@ -34,8 +34,10 @@ const TOKENS: &str = "distlock-tokens";
 /// The shortest interval at which expired Leases are deleted.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
-/// The number of Leases that sweeps may read per write by this store. Each sweep reads all Leases,
-/// because a list can't start at a random position.
+/// Keeps the cost of sweeping proportional to this store's writes. After a sweep, the store waits
+/// for one write per this many Leases read before it sweeps again.
+///
+/// Each sweep has to read all Leases, because a list can't start at a random position.
 const LEASES_PER_WRITE: usize = 4;
 
 /// The maximum number of writes that the store waits for before its next sweep.
@@ -48,7 +50,8 @@ const SWEEP_CONCURRENCY: usize = 4;
 /// interval.
 const POLL: Duration = Duration::from_secs(2);
 
-/// The number of polls after a forbidden watch, before the waiter tries to watch again.
+/// How many times a waiter polls after it was denied permission to watch, before it tries to watch
+/// again.
 const POLLS_WITHOUT_RIGHT: u32 = 300;
 
 impl Kubernetes {

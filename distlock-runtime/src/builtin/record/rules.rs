@@ -53,14 +53,14 @@ const RETRY_SLACK: Duration = Duration::from_millis(250);
 /// acquire the lock.
 const COOLDOWN: &str = "cooldown";
 
-/// The token of the queue entry whose `since` is the time of the last write.
+/// The token of a dummy queue entry that stores, in `since`, when the record was last written.
 const WRITTEN: &str = "written";
 
-/// Records are corrected only if the clock has moved back by more than this. A smaller difference
-/// may just be the error in an estimated time.
+/// A record's times are corrected only if the clock has moved back by more than this. A backend may
+/// estimate the current time, so a smaller difference could just be an inaccurate estimate.
 const MIN_CLOCK_STEP_MILLIS: u64 = 1_000;
 
-/// The current time, by the store's two clocks.
+/// The current time, according to both the store's expiry clock and the wall clock.
 #[derive(Clone, Copy)]
 pub(crate) struct Now {
     /// The clock by which leases and results expire.
@@ -150,7 +150,7 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
 fn grant(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> Acquired {
     let mut grant = Grant::default();
     for (record, lock) in records.iter_mut().zip(locks) {
-        // Remove the caller's queue entry, and use up a reservation for its mode.
+        // Remove the caller's queue entry, and any reservation that was made for its kind of mode.
         record.queue.retain(|entry| {
             entry.token != lock.token && !(entry.reserves() && entry.mode.is_like(lock.mode))
         });

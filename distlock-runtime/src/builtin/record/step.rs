@@ -158,9 +158,10 @@ impl<B: Backend> Steps<B> {
                 .await
             {
                 Ok(Applied::Done(output)) if has_written => return Ok(output),
-                // This usually means that the server closed an idle connection, so fall back to a
-                // read. Creating a record can simply be repeated (see the next arm). When changing
-                // an existing record, keep the error in case the read finds nothing left to write.
+                // A missing reply usually means that the server closed an idle connection, so fall
+                // back to reading the record. Our write may have been applied, so keep the error in
+                // case the read shows that there is nothing left to write. A write that creates a
+                // record can simply be repeated, and is handled by the next arm.
                 Err(error) if error.is_unanswered() && has_record => {
                     lost_reply = Some(error);
                     has_written = false;
@@ -183,9 +184,9 @@ impl<B: Backend> Steps<B> {
                     .await
             };
             let conflict = match attempt.await {
-                // If there was nothing left to write, the unanswered request may have already made
-                // the change. Return its error in that case, because a release would otherwise
-                // wrongly report that the lock wasn't held.
+                // If an earlier write lost its reply and this attempt found nothing to write, the
+                // earlier write may have made the change. Return that write's error, because a
+                // release would otherwise wrongly report that the lock wasn't held.
                 Ok(Applied::Done(output)) => {
                     return match lost_reply {
                         Some(error) if !has_written => Err(error),
@@ -443,8 +444,8 @@ fn change(lock: &Lock<'_>, before: &Record, after: &Record, now: Now) -> Change 
         .max()
         .unwrap_or_default();
 
-    // A backend lists only held keys. `list_results` must find the records of marks and jobs, so
-    // those records are treated as held.
+    // `list_results` uses `Search::Held` to find the records of marks and jobs, so report those
+    // records as held until they expire.
     let held_until = if is_listed(lock.key) {
         expires
     } else {

@@ -196,7 +196,8 @@ impl<B: Backend> RecordStore<B> {
     }
 
     /// Returns the timeout for a step. If the store has been idle, the timeout includes time to
-    /// reconnect, unless the caller can keep connecting while it waits for the lock.
+    /// reconnect. A caller that will wait for the lock gets no extra time, because it can keep
+    /// connecting while it waits.
     fn timeout_of(&self, lock: &Lock<'_>) -> Duration {
         if B::MAY_BLOCK || lock.next_try == WILL_QUEUE || !self.steps.is_idle() {
             return lock.timeout;
@@ -232,8 +233,8 @@ impl<B: Backend> RecordStore<B> {
         })
     }
 
-    /// Deletes a call's mark after its result is saved. If the deletion fails, the change stays
-    /// unconfirmed, so distlock retries it.
+    /// Deletes a call's mark after its result is saved. If the deletion fails, `mark.confirm()`
+    /// isn't called, so distlock retries the deletion.
     async fn delete_mark(&self, mark: &MarkChange, timeout: Duration) {
         let lock = Lock {
             timeout,
@@ -277,8 +278,8 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
-    /// Keeps sweeping while the pages contain expired records, and resumes once there have been
-    /// enough new writes. Never returns.
+    /// Deletes expired records page by page for as long as it finds any, and then pauses until
+    /// there have been enough new writes. Never returns.
     async fn keep_sweeping(&self) {
         let sweeping = &self.steps.sweeping;
         let mut from = None;
@@ -554,8 +555,8 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        // This token tells the step to also correct records written by older versions of distlock,
-        // if the clock has been set back.
+        // If the clock has been set back, a step corrects the times in the record. The `REVOKER`
+        // token makes it do so even for a record written by an older version of distlock.
         let lock = Lock {
             token: REVOKER,
             ..lock

@@ -79,11 +79,12 @@ pub(super) struct Batches {
     runtime: Handle,
     /// The next batch.
     unsent: Mutex<Batch>,
-    /// Held by the `send` task that the next batch waits for.
+    /// Held by a `send` task while its batch is in flight, to make the next batch wait.
     turn: tokio::sync::Mutex<()>,
     /// Counts the lookups in progress, batched or not.
     lookups: Gauge,
-    /// The end of the current [`PRECHECK_TIME`].
+    /// Until this time, batches check whether their znodes exist before creating them. See
+    /// [`PRECHECK_TIME`].
     precheck_until: Mutex<Time>,
 }
 
@@ -210,8 +211,8 @@ impl Batches {
             lookups,
         } = std::mem::take(&mut *self.unsent.lock());
 
-        // Send the lookups first, because a server answers a read only after the session's earlier
-        // writes.
+        // Send the lookups first so that the writes don't delay them. A server answers a read only
+        // after it has finished the session's earlier writes.
         let lookups = self.send_lookups(lookups);
         let writing = async {
             // Most failures affect only one member, but a missing folder makes every member fail.
@@ -265,7 +266,7 @@ impl Batches {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);
         }
 
-        // The caller may have gone.
+        // Ignore a failed send, which only means that the caller is gone.
         let _ = member
             .caller
             .send(Err(MultiWriteError::OperationFailed { index, source }));
@@ -329,8 +330,8 @@ impl Batches {
             // The client queues a request when `commit` is called, not when its future is polled.
             let sent = multi(&self.client, operations).map(|mut writer| writer.commit());
             async move {
-                // The client rejected one member's operation. Retry the batch until the last round
-                // sends the members individually, so that only the faulty member fails.
+                // If the client rejected an operation, return the whole batch for a retry. The last
+                // round of `send` sends the members individually, so only the faulty member fails.
                 if sent.is_err() && batch.len() > 1 {
                     return batch;
                 }
@@ -361,7 +362,7 @@ impl Batches {
             let own = written
                 .as_mut()
                 .map(|answers| answers.take(operations.len()).collect());
-            // The caller may have gone.
+            // Ignore a failed send, which only means that the caller is gone.
             let _ = caller.send(own.map_err(|error| error.clone()));
         }
         Vec::new()

@@ -116,10 +116,11 @@ impl Ensemble {
 
     /// Starts the thread of a new connection.
     pub(super) fn start(self: Arc<Self>, attempt: ConnectAttempt<Session>) {
-        // The crate's task opens a new socket in the same poll in which it finds its connection
-        // broken. On its next poll, it would resume the session and steal it from our next
-        // connection. With this interval, Tokio polls `serve` between those two polls, which shuts
-        // down the runtime.
+        // Use `event_interval(1)` to stop the client crate from resuming the session by itself,
+        // which would steal the session from our next connection. When the crate's task finds its
+        // connection broken, it opens a new socket in the same poll, and would resume the session
+        // on its next poll. This setting makes Tokio poll `serve` in between, so that `serve`
+        // returns and the runtime shuts down first.
         let mut builder = Builder::new_current_thread();
         builder.event_interval(1);
 
@@ -165,7 +166,8 @@ impl Ensemble {
     /// Returns when a connection must make way for the next one. The next connection takes over the
     /// session, so requests on the old connection can't finish after that.
     async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
-        // Drain requests only if the host name has moved. A retired connection has already failed.
+        // Let the requests in flight finish only if we are reconnecting because the host name has a
+        // new address. If the connection was retired instead, it has already failed.
         if let Either::Right(_) = select(pin!(connection.retired()), pin!(peer.moved())).await {
             let _handover = self.handover.lock().await;
             connection.retire();
@@ -361,9 +363,9 @@ impl Ensemble {
         Ok(connector)
     }
 
-    /// Abandons a session that has been disconnected for twice its timeout. Otherwise, we could
-    /// keep trying to resume the session forever on a server that rejects it because the server's
-    /// state is older.
+    /// Abandons a session that has been disconnected for twice its timeout. A server rejects a
+    /// session that has seen newer state than the server has, so without this limit, we could keep
+    /// trying to resume the session forever.
     fn forget_old_session(&self) {
         let mut session = self.session.lock();
         if let Some((_, connected)) = *session

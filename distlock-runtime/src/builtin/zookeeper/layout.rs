@@ -82,8 +82,9 @@ impl Layout {
 
     /// Returns the path of a key's result.
     ///
-    /// If the key must be listable, its name isn't truncated, because listing recovers the key from
-    /// the name. A long name is safe here, because a result doesn't belong to a session.
+    /// For a key that `list_results` must be able to list, the name isn't truncated, because the
+    /// key is recovered from the name. A long name is safe here, because a result is a persistent
+    /// znode and doesn't count toward the size limit on a session's paths.
     pub(super) fn result(&self, key: &str) -> String {
         format!(
             "{}/{}",
@@ -102,9 +103,9 @@ impl Layout {
     }
 }
 
-/// Returns the data of a parent znode that distlock creates. This is the key if the name is
-/// truncated, and a fixed marker otherwise. A client has no other way to tell our container from
-/// another application's persistent znode.
+/// Returns the data that distlock stores in a parent znode that it creates. This is the key if the
+/// znode's name is truncated, and a fixed marker otherwise. The data is a client's only way to tell
+/// our container znode from another application's persistent znode.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Escaping at most triples the length, so there is no need to build the name of a short key.
     if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {

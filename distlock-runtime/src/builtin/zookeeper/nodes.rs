@@ -66,8 +66,9 @@ impl Session {
             .iter()
             .map(|child| format!("{parent}/{child}"))
             .collect();
-        // Read the parent's data only if it is as long as our marker. Another application's znode
-        // may contain a megabyte of data.
+        // The parent's data shows whether distlock created it. Read the data only if its length
+        // matches what we would have written, because another application's znode could contain a
+        // megabyte.
         let mark = parent_data(lock.key);
         let may_be_ours = !paths.is_empty()
             && stat.is_some_and(|stat| usize::try_from(stat.data_length) == Ok(mark.len()));
@@ -79,8 +80,8 @@ impl Session {
         let owns_container =
             may_be_ours && found.pop().flatten().is_some_and(|(data, _)| data == mark);
 
-        // Read the result after the nodes. If a holder's node was already gone, that holder has
-        // saved its result by now.
+        // Read the result after the nodes. Otherwise, a holder could save its result and release
+        // the lock between the two reads, and we would see neither its node nor its result.
         let result = if lock.idempotent {
             self.result_length(lock.key).await?
         } else {
@@ -278,8 +279,9 @@ impl Session {
         Err(Error::BadVersion)
     }
 
-    /// Deletes a key's parent in the background, if it is empty and has our marker. The marker is
-    /// read again because another znode may have replaced the parent.
+    /// Deletes a key's parent znode in the background, if it has no children and its data shows
+    /// that distlock created it. The data is read again because another znode may have replaced the
+    /// parent.
     fn delete_parent_if_empty(&self, key: &str) {
         let client = self.client.clone();
         let parent = self.layout.parent(key);

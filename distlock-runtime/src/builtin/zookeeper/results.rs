@@ -74,9 +74,9 @@ impl Session {
 
     /// Deletes the result that `lock` refers to. Returns whether there was one.
     ///
-    /// An expired result is left for the sweep. If we deleted it here, a new result could be
-    /// created with the version that the sweep had read, and the sweep would delete that new
-    /// result.
+    /// An expired result is left for the sweep, which may have already read its version. If we
+    /// deleted the result here, a new result could be created with that same version, and the sweep
+    /// would delete the new result by mistake.
     pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
         let path = &self.layout.result(lock.key);
 
@@ -105,8 +105,9 @@ impl Session {
     /// Replaces or deletes a key's result, if it is the expected one and the key has no parent
     /// znode. A key's first result takes one request. Any other write must be preceded by a read.
     ///
-    /// A recreated znode reuses its version numbers, so a version is trusted only until `deadline`.
-    /// That doesn't leave enough time for the result to be deleted, recreated and written.
+    /// A recreated znode reuses its version numbers, so an old version could match a different
+    /// result. We therefore use the version that we read only until `deadline`, which doesn't leave
+    /// enough time for the result to be deleted, recreated and written.
     pub(super) async fn replace_result(
         &self,
         key: &str,
@@ -198,7 +199,8 @@ impl Session {
                 ..
             }) => Ok(false),
             // The root's ACL doesn't grant `DELETE`, so fall back to replacing results under a
-            // lock. Locks work without this permission, because the server deletes their parents.
+            // lock. Locks work without this permission, because the server itself deletes empty
+            // parent znodes.
             Err(OperationFailed {
                 index: 1,
                 source: Error::NoAuth,
@@ -293,7 +295,7 @@ impl Session {
         let path = format!("{folder}/{name}");
         let stat = self.client.check_stat(&path).await?.ok_or(Error::NoNode)?;
 
-        // Long results are read one at a time, because renewals wait behind them.
+        // Read long results one at a time, because they delay renewals on the same connection.
         let _turn = if stat.data_length.unsigned_abs() as usize > SHORT_RESULT {
             Some(download.lock().await)
         } else {

@@ -120,7 +120,7 @@ impl ZooKeeper {
             let folders: Vec<_> = numbers.take(FOLDERS).collect();
             let sweep = async {
                 let Ok(connection) = self.link.get_within(SWEEP_PAUSE).await else {
-                    // The sweep hasn't begun, so it is still due.
+                    // We couldn't connect, so report that there is more to sweep and try again.
                     return true;
                 };
                 connection.sweep(&folders).await.unwrap_or_else(|error| {
@@ -272,7 +272,8 @@ impl Service for ZooKeeper {
             return Ok(First::Created(node));
         }
 
-        // A holder has saved a result in between. Drop the node's value to keep the future small.
+        // A holder saved a result between the two lookups, so read the key. Drop the `node`
+        // variable first to keep this future small. The znode itself remains.
         drop(node);
         self.read(lock)
             .await

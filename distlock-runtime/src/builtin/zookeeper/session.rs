@@ -68,8 +68,8 @@ impl Session {
             clock: Mutex::default(),
         };
 
-        // `wake_server` needs its own task, because `handshake` would count each tick of its timer as
-        // a reply from the server.
+        // Run `wake_server` in its own task. This function runs inside `handshake`, which treats
+        // every wakeup as a reply from the server, and would be misled by `wake_server`'s timer.
         let client = &session.client;
         let _waking = Task::of(&session.runtime.spawn(boxed(wake_server(client.clone()))));
 
@@ -90,8 +90,9 @@ impl Session {
         session.wrote(&written?);
 
         match tried {
-            // A follower reports this for a local session that can't be upgraded. Our session is
-            // too young to have really expired.
+            // A follower reports `SessionExpired` for a local session that can't be upgraded to a
+            // global one. That must be the cause here, because our session is too young to have
+            // expired.
             Err(Error::SessionExpired) if connect_sent.age() < client.session_timeout() / 2 => {
                 Err(Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION))
             }
