@@ -31,14 +31,14 @@ pub(super) struct LockRecord {
     pub(super) granted: bool,
     /// The number of requests that may still set the lock.
     pub(super) unanswered: u32,
-    /// The connection of the last unanswered request.
+    /// The connection over which the last unanswered request was sent.
     pub(super) route: Option<Arc<dyn Route>>,
     /// The time after which the record may be evicted.
     expires: Time,
 }
 
-/// A request in flight. The records are updated on drop, so that a cancelled request is treated as
-/// unanswered.
+/// A guard for a request in flight. It updates the records of the request's locks when it is
+/// dropped. If the request was cancelled before its reply arrived, it still counts as unanswered.
 pub(super) struct InFlight<'a> {
     attempts: &'a Attempts,
     locks: &'a [Lock<'a>],
@@ -50,8 +50,8 @@ pub(super) struct InFlight<'a> {
 }
 
 impl Attempts {
-    /// Registers a request. If `reuses_values` is false and the lock was refused before, the
-    /// request uses a new value with a fresh token.
+    /// Records that a request for `locks` is about to be sent, and chooses the value for each lock.
+    /// If `reuses_values` is false and a lock was refused before, its value contains a fresh token.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> InFlight<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {

@@ -33,10 +33,10 @@ use crate::{FencingToken, MemoryStore};
 #[deprecated(note = "use `MemoryStore`")]
 pub type MemoryBackend = StoreBackend<MemoryStore>;
 
-/// The future of a batch, with an answer for each entry.
+/// The future for a batch request, which resolves to one reply for each entry.
 pub(super) type Replies<'a, T> = BoxFuture<'a, Vec<Result<T, BackendError>>>;
 
-/// The slot in which a backend stores the connection of an attempt.
+/// An out-parameter through which a backend reports the connection that it uses for an attempt.
 pub(super) type RouteSlot<'a> = &'a mut Option<Arc<dyn Route>>;
 
 /// A storage backend for locks.
@@ -160,7 +160,8 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
                     .await
                     .into_iter()
                     .try_for_each(|released| released.map(drop));
-                // After any failed release, a lock may still be held.
+                // If a release failed, its lock may still be held. Return an `unanswered` error, so
+                // that the caller knows that the attempt may have left a lock behind.
                 return given_back
                     .map_err(|error| BackendError::unanswered(error.to_string()))
                     .and(refused);

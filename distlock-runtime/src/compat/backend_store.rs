@@ -26,11 +26,13 @@ use crate::store::{
 /// The interval at which a waiter polls, to keep its place in the queue.
 const HEARTBEAT: Duration = Duration::from_millis(300);
 
-/// The shortest pause between two polls, near the end of the holder's lease.
+/// The minimum pause between a waiter's polls. It applies when the holder's lease is about to
+/// expire.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// Extra time that is added to a reservation on a shared lock, in case the retry is late. A backend
-/// doesn't add a margin itself, but holds the reservation for exactly the requested time.
+/// Extra time that is added when a caller reserves a shared lock until its retry, in case the retry
+/// is late. We have to add this margin because a backend holds the reservation for exactly the
+/// requested time.
 const RETRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// Adapts a [`Backend`] to the [`Store`] trait.
@@ -43,7 +45,8 @@ pub(super) struct BackendStore {
     highest_token: AtomicU64,
     /// The name of this lock manager in queues.
     waiter: String,
-    /// Starts the subscription to handovers when the first caller waits.
+    /// Notified when a caller starts waiting. The first notification starts the subscription to the
+    /// backend's handovers.
     subscribe: Notify,
     /// Sending a token wakes the waiter with that token. Sending `None` wakes all waiters.
     wakeups: Sender<Option<String>>,
@@ -82,13 +85,15 @@ impl Store for BackendStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         boxed(async move {
             match self.ask(locks, false).await {
-                // The values can't be reused, so report the error as unsettled. The lock manager
-                // then releases the locks and continues with a new token.
+                // This backend doesn't allow a retry with the same lock values. Report the error as
+                // unsettled, which makes the lock manager release the locks and continue with a new
+                // token.
                 Err(error) if error.is_transient() && !self.reuses_values(locks) => {
                     Err(error.into_unsettled())
                 }
-                // Retry once after a closed connection. The first request may still arrive, so a
-                // refusal of the retry is unsettled.
+                // The connection was closed, so retry once. If the retry is refused, mark the
+                // refusal as unsettled, because the first request could still arrive and set the
+                // lock.
                 Err(error) if error.is_interrupted() => {
                     match self
                         .ask(locks, false)
@@ -197,8 +202,8 @@ impl BackendStore {
     async fn queue(&self, lock: Lock<'_>, report: OnWaitEvent<'_>) -> Result<Acquired, StoreError> {
         self.subscribe.notify_one();
         let ask = || async {
-            // Subscribe before the request, so that a handover right after its refusal isn't
-            // missed.
+            // Subscribe before sending the request. Otherwise, we could miss a handover that
+            // happens just after the request is refused.
             let wakeups = self.wakeups.subscribe();
             Ok((self.ask(from_ref(&lock), true).await?, wakeups))
         };
@@ -276,8 +281,8 @@ impl BackendStore {
         })
     }
 
-    /// Converts the reply to a release, and finds out whether an unanswered request can still set
-    /// the lock.
+    /// Converts the backend's release reply into a `Released`. To fill in `settled`, it checks
+    /// whether an unanswered request can still set the lock.
     async fn settle(
         &self,
         lock: &Lock<'_>,
@@ -331,7 +336,8 @@ impl BackendStore {
         self.backend.reuses_values() && (locks.len() == 1 || self.backend.acquires_all_at_once())
     }
 
-    /// Raises `highest_token` to the end of the range that `token` reserves. Returns `token`.
+    /// Raises `highest_token` to cover the `FencingToken::STEP` fencing tokens that start at
+    /// `token`, all of which are reserved for this process. Returns `token`.
     fn remember(&self, token: Option<FencingToken>) -> Option<FencingToken> {
         self.highest_token
             .fetch_max(token?.get() + FencingToken::STEP - 1, Ordering::Relaxed);
@@ -354,8 +360,8 @@ impl BackendStore {
     }
 
     fn entry<'a>(&'a self, lock: &Lock<'a>, value: &'a str) -> Entry<'a> {
-        // Reserve a range, because the lock manager increments the token locally when it hands a
-        // lock to its next caller.
+        // Reserve a range of fencing tokens. When the lock manager hands a lock to another caller
+        // in this process, it increments the token without contacting the backend.
         let count = u32::try_from(FencingToken::STEP).unwrap_or(u32::MAX);
         Entry {
             kind: lock.mode,

@@ -21,7 +21,8 @@ use crate::store::{
 };
 use crate::{FencingToken, LockManager};
 
-/// A placeholder for the holder's token, which a store's refusal doesn't have.
+/// A placeholder for the holder's token. A `Backend` reports this token when it refuses a lock, but
+/// a store's `Refusal` doesn't include it.
 const UNKNOWN_TOKEN: &str = "00000000-0000-4000-8000-000000000000";
 
 /// A lock that is never acquired, used to ask a store what it supports.
@@ -222,7 +223,8 @@ impl<S: Store> StoreBackend<S> {
     /// Makes one attempt to acquire `locks`.
     async fn ask(&self, locks: &[Lock<'_>]) -> Result<Result<Grant, Refusal>, StoreError> {
         let answer = granted(self.store.acquire(locks).await?)?;
-        // A backend that doesn't reuse values is responsible for undoing its own refused attempts.
+        // An unsettled refusal may have left a lock in the store. If `reuses_values` is false, the
+        // backend is responsible for cleaning up, so release the locks here.
         if answer.as_ref().is_err_and(|refusal| refusal.unsettled) && !self.reuses_values() {
             self.store.release(locks, &|_, _| ()).await;
         }
@@ -293,8 +295,9 @@ impl<S: Store> StoreBackend<S> {
         let (token, owner) = split(entry.value);
         Lock {
             mode: entry.kind,
-            // If only this backend uses the store, pass the whole value as the owner, so that a
-            // refusal returns the holder's whole value.
+            // If no lock manager owns the store, use the whole `<token>/<owner>` value as the
+            // owner's name. The store reports that name in a refusal, which lets us return the
+            // holder's real token.
             owner: if self.manager.is_some() {
                 owner
             } else {
@@ -313,7 +316,8 @@ impl<S: Store> StoreBackend<S> {
         }
     }
 
-    /// Converts the holder in a refusal to a backend's value.
+    /// Converts the holder's name from a `Refusal` to the `<token>/<owner>` format that a `Backend`
+    /// returns.
     fn value(&self, holder: String) -> String {
         if self.manager.is_some() {
             format!("{UNKNOWN_TOKEN}/{holder}")

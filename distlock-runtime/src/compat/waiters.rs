@@ -67,7 +67,8 @@ impl Waiters {
     pub(super) async fn listen(&self, manager: &str, listener: &dyn Listener) -> ! {
         let mut wakeups = self.wakeups.subscribe();
         loop {
-            // `recv` fails if wakeups were dropped. `connected` then makes all waiters poll again.
+            // Make all waiters poll by calling `connected`. This is repeated whenever `recv` fails,
+            // because a failure means that some wakeups were dropped.
             listener.connected();
             while let Ok(waiter) = wakeups.recv().await {
                 if waiter.manager.as_deref() == Some(manager) {

@@ -154,8 +154,8 @@ async fn a_lock_expires_unless_it_is_renewed(store: Tested) {
         begun = Instant::now();
         store.renewed(anna).await;
         if store.is_granted(ben).await {
-            // This grant is only valid if the lease really expired between the two requests, which
-            // can happen on a very slow machine.
+            // A second caller acquired the lock right after its renewal. That is valid only if the
+            // lease expired between the two requests, which can happen on a very slow machine.
             assert!(
                 begun.elapsed() >= SHORT,
                 "`acquire` granted the lock to another caller only {:?} after it was renewed; a \
@@ -226,8 +226,8 @@ async fn each_lock_in_a_batch_gets_a_reply(store: Tested) {
         .map(|number| store.on(number).lock("anna"))
         .collect();
 
-    // If the locks were acquired one by one, the first lease could expire before a busy server had
-    // granted them all.
+    // Acquire several locks at a time. If we acquired them one by one, the first lease could expire
+    // before a busy server had granted them all.
     for chunk in locks.chunks(15) {
         join_all(chunk.iter().step_by(3).map(|lock| store.granted(*lock))).await;
     }
@@ -248,8 +248,8 @@ async fn acquiring_several_locks_is_all_or_nothing(store: Tested) {
     store.release_all(&anna, &[true; 3]).await;
 }
 
-/// Checks that a request for `lock` on three keys acquires none of them while ben holds the second
-/// key. Returns the requested locks.
+/// Requests `lock` on three keys while another caller holds the second key, and checks that none of
+/// them is acquired. Returns the requested locks.
 pub(super) async fn none_if_one_is_held(store: &Tested, lock: Lock<'static>) -> [Lock<'static>; 3] {
     let locks = store.several(lock);
     let ben = store.on(2).lock("ben");

@@ -25,7 +25,8 @@ fn fenced(store: &Tested, owner: &'static str) -> Lock<'static> {
     }
 }
 
-/// Returns the fencing token of `grant`, and checks that it is at least a step above `last`.
+/// Returns the fencing token of `grant`, and checks that it exceeds `last` by at least
+/// `FencingToken::STEP`.
 fn token(grant: Grant, last: u64) -> u64 {
     let token = grant.fencing_token.expect(
         "`acquire` didn't return a fencing token; if the store doesn't support fencing, reject the \

@@ -67,7 +67,8 @@ async fn acquired(request: LockRequest) -> LockGuard {
         .unwrap_or_else(|error| panic!("failed to acquire a lock that should be free: {error}"))
 }
 
-/// Checks that `request` fails with `Busy`. Returns the holder and the attempts from the error.
+/// Checks that `request` fails with `Busy`. Returns the holder's name and the number of attempts
+/// from the error.
 async fn is_busy(request: LockRequest) -> (String, u32) {
     let text = format!("{request:?}");
     match request.acquire().await {

@@ -143,8 +143,8 @@ macro_rules! rules {
 }
 use rules;
 
-/// The store under test, and the key of a rule. Each async method below sends a request, and panics
-/// unless the reply matches the method's name.
+/// The store under test, together with the key that one rule uses. Each async method below sends a
+/// request, and panics unless the reply matches the method's name.
 #[derive(Clone)]
 struct Tested {
     store: Arc<dyn Store>,
@@ -160,8 +160,8 @@ impl Deref for Tested {
 }
 
 impl Tested {
-    /// Returns the same store, with `name` appended to the key. The key is leaked, which is fine
-    /// for the few keys of a test.
+    /// Returns a copy whose key has `name` appended. The new key is leaked, which is fine because a
+    /// test creates only a few keys.
     fn on(&self, name: impl Display) -> Tested {
         Tested {
             key: format!("{}:{name}", self.key).leak(),
@@ -169,7 +169,7 @@ impl Tested {
         }
     }
 
-    /// Returns the locks of one acquisition, on the keys with the numbers 1 to `N`.
+    /// Returns `N` copies of `lock`, with the keys `<key>:1` to `<key>:N`.
     fn several<const N: usize>(&self, lock: Lock<'static>) -> [Lock<'static>; N] {
         std::array::from_fn(|index| Lock {
             key: self.on(index + 1).key,
@@ -179,7 +179,7 @@ impl Tested {
 
     /// Returns an exclusive lock for a new acquisition by `owner`.
     fn lock(&self, owner: &'static str) -> Lock<'static> {
-        // A random UUID, leaked like the keys.
+        // Generate a random UUID, and leak it so that the lock can be `'static`.
         let token = format!(
             "{:08x}-0000-4000-8000-{:012x}",
             fastrand::u32(..),
@@ -270,8 +270,8 @@ impl Tested {
         self.attempt(&[lock]).await.expect_err(&text)
     }
 
-    /// Retries until all locks are granted. An unsettled attempt is released first, as distlock
-    /// does.
+    /// Retries until all locks are granted. After an unsettled refusal, it releases the locks
+    /// before retrying, as distlock does.
     async fn eventually_granted(&self, locks: &[Lock<'_>]) -> Grant {
         let begun = Instant::now();
         loop {
@@ -299,7 +299,7 @@ impl Tested {
         }
     }
 
-    /// Checks that a newcomer is refused the lock on the key.
+    /// Checks that the key is locked, by verifying that a new caller is refused.
     async fn held(&self) {
         self.refused(self.lock("newcomer")).await;
     }
@@ -410,7 +410,7 @@ impl Tested {
     }
 }
 
-/// All replies of a store for one lock. There should be exactly one.
+/// All the replies that a store gave for one lock. There should be exactly one.
 type Answers<T> = Vec<Result<T, StoreError>>;
 
 /// Checks that each lock received exactly one answer, and that the answer matches `held`. `names`

@@ -57,7 +57,8 @@ fn saving<'a>(save: Save<'a>, lock: Lock<'a>) -> Lock<'a> {
     }
 }
 
-/// Returns the saved result of the key, or `None` if the lock is granted instead.
+/// Tries to acquire the lock as an idempotent call would. Returns the key's saved result, or `None`
+/// if the store grants the lock instead.
 async fn result(store: &Tested) -> Option<String> {
     let last = idempotent(store, "last");
     let read = || async {
@@ -104,7 +105,7 @@ async fn has_result(store: &Tested, expected: Option<Save<'_>>, rule: &str) {
     );
 }
 
-/// Acquires the lock as anna, and releases it with a result.
+/// Saves a result by acquiring the lock as the owner `anna` and then releasing it with `save`.
 async fn saved(store: &Tested, save: Save<'_>) -> Lock<'static> {
     let anna = idempotent(store, "anna");
     store.granted(anna).await;
@@ -418,7 +419,8 @@ async fn one_of_several_replacements_wins(store: Tested) {
             .iter()
             .zip(found)
             .filter(|(_, found)| found.as_ref().is_ok_and(|found| *found == old));
-        // There may be no winner, because the callers can all conflict with each other.
+        // It is valid for none of the replacements to succeed, because they can all conflict with
+        // each other.
         let Some((winner, _)) = winners.next() else {
             break;
         };

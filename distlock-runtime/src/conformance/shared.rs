@@ -167,8 +167,10 @@ async fn acquiring_several_shared_locks_is_all_or_nothing(store: Tested) {
 
 const NEXT_TRY: Duration = Duration::from_millis(1_500);
 
-/// Checks that a new caller is refused during the second after another caller announced a retry.
-/// Returns `false` if the lock was granted after that second, which makes the check inconclusive.
+/// Checks that `lock` is refused because the key is reserved for another caller's retry.
+///
+/// A reservation only has to last for one second from `begun`. If the lock is granted later than
+/// that, the check is inconclusive and returns `false`.
 async fn held_back(store: &Tested, lock: Lock<'_>, begun: Instant) -> bool {
     if store.is_granted(lock).await {
         let Lock { key, owner, .. } = lock;
@@ -293,7 +295,8 @@ async fn the_lowest_permit_limit_applies(store: Tested) {
     store.granted(five).await;
     store.release_all(&[two[0], two[1], five], &[true; 3]).await;
 
-    // A holder's number of permits stays in effect until its lease expires.
+    // The permit limit that a holder requested also applies to other callers, until that holder's
+    // lease expires.
     store.granted(short(permit(1, "anna"))).await;
     let both = [permit(5, "ben"), permit(5, "cara")];
     store.refused(both[0]).await;

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use super::{Rule, Tested, in_time, joined, rules, short};
 use crate::store::{Acquired, Grant, Lock, LockMode, WaitEvent};
 
-/// The longest time between two polls of a waiter, as `Store::wait` promises.
+/// How often the tests poll a waiter's future. This is the longest interval that `Store::wait`
+/// promises to a store without shards.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
@@ -140,7 +141,7 @@ async fn wait(store: Tested, lock: Lock<'static>, refused: Arc<Notify>) -> Grant
     }
 }
 
-/// Acquires a lock for `holder`, then queues ben and cara for it, in that order.
+/// Acquires the lock `holder`, and then queues two waiters for it: first `ben`, then `cara`.
 async fn two_behind(store: &Tested, holder: Lock<'static>) -> (Waiting, Waiting) {
     store.granted(holder).await;
     (

@@ -15,14 +15,15 @@ use crate::base::sync::Mutex;
 use crate::store::StoreError;
 use crate::types::options::Origin;
 
-/// The caller's span, the listener and the log's state for one call.
+/// The state needed to report one call's events, such as the caller's span and the listener.
 pub(crate) struct CallContext {
     /// The parent span of the call's events. The events inherit the fields of the caller's request
     /// from this span, even when the watchdog logs them.
     caller: Mutex<Span>,
     /// The path of the annotated function, if there is one.
     pub(crate) function: Option<&'static str>,
-    /// The job's annotated function, if a job makes this call for its own bookkeeping.
+    /// If a scheduled job makes this call for its own bookkeeping, the path of that job's annotated
+    /// function.
     job: Option<&'static str>,
     pub(super) origin: Origin,
     pub(super) listener: Option<Arc<Listener>>,
@@ -36,8 +37,8 @@ pub(crate) struct CallContext {
     pub(crate) skips_if_busy: bool,
     /// The call's minimum hold time, which is excluded when deciding whether to log a long hold.
     pub(crate) min_hold: Duration,
-    /// How many of the milestones in `slow` the call has passed while waiting for the lock, and
-    /// while holding it.
+    /// How many of the durations in `slow::MILESTONES` the call has passed while waiting for the
+    /// lock. The next field counts the same for holding the lock.
     pub(super) wait_milestones: AtomicU8,
     pub(super) hold_milestones: AtomicU8,
     /// Whether a request has failed since the last grant or renewal. When several requests fail in
@@ -113,7 +114,8 @@ impl CallContext {
         )
     }
 
-    /// Returns a context with the same span and listener, and a fresh state.
+    /// Returns a context for another lock of this call. It uses the same span and listener, but
+    /// tracks its own failures and milestones.
     pub(crate) fn for_another_lock(&self) -> CallContext {
         let context = CallContext::new(
             self.caller(),
@@ -160,7 +162,7 @@ impl CallContext {
         }
     }
 
-    /// Returns whether there are metrics or a listener.
+    /// Returns whether metrics are enabled or a listener is registered.
     pub(super) fn listens(&self) -> bool {
         HAS_METRICS || self.listener.is_some()
     }
@@ -229,7 +231,8 @@ impl CallContext {
 pub(crate) struct CallSpans(Option<(Span, Span)>);
 
 impl CallSpans {
-    /// Runs one step of the acquisition or release inside both spans.
+    /// Runs `step`, which is part of the acquisition or release, inside the call's span and the
+    /// current phase's span.
     #[inline] // Avoids compiling another copy of each polled future in this module.
     pub(crate) fn in_scope<T>(&self, step: impl FnOnce() -> T) -> T {
         let _call = self.0.as_ref().map(|(_, call)| call.enter());

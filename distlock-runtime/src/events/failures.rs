@@ -21,7 +21,7 @@ pub(super) const MAX_WARNINGS: u32 = 10;
 const FIRST_REPORT: Duration = Duration::from_secs(5);
 const MAX_SILENCE: Duration = Duration::from_secs(60);
 
-/// The rate limiter of one lock manager.
+/// Limits the rate at which one lock manager logs warnings and slow calls.
 #[derive(Default)]
 pub(crate) struct FailureLog {
     warnings: Budget,
@@ -84,7 +84,8 @@ impl FailureLog {
     }
 }
 
-/// Logs one outage, in place of a warning from each failed call.
+/// Logs the progress of one store outage, so that each failed call doesn't have to log its own
+/// warning.
 pub(crate) struct OutageLog<'a> {
     log: &'a FailureLog,
     /// The first error, which names the server.

@@ -251,12 +251,12 @@ impl JobLog {
         }
     }
 
-    /// Sets the gauges to values that make the alerts ignore this replica, since there is no way to
-    /// remove a series. The alerts then use the other replicas' values, or the last recorded
-    /// values.
+    /// Makes monitoring alerts ignore this replica's gauges for the job. There is no way to remove
+    /// a series, so this sets special values instead. The alerts then use the other replicas'
+    /// values, or the last recorded values.
     pub(crate) fn withdraw_gauges(&self) {
-        // Set the NaN first. Otherwise, the alerts could interpret the 0 as a recovery from a
-        // failure.
+        // Set `OVERDUE` to NaN before resetting `FAILURE`. Otherwise, an alert could see `FAILURE`
+        // drop to 0 and conclude that the job has recovered.
         recorders::set_gauge(OVERDUE, &[self.label()], f64::NAN);
         self.set_gauge(FAILURE, 0);
     }
@@ -337,7 +337,8 @@ pub(crate) fn job_not_scheduled(
     shown: ShownKeys,
     error: &LockError,
 ) {
-    // If keys are hidden, show only these two errors. Other error messages may contain the key.
+    // If keys are hidden, log the message only for `InvalidOption` and `NotInstalled`. The messages
+    // of other errors might contain the key.
     let may_show = shown.in_events
         || matches!(
             error,

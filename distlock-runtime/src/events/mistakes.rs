@@ -75,8 +75,8 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
     );
 }
 
-/// Logs that a Tokio runtime shut down and cancelled work that should have run to completion, even
-/// without its caller.
+/// Logs that a Tokio runtime shut down and cancelled a function that was supposed to finish even if
+/// its caller was dropped.
 pub(crate) fn runtime_ended(function: &str) {
     error!(
         target: "distlock",
@@ -87,8 +87,8 @@ pub(crate) fn runtime_ended(function: &str) {
     );
 }
 
-/// Warns that a bare key was percent-encoded, so it differs from the key that `format!` would build
-/// from the same values. The warning is logged once per function.
+/// Warns that a value in a key was percent-encoded while `keys=bare` is set. Other code that builds
+/// the key with `format!` would acquire a different lock. The warning is logged once per function.
 pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys) {
     static LOGGED: LogOnce = LogOnce::new();
 
@@ -107,7 +107,7 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
     );
 }
 
-/// Warns that `from_env` ignores the prefix variable that the `distlock` command reads.
+/// Warns that `from_env` ignores `DISTLOCK_STORE_PREFIX`, although the `distlock` command uses it.
 pub(crate) fn prefix_ignored() {
     warn!(
         target: "distlock",
@@ -117,7 +117,8 @@ pub(crate) fn prefix_ignored() {
     );
 }
 
-/// Warns that older versions of the command read the prefix variable differently.
+/// Warns that `DISTLOCK_STORE_PREFIX` is empty or had to be trimmed. Older versions of the
+/// `distlock` command use the raw value, so they won't share locks with this process.
 pub(crate) fn prefix_cleaned() {
     warn!(
         target: "distlock",

@@ -180,8 +180,9 @@ impl Reporter<'_> {
         self.not_replayed(Some(reason), text);
     }
 
-    /// Warns about a record that the call can't use. Clients can trigger this warning as often as
-    /// they like, so it drops to debug level once the rate limit is reached.
+    /// Warns that the call can't use the record saved under its key. Clients can trigger this
+    /// warning as often as they like, so it is logged at debug level once the rate limit is
+    /// reached.
     fn not_replayed(self, reason: Option<&str>, text: &str) {
         let reason = reason.map(|reason| field::display(OneLine(reason)));
 
@@ -196,8 +197,8 @@ impl Reporter<'_> {
     }
 
     fn gave_up(self, error: &LockError, waited: Duration) {
-        // All but one of a job's replicas find that the run's lock is busy. This is normal, and
-        // must not raise an alert.
+        // Don't report a busy lock for a job or a leader. It is normal for all but one of the
+        // replicas to find the lock busy, so this must not raise an alert.
         if self.context.origin.is_quiet() && error.is_busy() {
             return;
         }
@@ -224,8 +225,9 @@ impl Reporter<'_> {
         event!(warn, self, "dropped", {}, "{text}");
     }
 
-    /// Reports that an at-most-once function was cancelled from inside its finisher, for example by
-    /// a timeout inside `finish_on_drop`.
+    /// Reports that an at-most-once function was cancelled even though a wrapper such as
+    /// `finish_on_drop` was protecting it. This happens if the cancellation comes from inside the
+    /// wrapper, for example from a timeout.
     #[cfg(feature = "idempotent")]
     pub(crate) fn dropped_inside_finisher(self) {
         event!(
@@ -249,8 +251,8 @@ impl Reporter<'_> {
         event!(warn, self, "in doubt", { outcome, }, "{text}");
     }
 
-    /// Reports that the store repeatedly rejected a result. `has_tombstone` is true if a tombstone
-    /// was saved instead.
+    /// Reports that the store repeatedly refused to save a result. `has_tombstone` is true if it
+    /// saved a tombstone instead, which records that the work is done without the result.
     pub(crate) fn saving_refused(self, error: &StoreError, has_tombstone: bool) {
         if has_tombstone {
             self.result_unusable(&self.redact(error));
@@ -375,7 +377,8 @@ impl Reporter<'_> {
     pub(crate) fn lost(self, reason: LostReason, held_for: Duration) {
         self.emit(|| LockEventKind::Lost { reason, held_for });
 
-        // An operator revokes a lock on purpose, so nobody needs to be alerted.
+        // Log a revocation as a warning rather than an error. An operator revokes a lock on
+        // purpose, so nobody needs to be alerted.
         if reason == LostReason::Revoked {
             event!(warn, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
         } else {
@@ -440,8 +443,9 @@ impl Reporter<'_> {
         );
     }
 
-    /// Logs a failed request. The first in a series of failures logs `warning`, if the rate limit
-    /// allows it. Any other failure logs `text` at debug level.
+    /// Logs a failed request. The first failure in a row is logged as a warning with the message
+    /// `warning`, if the rate limit allows it. Any other failure is logged at debug level with the
+    /// message `text`.
     fn log_failure(
         self,
         result: &str,
@@ -573,8 +577,8 @@ impl<'a> AcquireReport<'a> {
         }
     }
 
-    /// Finishes the phase without reporting anything. `Reporter::replayed` reports the outcome
-    /// later, once the saved result is parsed.
+    /// Finishes the acquisition phase of a call that found a saved result. Nothing is reported
+    /// here, because `Reporter::replayed` reports the outcome once the result is parsed.
     pub(crate) fn replayed(mut self) {
         self.0 = None;
     }
@@ -600,8 +604,8 @@ impl Drop for AcquireReport<'_> {
 pub(crate) fn contained<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let text = panic_text(&*panic).unwrap_or("not with a text").to_owned();
-        // Dropping the payload may panic, too. Leak the second payload, whose drop could panic
-        // again.
+        // Dropping a panic's payload can cause a second panic. If it does, leak the second panic's
+        // payload, because dropping that could panic yet again.
         if let Err(again) = catch_unwind(AssertUnwindSafe(|| drop(panic))) {
             std::mem::forget(again);
         }

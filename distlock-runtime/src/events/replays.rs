@@ -26,8 +26,9 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
     }
 }
 
-/// Warns that two functions share the keys in `class`: `marked` may leave a key in doubt, but
-/// `unmarked` doesn't check for in-doubt keys.
+/// Warns that the functions `marked` and `unmarked` use the same keys, which `class` describes.
+/// `marked` can leave a key in doubt, but `unmarked` doesn't check for that, and could repeat the
+/// work.
 pub(crate) fn ignored_marks(class: &str, marked: &str, unmarked: &str) {
     if LOGGED.is_new(&["marks", class, marked, unmarked]) {
         warn!(

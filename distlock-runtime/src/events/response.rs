@@ -49,7 +49,8 @@ impl IntoResponse for LockError {
     }
 }
 
-/// Makes responses log only the error's kind, because its message contains the key.
+/// Stops `into_response` from logging error messages, because they contain keys. Only the kind of
+/// error is logged from then on.
 pub(crate) fn hide_keys() {
     HIDES_KEYS.store(true, Ordering::Relaxed);
 }
@@ -70,7 +71,7 @@ fn log_cause(cause: &LockError, problem: &str) {
     }
 }
 
-/// Returns the suffix of the problem's `type`, and its title.
+/// Returns the last part of the `type` field, and the `title` field, for the error's response body.
 fn describe(error: &LockError) -> (&'static str, &'static str) {
     match (error.http_status(), error) {
         (400, _) => (

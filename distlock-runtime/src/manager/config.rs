@@ -33,8 +33,8 @@ macro_rules! config {
         #[derive(Clone, Default)]
         pub struct Config {
             $(pub(super) $name: Option<$ty>,)*
-            /// Where an empty prefix came from. An empty prefix is treated as unset, except with
-            /// bare keys.
+            /// If the prefix was set to an empty string, whether that came from the file or the
+            /// environment. An empty prefix is treated as unset, except with `keys=bare`.
             pub(super) empty_prefix: Option<EmptyPrefix>,
         }
 
@@ -118,8 +118,9 @@ impl Config {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
 
-            // Warn if cleaning changed the prefix. Older versions of the `distlock` command use the
-            // raw value, so they wouldn't share locks with this process.
+            // Warn if the prefix is empty, or had quotes or whitespace around it. Older versions of
+            // the `distlock` command use the raw value, so they wouldn't share locks with this
+            // process.
             if name == "prefix" && self.prefix.is_none() && value != given {
                 crate::events::prefix_cleaned();
                 self.empty_prefix = value.is_none().then_some(EmptyPrefix::InVariable);

@@ -73,8 +73,9 @@ impl LockManager {
         };
         let of_url = url.as_ref().and_then(config_of).unwrap_or_default();
 
-        // An empty variable is normally treated as unset. With bare keys, it probably means that
-        // the user wants no prefix, so compare it like any other value.
+        // Warn if `DISTLOCK_STORE_PREFIX` differs from the prefix that we will use. An empty
+        // variable is normally treated as unset. With `keys=bare`, it probably means that the user
+        // wants no prefix, so compare it like any other value.
         let is_ignored = |prefix: String| {
             let is_unset = unquoted(&prefix).is_empty() && of_url.keys != Some(KeyLayout::Bare);
             !is_unset && unquoted(&prefix) != of_url.prefix().unwrap_or(PREFIX)

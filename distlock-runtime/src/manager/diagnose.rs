@@ -26,7 +26,7 @@ const PINGS: usize = 9;
 /// How long the test locks and the test result last before they expire.
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
-/// If one of these checks fails, its finding already explains why locks can't be acquired.
+/// The names of the checks whose failure is enough to explain why locks can't be acquired.
 const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
 
 /// The name of a feature, and the outcome of its probe.
@@ -82,8 +82,8 @@ impl LockManager {
                 findings.extend(features(store, lock).await);
                 findings.push(latency(store, lock, self.engine.defaults.command_timeout).await);
             }
-            // If an earlier check found an old version, a missing table or a replica, that problem
-            // explains the failure. Don't also report a permissions error.
+            // If one of the `ROOT_CAUSES` checks failed, for example because a table is missing,
+            // that finding explains why the probe failed. Don't also report a permissions error.
             Err(_)
                 if findings.iter().any(|finding| {
                     ROOT_CAUSES.contains(&finding.check) && finding.severity == Severity::Error

@@ -271,9 +271,10 @@ impl LockManager {
         };
 
         match request.run(locked).await {
-            // A full store can't grant locks but can still delete data, so continue without the
-            // lock. This requires `status` to work, because it is then the only way to tell whether
-            // the call that wrote the mark is still running.
+            // The store rejected the request. A store that is out of space can't grant locks but
+            // can still delete data, so continue without the lock. Do this only if `status` works,
+            // because without the lock we have no other way to tell whether the call that wrote the
+            // mark is still running.
             Err(error) if is_refusal(&error) && self.status(key.clone()).await.is_ok() => {
                 engine.clone().forget_marked(key, what, None).await
             }
@@ -282,7 +283,7 @@ impl LockManager {
     }
 }
 
-/// Returns whether the store itself responded with `error`.
+/// Returns whether `error` is a store error for a request that definitely wasn't executed.
 fn is_refusal(error: &LockError) -> bool {
     matches!(error, LockError::Store { source, .. } if !source.is_unanswered())
 }

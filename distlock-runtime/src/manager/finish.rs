@@ -107,11 +107,12 @@ impl<T> Detachable<T> {
     }
 }
 
-/// Polls `call` with `started` on the thread's stack of finishers.
+/// Polls `call` with `started` pushed onto the thread-local stack in `finishers`, where
+/// at-most-once calls inside `call` can find it.
 ///
-/// A finished `call` is dropped before `started` is popped. If `call` is a timeout, the function
-/// that timed out is only dropped at this point, and that function checks the stack to decide
-/// whether to log a warning.
+/// If `call` finishes, it is dropped before `started` is popped. This matters if `call` is a
+/// timeout around a locked function, because the function isn't dropped until the timeout is. When
+/// the function is dropped, it checks the stack to decide whether to log a warning.
 fn poll_as_finisher<T>(
     started: &Started,
     call: &mut Option<BoxFuture<'static, T>>,
@@ -193,7 +194,8 @@ impl Caller {
     }
 }
 
-/// Logs an error if it is dropped while the function of a detached call is still running.
+/// A guard for a call that was moved to a new task. If the guard is dropped while the call's
+/// function is still running, it logs an error.
 struct Interruption {
     started: Started,
     subscriber: Dispatch,
@@ -216,8 +218,8 @@ impl Drop for Interruption {
             return;
         }
 
-        // The body is named as a closure inside the function. Strip that part to get the function's
-        // name.
+        // `body` is a type name such as `shop::pay::{{closure}}`. Remove the closure part to get
+        // the function's name.
         let function = body.replace("::{{closure}}", "");
         with_subscriber(&self.subscriber, || events::runtime_ended(&function));
     }

@@ -97,7 +97,7 @@ impl LockManager {
             // Once the store is back, call `connect` again, because that is where a store checks
             // its server and starts its maintenance tasks.
             if breaker.recovery(&key.into()).await && !preflight.has_passed() {
-                // The error needs no handling, because the next call runs the check again.
+                // Ignore any error, because the next lock call retries `connect`.
                 let _ = preflight.run(&runtime).await;
             }
         });

@@ -55,8 +55,11 @@ impl LockRequest {
     ///
     /// Store failures are logged rather than returned. This method returns only the errors that
     /// another campaign would run into again: [`LockError::InvalidKey`],
-    /// [`LockError::InvalidOption`], [`LockError::ForeignValue`], and the errors that come from
-    /// nesting calls. Setting `wait` or `retry` is an `InvalidOption` error.
+    /// [`LockError::InvalidOption`] and [`LockError::ForeignValue`]. Setting `wait` or `retry` is
+    /// an `InvalidOption` error.
+    ///
+    /// If you call this method inside a function that already holds the same key, it can also fail
+    /// with `LockError::WouldDeadlock` or `LockError::UpgradeNotSupported`.
     ///
     /// # Cancel safety
     ///
@@ -127,8 +130,9 @@ impl LockRequest {
                 by_outcome(),
             );
             match until_shutdown(&engine, &cell, pin!(campaign)).await {
-                // Return the output only if the lock wasn't lost. In that case, the lock is either
-                // released by now, or still held for a running `spawn_blocking` closure.
+                // Return the output only if the lock wasn't lost. A lock that wasn't lost has
+                // either been released by now, or is still held for a running `spawn_blocking`
+                // closure.
                 Ok(output) if matches!(lease().check(), Ok(()) | Err(LostReason::Released)) => {
                     return Ok(Some(output));
                 }
@@ -182,9 +186,9 @@ impl Drop for Term<'_> {
 
 /// Runs `campaign`, and cancels it if a shutdown begins before the lock is acquired.
 ///
-/// Only a candidate that holds another lock needs to be cancelled here. A shutdown lets holders
-/// keep waiting for locks, so that candidate's campaign would delay the shutdown until its
-/// deadline. The shutdown itself rejects the campaigns of all other candidates.
+/// This is only needed for a candidate that already holds another lock. A shutdown lets lock
+/// holders keep waiting for more locks, so such a candidate would keep campaigning until the
+/// shutdown deadline. For all other candidates, the shutdown itself makes `campaign` fail.
 async fn until_shutdown<T>(
     engine: &Engine,
     won: &LeaseCell,

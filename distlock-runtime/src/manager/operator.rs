@@ -95,8 +95,8 @@ impl LockManager {
                 .try_flatten()
                 .map_ok(|page| stream::iter(page).map(Ok))
                 .try_flatten()
-                // Hide locks on mark keys. Older versions of distlock and custom stores acquire
-                // these locks internally while they replace a mark.
+                // Hide locks on the keys that store at-most-once marks. These locks are internal:
+                // custom stores and older versions of distlock acquire them to replace a mark.
                 .try_filter(|status| ready(!status.key.ends_with(MARK_SUFFIX)))
                 .boxed(),
         )

@@ -90,8 +90,9 @@ pub(crate) fn engine_for(named: Option<LockManager>) -> Result<Arc<Engine>, Lock
     let engine = match named {
         Some(named) => named.engine,
         None => match manager() {
-            // Prefer the calling function's lock manager to the test utility's. This matches
-            // production, where the test utility's scope doesn't exist.
+            // A test utility such as `TestStore::crash` put this lock manager in scope. That scope
+            // wouldn't exist in production, so prefer the lock manager of the enclosing locked
+            // function, as we would there.
             Some(scoped) if is_of_test_tool(&scoped) => of_caller().unwrap_or(scoped.engine),
             Some(found) => found.engine,
             None => of_caller().ok_or(LockError::NotInstalled)?,

@@ -70,12 +70,13 @@ impl Refusal {
         Refusal::by(ANOTHER_CALLER, remaining)
     }
 
-    /// Returns whether `holder` is a real name rather than the placeholder.
+    /// Returns whether `holder` is a real name rather than the `ANOTHER_CALLER` placeholder.
     pub(crate) fn has_name(&self) -> bool {
         self.holder != ANOTHER_CALLER
     }
 
-    /// Returns `holder` without the revocation suffix, for programs that compare it with a name.
+    /// Returns `holder` without the suffix that marks a revoked lock, for programs that compare it
+    /// with an owner's name.
     pub(crate) fn plain_holder(&self) -> String {
         let name = self.holder.strip_suffix(HolderKind::Revoked.suffix());
         name.unwrap_or(&self.holder).to_owned()

@@ -238,9 +238,11 @@ impl StoreError {
         }
     }
 
-    /// Marks a retry's error as unanswered, because the earlier request may have been executed. A
-    /// foreign error is left unchanged: the key contains something other than a lock, so the
-    /// earlier request didn't set the lock.
+    /// Adjusts the error of a retry whose first request went unanswered. The first request may have
+    /// been executed, so this error is marked as unanswered too.
+    ///
+    /// A `foreign` error is left unchanged. It shows that the key contains something other than a
+    /// lock, so the first request can't have set the lock.
     pub(crate) fn after_unanswered(mut self) -> StoreError {
         if !self.is_unanswered() && !self.is_foreign() {
             self.kind = Kind::Unanswered;

@@ -1,9 +1,9 @@
 //! The format of `Refusal::holder`: a name, followed by a suffix that explains why the lock is
 //! busy.
 //!
-//! The kind of holder can't be a separate field, for two reasons. Other crates construct a
-//! `Refusal` by listing all of its fields. The string is also returned by PostgreSQL's stored
-//! functions, which several versions of distlock share.
+//! The reason is part of the string because it can't be a separate field. Other crates construct a
+//! `Refusal` by listing all of its fields, so a new field would break them. PostgreSQL's stored
+//! functions also return this string, and several versions of distlock share those functions.
 
 /// The reason why a lock is busy, as given by a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

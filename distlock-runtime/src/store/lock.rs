@@ -54,15 +54,16 @@ pub struct Lock<'a> {
     pub idempotent: bool,
     /// The result to save when the lock is released or renewed.
     pub save: Option<Save<'a>>,
-    /// When the caller requested the lock, in milliseconds since 1970, or 0 if not set. The value
-    /// doesn't change as long as an earlier request may have set the lock.
+    /// When the caller requested the lock, in milliseconds since 1970, or 0 if not set. A retry
+    /// updates this time only if no earlier request can have set the lock.
     pub(crate) asked_at: u64,
     /// A change to the key's mark, which the store may apply as part of this acquisition or
     /// release.
     pub(crate) mark: Option<&'a Arc<MarkChange>>,
-    /// The [tail](result_tail) of the result that [`Store::forget`](super::Store::forget) should
-    /// delete. Built-in stores don't delete any other result. `None` matches any result. For
-    /// replacements, see [`tail_of`](Self::tail_of).
+    /// The [last bytes](result_tail) of the result that [`Store::forget`](super::Store::forget)
+    /// should delete. A built-in store deletes the key's result only if it ends with these bytes.
+    /// `None` matches any result. See [`tail_of`](Self::tail_of) for how `Store::replace_result`
+    /// uses this field.
     pub(crate) result_tail: Option<&'a str>,
     /// Whether the lock is held only to replace its key's result.
     #[cfg_attr(
@@ -70,8 +71,9 @@ pub struct Lock<'a> {
         allow(dead_code)
     )]
     pub(crate) replaces_result: bool,
-    /// Whether this ping, read or replacement is sent on behalf of a renewal, release or deletion.
-    /// Those operations don't wait for replicas, so this request doesn't either.
+    /// Whether this request (a ping, or a read or replacement of a result) is part of a renewal,
+    /// release or deletion. Those operations don't wait for the store's replicas, so this request
+    /// doesn't either.
     pub(crate) is_of_holder: bool,
     /// Whether [`Store::wait`](super::Store::wait) may skip queueing, and grant the lock in any
     /// order.
@@ -82,8 +84,9 @@ pub struct Lock<'a> {
     /// the lock.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) was_ours: bool,
-    /// Whether the caller is a standby. If a place in the queue needs frequent heartbeats,
-    /// [`Store::wait`](super::Store::wait) returns `None`, so that the standby polls.
+    /// Whether the caller is a standby, which waits to take over from a leader or a running job. If
+    /// a store's queue needs frequent heartbeats, [`Store::wait`](super::Store::wait) returns
+    /// `None` for a standby, and the standby polls instead.
     pub(crate) is_standby: bool,
     /// Whether the caller expects to be refused: the lock is probably still held, and no earlier
     /// request can have set it with this token. If so, the store may refuse the caller after a
@@ -94,14 +97,17 @@ pub struct Lock<'a> {
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
 pub(crate) const WILL_QUEUE: Option<Duration> = Some(Duration::ZERO);
 
-/// The length of a result's tail. The Lua script and the SQL statement use the same number.
+/// How many bytes `result_tail` takes from the end of a result. The Redis and SQL code that
+/// compares these bytes uses the same number.
 const TAIL_BYTES: usize = 40;
 
 /// Returns a result's *tail*: its last bytes, which identify the result to delete.
 ///
-/// The tail is enough to identify a record of any length, because every record except the plain
-/// tombstone ends with a random token. Returns `None` if the tail would start in the middle of a
-/// character.
+/// The tail is enough to identify a record of any length, because records end with a random token.
+/// The only exception is the plain tombstone, which records that the work is done without
+/// identifying the call.
+///
+/// Returns `None` if the tail would start in the middle of a character.
 pub(crate) fn result_tail(result: &str) -> Option<&str> {
     result.get(result.len().saturating_sub(TAIL_BYTES)..)
 }
@@ -155,8 +161,8 @@ impl<'a> Lock<'a> {
         self.result_tail.is_none() || self.result_tail == result_tail(result)
     }
 
-    /// Returns the tail of the expected result `old`, if a replacement can compare just the tail
-    /// instead of the whole result.
+    /// Returns the last bytes of the expected result `old`, if `Store::replace_result` can compare
+    /// just those bytes instead of the whole result.
     ///
     /// A store wrapper may have rewritten `old` so that it no longer ends with `result_tail`. The
     /// tail then doesn't identify the result, so this method returns `None`.
@@ -165,8 +171,9 @@ impl<'a> Lock<'a> {
             .filter(|tail| old.and_then(result_tail) == Some(tail))
     }
 
-    /// Returns how much of the delay before this caller's next attempt a reservation covers, which
-    /// is at most a second. Returns zero if a refusal makes the caller give up or join the queue.
+    /// Returns how long to reserve the lock for this caller if it is refused. This is the time
+    /// until its next attempt, capped at one second. It is zero if the caller will give up or join
+    /// the queue instead of retrying.
     pub(crate) fn reserved_pause(&self) -> Duration {
         self.next_try
             .unwrap_or_default()

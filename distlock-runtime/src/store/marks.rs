@@ -52,7 +52,8 @@ impl MarkChange {
         }
     }
 
-    /// Records that a request may create the mark. A store calls this before it sends the request.
+    /// Records that the mark might exist in the store from now on. A store calls this before it
+    /// sends a request that can create the mark.
     pub(crate) fn note_sent(&self) {
         self.is_sent.store(true, Ordering::Release);
     }

@@ -300,7 +300,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [unsettled](StoreError::unsettled) error, the future completes, and distlock waits again
     /// with a new token.
     ///
-    /// distlock polls the future at least twice a second. If the polling stops, the store
+    /// If the store has no shards, distlock polls the future at least twice a second. Otherwise,
+    /// polls can be much less frequent, as described under `shard`. If the polling stops, the store
     /// eventually skips this caller.
     fn wait<'a>(
         &'a self,
@@ -441,9 +442,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// must report every request and every response. That future also needs its own timer, because
     /// distlock may poll it only rarely between requests, and not at all during an outage.
     ///
-    /// If your store wraps another store, return the inner store's shard unchanged. distlock also
-    /// uses the shard to determine whether a failover could lose a saved result while preserving
-    /// the deletion of its mark.
+    /// If your store wraps another store, return the inner store's shard unchanged, because the
+    /// shard also tells distlock which keys are replicated together.
+    ///
+    /// This matters when an at-most-once call saves its result and then deletes its mark (the
+    /// record that the attempt started). If the two keys are replicated separately, a failover
+    /// could lose the result but preserve the deletion, and the work could run again.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
@@ -520,8 +524,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 /// The maximum size of a saved result on any store.
 pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 
-/// The maximum size of a short result, in bytes. Reading or saving a larger result is subject to a
-/// limit on the bytes in flight. The Lua scripts use the same number.
+/// The size in bytes above which a result is treated as large. Reading or saving a large result is
+/// subject to a limit on the bytes in flight. The Redis scripts use the same number.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
 fn no_results() -> StoreError {
@@ -565,9 +569,9 @@ pub struct Shard {
     /// The maximum number of concurrent acquisitions to send to the shard. Additional acquisitions
     /// are queued within the process.
     pub max_in_flight: usize,
-    /// The replication stream that carries writes to the key, or `None` if a proxy hides it. This
-    /// is stored in the shard because wrappers forward [`Store::shard`], but not the hidden
-    /// methods.
+    /// The replication stream that carries writes to the key passed to [`Store::shard`], or `None`
+    /// if a proxy hides it. This is a field rather than a hidden `Store` method, because a store
+    /// that wraps another store forwards `shard` but not the hidden methods.
     pub(crate) stream: Option<u64>,
     /// Whether the store uses keys as they are, so that other programs can acquire the same locks.
     /// This is stored in the shard for the same reason as `stream`.

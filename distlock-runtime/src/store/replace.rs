@@ -45,7 +45,7 @@ impl<'a> Replacement<'a> {
         })
     }
 
-    /// Returns the response for a successful replacement.
+    /// Returns the value that `Store::replace_result` reports on success, which is the old result.
     pub(crate) fn done(&self) -> Option<String> {
         self.old.map(str::to_owned)
     }
@@ -114,7 +114,7 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         return Ok(found);
     }
 
-    // The result is saved only if the lock was still held.
+    // If the lock was no longer held, the store didn't save the new result.
     if !released.held {
         return Err(StoreError::unsettled(NOT_REPLACED));
     }
@@ -147,7 +147,8 @@ async fn release<S: Store + ?Sized>(store: &S, lock: Lock<'_>) -> Result<Release
     last_answer(&[lock], store, S::release).await
 }
 
-/// Sends a renewal or a release and returns the last of its answers.
+/// Sends a renewal or a release, and returns the last outcome that the store passes to its `answer`
+/// callback.
 pub(crate) async fn last_answer<S: Store + ?Sized, T: Send>(
     locks: &[Lock<'_>],
     store: &S,

@@ -2,9 +2,10 @@
 //! is saved.
 //!
 //! The simulated process has its own lock managers, which use a clone of the store. One of them is
-//! put in scope, and the others stand in for the lock managers that the application supplies. The
-//! first request that would save a result sets `has_crashed`. From then on, the requests of these
-//! lock managers hang, and the call is leaked. In `crash_at_each_await`, the store's `Round`
+//! put in scope, and the others stand in for the lock managers that the application supplies.
+//!
+//! The first request that would save a result sets `has_crashed`. From then on, all requests from
+//! these lock managers hang, and the call's future is leaked. In `crash_at_each_await`, a `Round`
 //! chooses when to crash instead.
 
 use std::collections::HashMap;

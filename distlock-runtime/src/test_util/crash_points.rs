@@ -15,7 +15,7 @@ pub(super) struct Round(Mutex<CrashPlan>);
 
 #[derive(Debug, Default)]
 struct CrashPlan {
-    /// The number of points that the call must still pass before it crashes.
+    /// The number of crash points that the call must still pass before it crashes.
     to_pass: u32,
     /// Whether a simulated process was already chosen to crash in this round.
     is_claimed: bool,
@@ -23,7 +23,8 @@ struct CrashPlan {
     pause: Option<String>,
     /// The description of the last request that the store executed.
     last_request: Option<String>,
-    /// The number of points since `last_request`, excluding the points that the store adds.
+    /// The number of crash points since `last_request`, excluding those that `around` adds before
+    /// and after each request.
     awaits: u32,
     /// The description of the point at which the process crashed.
     crash: Option<String>,
@@ -37,8 +38,8 @@ impl Round {
         }))
     }
 
-    /// Returns `true` only the first time it is called, so that this round's crash point applies to
-    /// the scenario's first process.
+    /// Returns `true` only the first time it is called. If a scenario calls `TestStore::crash`
+    /// several times, this ensures that only the first call uses this round's crash point.
     pub(super) fn claim(&self) -> bool {
         !std::mem::replace(&mut self.0.lock().is_claimed, true)
     }

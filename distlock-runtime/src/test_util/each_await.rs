@@ -17,8 +17,9 @@ use crate::events::panic_text;
 /// A call with more crash points than this is probably in an infinite loop.
 const MAX_POINTS: u32 = 2_000;
 
-/// The longest gap between polls that distlock itself causes. While distlock waits for `settle`, it
-/// wakes the call every second, so any longer gap must come from the function under test.
+/// The longest time for which distlock itself leaves a call sleeping. Even while waiting for
+/// `settle`, distlock wakes the call every second, so any longer sleep must come from the function
+/// under test.
 const MAX_OWN_WAIT: Duration = Duration::from_millis(1_100);
 
 const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the scenario was \

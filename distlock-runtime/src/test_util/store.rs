@@ -38,8 +38,8 @@ pub struct TestStore {
     faults: Arc<Mutex<Faults>>,
     /// Notifies its subscribers whenever a result is saved.
     pub(super) saves: watch::Sender<()>,
-    /// Whether the simulated process has crashed. This is `Some` only in the clone that `crash`
-    /// creates.
+    /// Whether the simulated process has crashed. This is `Some` only in the clone of the store
+    /// that `TestStore::crash` gives to that process.
     pub(super) has_crashed: Option<watch::Sender<bool>>,
     /// Decides where `crash` kills its process. This is `Some` only if `crash_at_each_await`
     /// created the store.

@@ -85,8 +85,10 @@ pub enum Recovery<T> {
     /// [`LockError::DifferentRequest`](crate::LockError::DifferentRequest), and the key is in doubt
     /// again.
     NotDone,
-    /// The lookup found nothing, but it started before `settle` had passed. The key is still in
-    /// doubt.
+    /// The lookup found nothing, but it ran too early to prove that the work wasn't done.
+    ///
+    /// The lookup started before `settle` had passed, when the interrupted attempt could still take
+    /// effect. The key stays in doubt.
     TooEarly {
         /// How long to wait before another lookup can clear the key.
         retry_after: Duration,

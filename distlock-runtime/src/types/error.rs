@@ -274,15 +274,15 @@ pub struct RetryPause(u8);
 impl RetryPause {
     pub(crate) const MIN: RetryPause = RetryPause(1);
 
-    /// The delay is capped because some clients give up immediately if it exceeds their own
+    /// The maximum delay. Some clients give up immediately if `Retry-After` exceeds their own
     /// timeout.
     const MAX: RetryPause = RetryPause(10);
 
     /// Returns the retry delay for a problem that has lasted for `age`.
     ///
     /// Clients follow `Retry-After` instead of their own backoff, so we have to provide the
-    /// backoff. A client that waits for `age` finds the problem twice as old, so the delay doubles
-    /// with each retry.
+    /// backoff. Using `age` as the delay does this: by the time the client retries, the problem has
+    /// lasted twice as long, so the next delay is twice as long too.
     pub(crate) fn for_age(age: Duration) -> RetryPause {
         let seconds = u8::try_from(age.as_secs()).unwrap_or(u8::MAX);
         RetryPause(seconds.clamp(RetryPause::MIN.0, RetryPause::MAX.0))

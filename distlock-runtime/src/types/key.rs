@@ -151,7 +151,8 @@ impl KeyBuilder {
     /// Appends a literal part of the template.
     #[must_use]
     pub fn literal(mut self, text: &str) -> KeyBuilder {
-        // Double a leading `%`, so that it can't be read as an escape in the preceding value.
+        // If the literal follows a value and starts with `%`, double the `%`. Otherwise, it could
+        // be mistaken for the start of a percent-encoded character in that value.
         if std::mem::take(&mut self.after_value) && text.starts_with('%') {
             self.text.push('%');
             self.is_escaped = true;

@@ -46,7 +46,8 @@ pub struct Options {
     at_most_once: bool,
     keep_doubt: Option<Duration>,
     settle: Option<Duration>,
-    /// Whether to raise the default `wait` so that it covers the recovery from a crash.
+    /// Whether to raise the default `wait`, so that the call waits long enough to recover from a
+    /// crash of the previous call.
     waits_out_a_crash: bool,
     /// Whether the function has other lock attributes in addition to this one.
     is_stacked: bool,
@@ -311,8 +312,9 @@ impl Options {
         check_wait("wait", self.wait)?;
         check_wait("settle", self.settle)?;
 
-        // After a crash, a retry waits one ttl for the lock to expire, another for the crashed
-        // attempt's last lease, and then for `settle`. The third ttl is a safety margin.
+        // After a crash, a retry waits one ttl for the lock to expire, a second ttl until the
+        // crashed attempt must have stopped, and then for `settle`. Add a third ttl as a safety
+        // margin.
         let recovery = self
             .waits_out_a_crash
             .then(|| Options::MAX_WAIT.min(3 * ttl + self.settle.unwrap_or_default()));

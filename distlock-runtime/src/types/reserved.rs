@@ -11,7 +11,7 @@
 
 use crate::store::MARK_SUFFIX;
 
-/// The suffix of the key that puts a job on the list of jobs.
+/// The suffix of the key that each job saves so that it can be found when jobs are listed.
 pub(crate) const JOB_SUFFIX: &str = "%distlock.job";
 
 const SUFFIXES: [&str; 3] = [MARK_SUFFIX, JOB_SUFFIX, "%distlock.triggers"];
@@ -21,7 +21,7 @@ pub(super) fn suffix_of(key: &str) -> Option<&'static str> {
     SUFFIXES.into_iter().find(|suffix| key.ends_with(suffix))
 }
 
-/// Returns the job that would use `key` for its state or for one of its runs.
+/// If `key` looks like the key of a job's state or of one of its runs, returns that job's key.
 #[cfg(feature = "idempotent")]
 pub(crate) fn job_of(key: &str) -> Option<&str> {
     let (job, record) = key.rsplit_once('@')?;

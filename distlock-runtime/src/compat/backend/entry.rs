@@ -24,10 +24,12 @@ pub struct Entry<'a> {
     /// How soon the caller will retry if the attempt is rejected.
     pub returning: Option<Duration>,
     pub fencing: Option<Fencing>,
-    /// The lock manager's 32-character name, if the entry may be in the queue.
+    /// The 32-character name that identifies the caller's lock manager in the queue.
+    ///
+    /// This is `None` unless the lock is being acquired, or was acquired, through the queue.
     pub waiter: Option<&'a str>,
-    /// The callback for lost locks. The entry carries it, so that it reaches a `TestBackend`
-    /// through any wrapper.
+    /// The callback that tells the lock manager about a lost lock. It is part of the entry so that
+    /// a `TestBackend` receives it even if another backend wraps the `TestBackend`.
     pub(in crate::compat) lost: Option<&'a WeakLost>,
 }
 

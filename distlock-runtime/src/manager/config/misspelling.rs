@@ -14,8 +14,8 @@ pub(super) fn closest<const N: usize>(
     }
 
     let given = match stem(given)? {
-        // Suggest the prefix variable for these names, because the prefix also selects the
-        // PostgreSQL schema.
+        // Suggest `DISTLOCK_STORE_PREFIX` to a user who tried to set a schema or a namespace,
+        // because the prefix also selects the PostgreSQL schema.
         other if ["SCHEMA", "NAMESPACE"].contains(&other.as_str()) => "PREFIX".to_owned(),
         given => given,
     };

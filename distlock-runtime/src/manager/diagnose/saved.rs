@@ -56,8 +56,8 @@ pub(super) async fn features(store: &dyn Store, lock: Lock<'_>) -> Saved {
     }
 
     for (feature, lock, texts) in [
-        // Write only cleared marks. Any other mark would make a concurrent `status` report the test
-        // key as in doubt.
+        // Write only `CLEARED_MARK`, which is treated as if there were no mark. Any other value
+        // would make a concurrent `status` report the test key as in doubt.
         ("at-most-once calls", mark, [CLEARED_MARK; 2]),
         ("scheduled jobs", state, ["{}", "[]"]),
     ] {

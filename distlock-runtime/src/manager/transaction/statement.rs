@@ -136,8 +136,9 @@ impl Statement {
             "the request to the transaction's database failed: {}",
             OneLine(&error.to_string())
         );
-        // The last two messages come from PostgreSQL itself. A server with a non-English locale
-        // translates them, so they don't match and the error is treated as transient.
+        // These messages identify permanent errors. The last two come from PostgreSQL itself, so a
+        // server with a non-English locale translates them. They then don't match, and the error is
+        // treated as transient.
         let needs_fix = [
             "already has a result",
             "does not exist",
@@ -167,7 +168,8 @@ impl Statement {
     }
 }
 
-/// Omits the parameter, because the result in it may contain secrets.
+/// Omits the statement's parameter, because it can include a call's result, which may contain
+/// secrets.
 impl fmt::Debug for Statement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Statement")
@@ -293,7 +295,8 @@ fn locks(lease: &Lease) -> Value {
         .collect()
 }
 
-/// Returns the root leases that hold the locks of `lease`, most recently acquired first.
+/// Returns the leases that actually hold the locks of `lease`, most recently acquired first. For a
+/// nested call, these can be the leases of its outer calls.
 fn newest_first(lease: &Lease) -> Vec<&Lease> {
     let mut roots = lease.roots();
     sort_by_key(&mut roots, |root| Reverse(root.acquired()));

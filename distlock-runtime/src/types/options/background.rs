@@ -1,5 +1,5 @@
-//! Options for leaders and scheduled jobs: the origin that their calls use, and the options that
-//! they reject.
+//! Options for leaders and scheduled jobs. This module defines `Origin`, which distinguishes their
+//! calls from the application's, and rejects the options that they don't support.
 
 use std::time::Duration;
 
@@ -136,7 +136,8 @@ impl Options {
         ))
     }
 
-    /// Makes the call wait as a standby.
+    /// Makes the call wait as a standby, which only waits to take over from a leader or a running
+    /// job.
     pub(crate) const fn standby(self) -> Options {
         Options {
             is_standby: true,

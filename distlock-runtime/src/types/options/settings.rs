@@ -22,7 +22,7 @@ pub(crate) struct Defaults {
     pub(crate) release: Release,
     pub(crate) command_timeout: Duration,
     pub(crate) max_waiters: usize,
-    /// `None` if jobs don't poll for triggers.
+    /// How often jobs poll for triggers, or `None` if they don't poll.
     pub(crate) trigger_poll: Option<Duration>,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct Settings {
     /// How long the result is stored, if the call is idempotent.
     pub(crate) idempotent: Option<Duration>,
     pub(crate) at_most_once: bool,
-    /// Whether the body starts immediately after the lock is acquired, so that the acquisition can
-    /// also create the mark.
+    /// Whether the request that acquires the lock can also write the at-most-once mark. This
+    /// requires the function's body to start immediately after the lock is acquired.
     pub(crate) marks_with_lock: bool,
     /// How long a key stays in doubt, if this differs from the `idempotent` duration.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
