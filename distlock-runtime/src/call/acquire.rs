@@ -165,7 +165,8 @@ async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGu
     call.enter(engine, added).await
 }
 
-/// Like [`acquire_from_store`], but fails if the caller's own transaction holds the lock `kept`.
+/// Like [`acquire_from_store`], but fails instead of waiting for the caller's own transaction.
+/// `kept` is a lock from an earlier call, which that transaction may still hold.
 async fn acquire_unless_kept(
     engine: Arc<Engine>,
     acquisition: &Acquisition,

@@ -142,7 +142,7 @@ impl Engine {
         connected.map_err(|source| LockError::store("connect", source))
     }
 
-    /// Waits until the tables exist, if the builder was told to create them.
+    /// Waits until the store's tables exist, if the lock manager was configured to create them.
     pub(crate) async fn migrated(&self) -> Result<(), LockError> {
         let migrated = self.admission().preflight.migrated().await;
         migrated.map_err(|source| self.store_error("connect and migrate", 1, source))
@@ -266,8 +266,8 @@ impl Engine {
         };
 
         match self.store.result(lock).await {
-            // Redis reports an empty result as missing, so treat a missing result as empty and
-            // delete it.
+            // Try the deletion even if we found no result, because Redis reports an empty result as
+            // missing.
             Ok(seen) => self.delete_result(lock, &seen.unwrap_or_default()).await,
             Err(error) if error.is_transient() => Err(error),
             // Delete the result even if the store can't read it, or this user isn't allowed to read

@@ -37,8 +37,8 @@ pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
     /// Each key that the task already holds, with the innermost lease that covers it.
     held: Vec<(&'a Key, Lease)>,
-    /// The innermost lease that covers all of the call's keys. If there is one, the reentry check
-    /// uses its mode.
+    /// The innermost lease that covers all of the call's keys. If there is such a lease, its lock
+    /// mode determines whether the call can reenter.
     covering: Option<Lease>,
     /// The permits that lock out sibling calls.
     locks: Vec<OwnedSemaphorePermit>,
@@ -247,7 +247,8 @@ impl<'a> NestedCall<'a> {
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
     let suits = match (outer.settings().mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
-        // Other callers may already hold permits, so a nested call can't require a lower limit.
+        // A nested call can't ask for a lower `permits` limit than the outer call, because the
+        // semaphore might already have more holders than the lower limit allows.
         (LockMode::Permits(held), LockMode::Permits(wanted)) => held <= wanted,
         (_, LockMode::Exclusive) => {
             return Err(LockError::UpgradeNotSupported {

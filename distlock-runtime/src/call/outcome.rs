@@ -94,7 +94,8 @@ impl<R> Saving<R> {
     /// if the call only ran `recover` to stand in for an unreadable result.
     pub(crate) fn serialize(&self, returned: &R, lease: &Lease) -> Option<String> {
         if (self.is_failure)(returned) {
-            // If a transaction was going to save the result, it has probably been rolled back.
+            // The function failed, so any transaction in which it saved a result has probably been
+            // rolled back.
             lease.set_saved_in_transaction(false);
         }
 
@@ -170,8 +171,8 @@ impl<G> SharedOrElse<G> {
         let fallback = Fallback {
             given: self,
             failed: |shared: SharedOrElse<G>, error| shared.refuse(error),
-            // If the gate has already refused the call, return that refusal rather than the loss of
-            // the lock.
+            // If the closure is gone, the gate has already used it to reject the call. Return the
+            // value that it produced then, instead of reporting the lost lock.
             lost: |shared, returned, error| match shared.take() {
                 Some(or_else) => or_else(error),
                 None => returned,
@@ -186,8 +187,8 @@ impl<G> SharedOrElse<G> {
     where
         G: FnOnce(LockError) -> R,
     {
-        // The closure is always present. A call that its gate has refused is never cancelled (see
-        // `Held::has_verdict`), so the call can't fail a second time.
+        // The closure could only be missing if the call failed twice. That can't happen, because a
+        // call is never cancelled after its gate has rejected it (see `Held::has_verdict`).
         let or_else = self
             .take()
             .unwrap_or_else(|| unreachable!("a call can't fail more than once"));

@@ -110,8 +110,8 @@ impl Engine {
 
     /// Replaces the value under the first key of `request` if it matches the expected value.
     ///
-    /// `old_tail` is the tail of the expected value. Pass it only if no other value for this key
-    /// can have the same tail.
+    /// `old_tail` is a suffix of the expected value, which the store can compare instead of the
+    /// whole value. Pass it only if no other value for this key can have the same suffix.
     pub(crate) async fn replace_value(
         &self,
         request: &Arc<Request>,
@@ -123,8 +123,8 @@ impl Engine {
 
         let mut acquisition = Acquisition::new(request.clone());
         acquisition.note_time();
-        // Arm the guard before sending the request, because this future may be dropped while the
-        // lock is set in the store.
+        // The default `Store::replace_result` briefly locks the key. Create the guard before
+        // sending the request, so that the lock is released even if this future is dropped.
         let mut guard = ReleaseOnDrop {
             engine: self,
             acquisition: &acquisition,
@@ -220,8 +220,8 @@ impl Engine {
 
     /// Waits up to one command timeout for a permit.
     ///
-    /// These requests use the same lanes as releases. Acquisitions yield to those lanes, so calls
-    /// can't start faster than their values are written and deleted.
+    /// Requests for marks and job state use the same lanes as releases. Those lanes take priority
+    /// over acquisitions, so calls can't start faster than their values are written and deleted.
     async fn admit(&self, request: &Request, purpose: Purpose) -> Result<Permit, StoreError> {
         let lane = match purpose {
             Purpose::Start | Purpose::Progress => Lane::Save,

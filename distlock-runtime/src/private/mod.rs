@@ -289,8 +289,8 @@ impl LeaseSource {
 
     /// Makes the call save the value that `body` returns.
     ///
-    /// An attribute further down may still replace that value with an error if it loses its own
-    /// lock.
+    /// If the function has another lock attribute below this one, and that attribute loses its
+    /// lock, the caller could still receive an error instead of the value.
     #[cfg(feature = "idempotent")]
     pub fn saving<F: Future>(
         self,

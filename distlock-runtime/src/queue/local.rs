@@ -66,8 +66,8 @@ pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(1);
 /// the front together.
 const PERMITS: u32 = 64;
 
-/// The maximum number of consecutive hand-overs. Each one uses up a number in the gap between two
-/// fencing tokens issued by the store.
+/// The maximum number of consecutive hand-overs. Each hand-over increments the fencing token, which
+/// must stay below the next token that the store will issue.
 const MAX_HAND_OVERS: u64 = FencingToken::STEP - 1;
 
 /// How long hand-overs may continue after the store grants a lock. The lock must then be released
@@ -410,8 +410,8 @@ impl Front {
 
     /// Leaves the front and hands a place in the store's queue over to the next waiter.
     ///
-    /// The place is given up instead if nobody is waiting. It is also given up if this caller
-    /// shares the front, because the next waiter might not reach the front immediately.
+    /// If nobody is waiting, the place is released instead. It is also released if this caller
+    /// doesn't hold all the permits, because the next waiter might not reach the front immediately.
     pub(crate) fn leave_place(self, place: StoreWait) {
         if self.is_alone()
             && self.queue.waiting() > 0

@@ -150,8 +150,9 @@ async fn wait(
                 asked.store(Time::now().as_nanos(), Ordering::Release);
             }
             WaitEvent::Refused(refusal) => {
-                // Only record a success if this refusal is the reply to a request. Other refusals
-                // don't prove that the shard is up.
+                // Tell the circuit breaker that the shard is up, but only if this refusal is the
+                // reply to a request. A refusal that is reported without a request doesn't prove
+                // that the shard is reachable.
                 if was_asking {
                     admission.breaker.record(&request.keys, None);
                 }

@@ -57,7 +57,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Returns a placeholder for a call that is never made.
+    /// Returns a placeholder request that doesn't belong to any call.
     pub(crate) fn nothing() -> Request {
         Request {
             engine: u64::MAX,
@@ -80,9 +80,9 @@ impl Request {
         self.settings.idempotent.map(|_| self.keys.given_first())
     }
 
-    /// Returns a request for one key of a multi-key call, which holds that lock while it waits for
-    /// the remaining keys. No function runs under this lock alone, so the lock is always renewed
-    /// and has no `max_hold`.
+    /// Returns a request for one key of a multi-key call. The call holds this key's lock while it
+    /// waits for the remaining keys. `watchdog` and `max_hold` are meant to limit the function,
+    /// which hasn't started yet, so this lock is always renewed and has no `max_hold`.
     pub(crate) fn for_key(&self, key: &Key) -> Request {
         self.part(
             key.clone().into(),

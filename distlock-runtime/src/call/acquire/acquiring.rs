@@ -27,14 +27,14 @@ use crate::store::StoreError;
 /// lock even with a very short `wait`.
 pub(super) const MIN_WAIT: Duration = Duration::from_millis(100);
 
-/// How long the local waiters let the caller at the front spend on one request, including the time
-/// to connect, before they consider the queue stuck.
+/// How long the caller at the front of a local queue may spend on one request, including the time
+/// to connect. After that, the other waiters consider the queue stuck.
 const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 
 /// How often the caller at the front signals to the local waiters that it is still being polled.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// [`stretched`] divides the number of callers by this value to scale an interval.
+/// The number of callers above which [`stretched`] starts to lengthen wake-up intervals.
 const CROWD: usize = 256;
 
 /// A call that is acquiring its locks.
@@ -164,8 +164,8 @@ impl<'a> Acquiring<'a> {
         let request = self.request();
         let begin = Time::now();
 
-        // A first attempt may wait for a slot until this time, even if its `wait` is shorter.
-        // Otherwise, a burst of calls would fail even though their locks are available.
+        // Let a first attempt wait up to two command timeouts for a permit, even if its `wait` is
+        // shorter. Otherwise, a burst of calls would fail even though their locks are available.
         let burst = begin.saturating_add(2 * engine.defaults.command_timeout);
 
         loop {
@@ -178,9 +178,9 @@ impl<'a> Acquiring<'a> {
                 self.call.lane = Lane::Backlog;
                 self.share(&Refused::Failed(outage.error.clone()));
 
-                // With `retry`, each attempt waits for as long as its request would have taken to
-                // fail. This prevents the circuit breaker from using up the retries faster than the
-                // outage itself would.
+                // A call with `retry` would quickly run out of attempts if the circuit breaker
+                // rejected each of them immediately. Instead, make each attempt wait for as long as
+                // a real request would have taken to fail.
                 let until = until.unwrap_or(
                     begin.saturating_add(outage.latency.min(request.settings.command_timeout)),
                 );

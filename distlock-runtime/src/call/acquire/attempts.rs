@@ -99,8 +99,8 @@ impl Acquiring<'_> {
         &mut self,
         mut failure: Refused,
     ) -> Result<Option<Lease>, NoLock> {
-        // The first attempt may have timed out because this process stalled, so retry at least
-        // once.
+        // Retry at least once, even if the deadline has passed. The first attempt may have timed
+        // out only because this process stalled.
         let until = self.deadline_for_an_answer();
         let mut pause = Duration::ZERO;
         while !failure.is_permanent() && Time::now() < until {

@@ -113,8 +113,9 @@ impl Claim {
             }
 
             match (self.send_acquisition(timeout, next_try).await, pending) {
-                // A call that is about to join the queue doesn't retry, because it will acquire the
-                // lock there.
+                // The refusal may be due to a lock that this process is still releasing, so retry
+                // after that release. A call that is about to join the queue skips this retry,
+                // because it will acquire the lock through the queue.
                 (Err(Refused::Held(_)), Some(last)) if next_try != WILL_QUEUE => {
                     boxed(
                         self.engine
@@ -285,8 +286,8 @@ pub(in crate::call) fn accept(
     grant: Grant,
     sent: Time,
 ) -> Result<Lease, Refused> {
-    // An at-most-once call may still fail to write its mark, so its gate ends the failure streak
-    // instead.
+    // A grant normally shows that the store is working again, and resets the failure streak. An
+    // at-most-once call could still fail to write its mark, so leave the reset to its gate.
     let settings = &acquisition.request.settings;
     if !settings.at_most_once {
         engine.end_failure_streak(acquisition.request.keys.first());

@@ -71,9 +71,9 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // When the store only reads a shared lock, it may count the holders without noticing
-            // that a lease has expired. Once the expiry time has passed, make a full attempt
-            // instead.
+            // With `expects_refusal`, the store might only count a shared lock's holders, without
+            // noticing that one of their leases has expired. Once the expiry time has passed, clear
+            // the flag so that the store really tries to acquire the lock.
             let may_miss_expiry = request.settings.mode.is_shared() && Time::now() >= expiry;
             self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }

@@ -119,7 +119,8 @@ impl Acquiring<'_> {
                 }
             }
             Some(HandOver::StoreWait(waiting, parked)) => {
-                // If this call arrived too late, the watchdog has already released the place.
+                // Claim the previous caller's place in the store's queue. This fails if we took so
+                // long that the watchdog has already released the place.
                 let is_ours = parked.take().is_some();
                 if is_ours && waiting.suits(request) {
                     at_front.waiting = Some(Box::new(waiting));

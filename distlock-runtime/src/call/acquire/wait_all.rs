@@ -60,15 +60,16 @@ impl Acquiring<'_> {
         loop {
             let mut parts = Vec::with_capacity(request.keys.len());
             for key in request.keys.iter() {
-                // Even if the deadline has passed, the call can still acquire a lock that is
-                // available.
+                // Allow at least 1 ms, so that the call can acquire an available lock even after
+                // its deadline.
                 let left = self.deadline.remaining().max(Duration::from_millis(1));
                 let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
                 let mut part =
                     Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
                 let (lease, _front) = boxed(part.wait_for_one()).await?;
 
-                // The guard doesn't own the front of the queue, so this lock is never handed over.
+                // Create the guard without `_front`, so that this lock is never handed over to a
+                // local waiter.
                 let part = LockGuard::new(part.call, lease, None);
 
                 // Stop renewing at the call's deadline. If the call is no longer being polled, its

@@ -102,8 +102,8 @@ impl MarkedAttempt {
     /// An earlier mark is overwritten instead of being returned in two cases:
     ///
     /// - The mark is checked, and this call has no `recover`.
-    /// - Its text is `replaceable`. The caller passes this after `recover` has found nothing, even
-    ///   though `settle` had passed.
+    /// - The mark's text equals `replaceable`. The gate passes this argument if `recover` found no
+    ///   effect after `settle` had passed, by which time any effect would have been visible.
     pub(super) async fn write_mark(
         &self,
         replaceable: Option<&str>,
@@ -176,8 +176,8 @@ impl MarkedAttempt {
     /// Restores an earlier attempt's mark after the store has lost it. Returns the restored mark,
     /// or the mark that another request has written in the meantime.
     async fn restore(&self, earlier: &StoredMark) -> Result<StoredMark, StoreError> {
-        // The lost mark may have been newer than the version that this call saw, so restart
-        // `settle`.
+        // The earlier attempt may have rewritten its mark after we last read it. Forget when we
+        // first saw the mark, so that the wait for `settle` starts over.
         self.slot.engine.seen_marks.lock().remove(&earlier.text);
         self.report(
             "left",
@@ -204,7 +204,8 @@ impl MarkedAttempt {
         self: Arc<Self>,
         work: impl FnOnce(Arc<Self>) -> F,
     ) {
-        // If the watchdog isn't running, no lock can have been acquired.
+        // The watchdog must be running, because this attempt couldn't have acquired its lock
+        // otherwise.
         if let Ok(runtime) = self.slot.engine.watchdog.ensure_running().cloned() {
             task::spawn_on(&runtime, work(self));
         }

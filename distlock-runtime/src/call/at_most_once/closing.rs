@@ -197,7 +197,8 @@ impl MarkedAttempt {
         Ok(())
     }
 
-    /// Deletes this attempt's mark, or the earlier mark that the result has made unnecessary.
+    /// Deletes the mark of a key that now has a result. The mark can belong to this attempt or to
+    /// an earlier one.
     async fn delete(&self, slot: &MarkSlot, deletion: Deletion) -> Result<(), StoreError> {
         let Deletion {
             known_text,
@@ -235,7 +236,8 @@ impl MarkedAttempt {
                 Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
                     stored = Some(text);
                 }
-                // This request may itself be late, so it must not touch a later attempt's mark.
+                // Leave any other mark alone. If our deletion was delayed, that mark could belong
+                // to a later attempt.
                 Swap::Found(_) | Swap::Done => return Ok(()),
             }
         }
@@ -243,8 +245,8 @@ impl MarkedAttempt {
         Err(key_is_busy())
     }
 
-    /// Reads the key's mark if this attempt's gate never looked for one, because another attribute
-    /// supplied the result first.
+    /// Reads the mark to delete, for an attempt that has neither read nor written one. This happens
+    /// when another lock attribute on the function supplies the result before our gate runs.
     async fn unseen_mark(&self, slot: &MarkSlot) -> Result<Option<String>, StoreError> {
         let Some(text) = slot.read().await? else {
             return Ok(None);
@@ -283,9 +285,10 @@ impl MarkedAttempt {
             let mut closed = close_for(time).await;
             drop(locks);
 
-            // Keep trying without the lock if the mark should have been removed, because it would
-            // needlessly put the key in doubt. If the key is in doubt anyway, give up: a mark that
-            // still says "running" only delays recovery.
+            // If we failed to remove the mark, keep trying without the lock, because a leftover
+            // mark would needlessly put the key in doubt. If we only failed to record that the
+            // attempt has ended, give up. The key is in doubt either way, and a mark that still
+            // says "running" only delays recovery.
             let is_in_doubt = attempt.state().is_in_doubt();
             if closed.as_ref().is_err_and(StoreError::is_transient) && !is_in_doubt {
                 closed = close_for(attempt.mark.keep).await;

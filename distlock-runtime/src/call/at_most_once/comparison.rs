@@ -31,9 +31,9 @@ impl MarkedAttempt {
         })
     }
 
-    /// Puts the key back in doubt if `mark` is checked, because `recover` found an effect after
-    /// all. Operators can then see the key again, and a call without `recover` can't repeat the
-    /// work.
+    /// Puts the key back in doubt after the call's `recover` has found an effect that
+    /// `LockManager::recover` missed. Operators can then see the key again, and a call without
+    /// `recover` can't repeat the work. Does nothing unless `mark` is checked.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
         let Some(unchecked) = mark.unchecked() else {
             return;

@@ -19,8 +19,9 @@ use crate::store::MarkChange;
 /// its mark needs to be rewritten.
 const MIN_HORIZON: Duration = Duration::from_secs(60);
 
-/// The minimum length of the first horizon if the mark and its lock are on different shards. The
-/// mark's shard may be down while the lock is still being renewed.
+/// The minimum length of the first horizon if the mark and its lock are on different shards. It is
+/// long because an outage of the mark's shard could prevent us from extending the horizon, even
+/// though the lock can still be renewed.
 const MIN_REMOTE_HORIZON: Duration = Duration::from_secs(3_600);
 
 /// A mark that an acquisition may have created.
@@ -29,7 +30,7 @@ pub(crate) struct FirstWrite {
     pub(super) mark: OwnMark,
     pub(crate) change: Arc<MarkChange>,
     pub(super) horizon: Duration,
-    /// A time before the request was sent. The horizon is measured from here.
+    /// A timestamp taken before the acquisition was sent. The horizon is measured from this time.
     pub(super) sent: Time,
 }
 

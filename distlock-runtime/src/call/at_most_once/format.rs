@@ -25,7 +25,8 @@ const MAX_WHOLE_KEY_BYTES: usize = 900;
 /// The maximum length of the error text in a mark.
 const MAX_ERROR_BYTES: usize = 256;
 
-/// The start of the JSON members that change with each write.
+/// The separator between the two parts of a mark's JSON: the head, which identifies the attempt,
+/// and the tail, which changes with each write.
 const TAIL: &str = r#","ttl":"#;
 
 /// Returns the key under which the mark of `key` is saved.
@@ -75,8 +76,9 @@ impl Write {
         }
     }
 
-    /// Returns a temporary mark that keeps the work from running again while an operator's result
-    /// is being replaced. `resolved` is the record that the operator saved earlier.
+    /// Returns a temporary mark for use while an operator corrects a result. The old result is
+    /// deleted before the new one is saved, and this mark keeps the work from running in between.
+    /// `resolved` is the record that the operator saved earlier.
     pub(super) fn reopened(resolved: &SavedCall<'_>, keep: Duration) -> Write {
         let mut text = resolved.identity();
         member(&mut text, "mark", Some(1));
@@ -206,8 +208,9 @@ impl OwnMark {
 
 /// Returns how long a mark is stored after its attempt has ended.
 ///
-/// The mark has to survive until a crashed call's lock has expired and `settle` has passed. If the
-/// configured time is short, it is therefore extended by one lease plus `settle`.
+/// This is `keep_doubt` if it is set, and otherwise the `idempotent` duration. A short duration is
+/// extended by one lease plus `settle`, because the mark has to survive until a crashed call's lock
+/// has expired and `settle` has passed.
 fn keep(request: &Request, lease: Duration) -> Duration {
     let settings = &request.settings;
     let keep = settings
@@ -249,7 +252,7 @@ pub(super) struct StoredMark {
     /// Whether `LockManager::recover` looked for the attempt's effect and found nothing. A checked
     /// mark doesn't put the key in doubt, but a call that has its own `recover` still runs it once.
     pub(super) is_checked: bool,
-    /// Whether the text contains the members that change with each write.
+    /// Whether `text` includes the JSON members that change with each write (see `TAIL`).
     has_tail: bool,
     ended: Option<SystemTime>,
     error: Option<String>,
@@ -306,13 +309,14 @@ impl StoredMark {
         head.is_some_and(|(head, _)| text.starts_with(head))
     }
 
-    /// Returns whether the text has no usable information about the attempt's timing.
+    /// Returns whether this mark has no usable information about its attempt's timing.
     pub(super) fn is_unreadable(&self) -> bool {
         self.keep.is_zero()
     }
 
-    /// Returns a write that shortens the horizon to one lease, or `None` if this mark can't be
-    /// shortened. The attempt still recognizes the new text as its own mark.
+    /// Returns a write that shortens this mark's horizon to one lease, or `None` if the horizon
+    /// can't be shortened. The write preserves the members that identify the attempt, so the
+    /// attempt still recognizes the mark as its own.
     pub(super) fn shortened(&self) -> Option<Write> {
         let lease = self.lease?;
         // `TAIL` contains unescaped quotes, so it can't match inside a JSON string.
@@ -339,8 +343,8 @@ impl StoredMark {
             .and_then(|end| end.duration_since(UNIX_EPOCH).ok());
 
         let mut text = match self.text.rsplit_once(TAIL) {
-            // Preserve the head, so that an attempt that is still running can recognize and rewrite
-            // its mark.
+            // Preserve the members that identify the attempt, so that it can recognize and rewrite
+            // its mark if it is still running.
             Some((head, _)) if self.has_tail => head.as_bytes().to_vec(),
             // Preserve the call's identity. If a later lookup finds a result, the identity
             // determines which request may receive it.
@@ -377,8 +381,8 @@ impl StoredMark {
         ))
     }
 
-    /// Estimates from the wall clock how long it will be until `settle` has passed. `expires` is
-    /// the time at which the store deletes the mark.
+    /// Uses the wall clock to estimate the time left until the attempt has been over for `settle`.
+    /// `expires` is the time at which the store deletes the mark.
     pub(super) fn until_settled(&self, expires: Option<SystemTime>) -> Duration {
         let written = expires.and_then(|expires| expires.checked_sub(self.keep));
         let age = wall_time().duration_since(self.ended.or(written).unwrap_or(self.since));

@@ -67,8 +67,9 @@ impl fmt::Debug for Gate {
 #[derive(Debug)]
 struct Question {
     earlier: DatedMark,
-    /// How much of `settle` was left before `recover` started. Unless this is zero, a `None` from
-    /// `recover` doesn't prove that the attempt had no effect.
+    /// How much of `settle` was left just before `recover` started. Unless this is zero, the
+    /// earlier attempt's effect might not have been visible yet, so a `None` from `recover` proves
+    /// nothing.
     left: Duration,
     /// When `left` was measured.
     at: Time,
@@ -164,9 +165,10 @@ impl Gate {
                 return Err(refusal);
             }
 
-            // If `recover` found nothing before `settle` had passed, its answer proves nothing, so
-            // stop if the caller has dropped the call. After `settle`, the answer is conclusive, so
-            // continue even without a caller in order to clear the mark.
+            // If `recover` ran before `settle` had passed, it may have missed an effect that wasn't
+            // visible yet. It would have to run again, so stop here if the caller has dropped the
+            // call. An answer from after `settle` is conclusive, so in that case continue even
+            // without a caller in order to clear the mark.
             if answered.as_ref().is_some_and(|it| !it.left.is_zero()) {
                 self.set_recovering(false);
                 self.ensure_awaited(attempt)?;
@@ -215,8 +217,8 @@ impl Gate {
             return true;
         };
 
-        // Only a checked mark still needs to be compared with the call. Any other mark was compared
-        // before `recover` ran.
+        // Make sure that the earlier attempt was for the same request as this call. `question` has
+        // already verified this, unless the mark has the `is_checked` flag.
         if question.earlier.mark.is_checked {
             question.refusal = settle_for(attempt, &question.earlier).err();
         }
@@ -376,7 +378,8 @@ fn outside_of_call() -> LockError {
     )
 }
 
-/// Restarts `max_hold` for a rerun, because `recover` has used up part of it.
+/// Restarts `max_hold` before the function runs again, because `recover` has used up part of that
+/// time.
 ///
 /// Two limits can't be restarted: an outer call's limit, and a `ttl` that isn't renewed. This
 /// function fails if such a limit leaves less time than the call has already spent under the lock.
@@ -456,9 +459,10 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     attempt.state().found_earlier(earlier.mark.clone());
 
     let left = if earlier.mark.is_checked {
-        // `settle` has already passed. The attempt is believed to have had no effect, so even a
-        // call with different parameters may continue. If that belief turns out to be wrong,
-        // `accept_found` rejects such a call.
+        // A mark only becomes checked after `settle` has passed, so there is no need to wait. The
+        // earlier attempt is believed to have had no effect, so even a call with different
+        // parameters is allowed to continue. If `recover` finds an effect after all, `accept_found`
+        // rejects such a call.
         Duration::ZERO
     } else {
         earlier.until_over_for(settle_for(attempt, &earlier)?)
@@ -533,10 +537,11 @@ async fn pause(
     }
 }
 
-/// Returns the time at which the call's `wait` runs out.
+/// Returns the time at which the gate stops waiting, which is normally when the call's `wait` runs
+/// out.
 ///
-/// If the hold time is limited, the gate only pauses during the first half of it, so that the last
-/// run of `recover` isn't cut short.
+/// If the lock can only be held for a limited time, the deadline is at most halfway through that
+/// time, so that the last run of `recover` isn't cut short.
 fn deadline(attempt: &MarkedAttempt) -> Time {
     let request = attempt.lease.request();
     let settings = &request.settings;

@@ -22,7 +22,8 @@ impl MarkedAttempt {
     /// extended once a third of it has passed.
     pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         let Some(horizon) = self.state().horizon() else {
-            // The mark may be written later, so the next renewal has to check again.
+            // There is no horizon to limit this renewal. The mark could still be written later, so
+            // make the next renewal check again.
             return Some(now);
         };
 

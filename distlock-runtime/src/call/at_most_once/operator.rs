@@ -169,7 +169,7 @@ impl Engine {
             return Ok(false);
         }
 
-        // The version of the mark that this call has been watching.
+        // The mark's text in the previous iteration, which lets us detect a rewrite.
         let mut watched = None;
         let mut is_cleared = false;
         while !is_cleared {
@@ -215,8 +215,8 @@ impl Engine {
             // the key in doubt.
             let old = Some(mark.text.as_str());
             let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
-            // A store that didn't grant the lock may be full and have no room for a cleared mark,
-            // so fall back to deleting the mark.
+            // If we couldn't acquire the lock either, the store might be too full to accept a
+            // tombstone. Fall back to deleting the mark.
             if swap.is_err() && lease.is_none() {
                 swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
             }
@@ -346,9 +346,10 @@ fn time_to_wait(
     let settle = mark.settle.unwrap_or_default();
     let until_settled = dated.until_over_for(settle);
     if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
-        // If the store doesn't report the mark's age, a new process has to watch the mark for the
-        // whole of `settle`. The wall clock is only used to decide whether the operator could have
-        // looked for the effect after `settle` had passed.
+        // If the store doesn't report the mark's age, the age is measured from when this process
+        // first read the mark, so we may have to wait for the whole of `settle`. Only do so if the
+        // wall clock says that `settle` has already passed. Otherwise, the operator looked for the
+        // effect too early to rule it out.
         let by_wall_clock = if dated.is_dated_by_store {
             None
         } else {

@@ -57,8 +57,9 @@ impl PendingRecovery {
             return Ok(None);
         };
 
-        // If the store doesn't report the mark's age, this process has to watch the mark for the
-        // whole of `settle`. The wall clock is only used to decide whether that wait is worthwhile.
+        // If the store doesn't report the mark's age, this process has to see the mark unchanged
+        // for the whole of `settle` to know that it is old enough. That wait is only worthwhile if
+        // the wall clock suggests that `settle` has already passed.
         let left = dated.until_over_for(settle(&dated.mark));
         let seems_settled = dated.mark.until_settled(dated.expires).is_zero();
         if !dated.is_dated_by_store && seems_settled && left <= MAX_SETTLE_WAIT {
@@ -96,8 +97,8 @@ impl PendingRecovery {
         Ok(Recovery::Found(result))
     }
 
-    /// Handles a lookup that found nothing. If the lookup started after `settle` had passed, the
-    /// key is no longer in doubt.
+    /// Handles a lookup that found no effect. If the lookup started after `settle` had passed, any
+    /// effect would have been visible, so the key is no longer in doubt.
     pub(crate) async fn found_nothing<T>(self) -> Result<Recovery<T>, LockError> {
         if !self.left.is_zero() {
             let retry_after = self.at.saturating_add(self.left).remaining();

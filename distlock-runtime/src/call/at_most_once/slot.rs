@@ -320,7 +320,7 @@ impl MarkSlot {
         })
     }
 
-    /// Returns the purpose of this slot's reads.
+    /// Returns the `Purpose` that admission control uses for this slot's reads.
     fn read_purpose(&self) -> Purpose {
         // Only at-most-once calls and operators access marks.
         if self.call.settings.at_most_once {
@@ -343,10 +343,12 @@ impl MarkSlot {
     }
 }
 
-/// Returns whether a mark's attempt is running under one of the holders in `status`.
+/// Returns whether the attempt that wrote `mark` is still running and holds the lock, according to
+/// `status`.
 ///
-/// A matching token isn't enough, because an outer call keeps the same token after the attempt has
-/// ended, and may hand it over to another call.
+/// A matching token isn't enough, because a nested attempt shares its outer call's token. The outer
+/// call still holds the lock after the attempt has ended, and can hand the token over to another
+/// call.
 pub(super) fn is_running(mark: &StoredMark, status: &LockStatus) -> bool {
     !mark.horizon.is_zero()
         && status

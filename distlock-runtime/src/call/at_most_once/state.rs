@@ -76,7 +76,8 @@ pub(super) struct State {
     own_text: Option<String>,
     /// The mark of an earlier attempt, if this call has found one.
     earlier: Option<StoredMark>,
-    /// Whether a first write went unanswered, and may therefore still reach the store.
+    /// Whether a request to create this attempt's mark received no reply, and could therefore still
+    /// reach the store.
     has_unanswered_write: bool,
 }
 
@@ -122,7 +123,8 @@ enum Phase {
 /// The time limit that a confirmed mark records: the attempt will be over within `length`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Horizon {
-    /// A time before the write was sent.
+    /// A timestamp taken before the mark was sent to the store. `length` is measured from this
+    /// time.
     pub(super) from: Time,
     pub(super) length: Duration,
 }
@@ -208,7 +210,7 @@ impl State {
         }
     }
 
-    /// Records that a first write went unanswered.
+    /// Records that a request to create this attempt's mark received no reply.
     pub(super) fn mark_unanswered(&mut self) {
         self.has_unanswered_write = true;
     }

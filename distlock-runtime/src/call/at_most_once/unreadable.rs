@@ -53,7 +53,8 @@ impl UnreadableResult {
         Acquisition::new(Arc::new(self.request.part(keys, &settings)))
     }
 
-    /// Sets the `Doubt` on the plain lock's lease, which tells `recover` what to look for.
+    /// Attaches a `Doubt` to `lease` that describes the call whose result is unreadable, so that
+    /// `recover` knows what to look for.
     pub(crate) async fn describe_to(&self, lease: &Lease) {
         let (settings, identity) = (&self.request.settings, &self.request.identity);
 

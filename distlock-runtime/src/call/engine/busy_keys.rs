@@ -17,9 +17,10 @@ use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::store::Refusal;
 
-/// Two errors that are less than this far apart are treated as the same problem. The gap allows for
-/// a client that alternates between two replicas, and so pauses twice, for up to 10 s each time,
-/// before it returns to the same replica.
+/// The maximum time between two errors that are treated as the same ongoing problem.
+///
+/// A client pauses for up to 10 s before each retry. If it alternates between two replicas, each
+/// replica sees its requests up to two pauses apart, so the limit has to cover both pauses.
 pub(super) const MAX_GAP: Duration = Duration::from_secs(25);
 
 /// The maximum number of busy periods that a lock manager remembers.
@@ -60,8 +61,9 @@ impl BusyKeys {
         ttl: Duration,
         waited: Duration,
     ) -> Duration {
-        // Only estimate the lease's age if more than half of our `ttl` remains. A holder with less
-        // time remaining may simply be using a shorter `ttl`.
+        // Estimate the age of the holder's lease by assuming that it has the same `ttl` as ours.
+        // Only do so if more than half of that `ttl` remains, because a holder with less time left
+        // might simply be using a shorter `ttl`.
         let mut age = waited;
         if refusal.remaining > ttl / 2 {
             age = age.max(ttl.saturating_sub(refusal.remaining));
@@ -100,8 +102,8 @@ impl BusyPeriod {
     /// Returns whether the same process appears to have acquired the lock again, which is common
     /// for a key that is held often but briefly.
     ///
-    /// We assume a new acquisition if the lease has only just started, even though no renewal was
-    /// due.
+    /// A lease that has only just started was either renewed or newly acquired. If no renewal was
+    /// due, we assume a new acquisition.
     fn has_new_hold(&self, remaining: Duration, ttl: Duration) -> bool {
         let has_just_begun = ttl.abs_diff(remaining) < (ttl / 10).min(Duration::from_secs(1));
 

@@ -70,7 +70,7 @@ pub struct LockGuard {
     is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
-    /// The parked cleanup with which the watchdog saves the result if this call doesn't.
+    /// A scheduled cleanup that makes the watchdog save the result if this call doesn't.
     backup: Option<Parked>,
     /// The attempt of a call with `at_most_once`. Once the call has a result, the result takes
     /// ownership of the attempt.
@@ -302,8 +302,9 @@ impl LockGuard {
             self.lease.clone(),
             None,
         );
-        // `rest` replaces `self` and is dropped in its place. Move `counted` into `rest`, so that
-        // the calling task stops being a holder immediately.
+        // `rest` is the empty guard that replaces `self` and is dropped right away. Move `counted`
+        // into it, so that a shutdown stops treating the calling task as a holder without waiting
+        // for the postponed release.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
     }

@@ -67,8 +67,8 @@ fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body
 
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         if let Some(engine) = engine {
-            // Wait here, because the panic could otherwise terminate the process before the
-            // watchdog releases the lock.
+            // Give the watchdog time to release the lock before resuming the panic, which could
+            // terminate the process.
             let _ = engine
                 .block_on(engine.wait_for(engine.defaults.command_timeout, engine.watchdog.idle()));
         }
@@ -119,7 +119,8 @@ impl Engine {
     fn blocking_runtime(&self) -> Result<&Handle, LockError> {
         self.watchdog.ensure_not_forked()?;
 
-        // Return an error in the destructor of a thread-local, where `Handle::enter` would panic.
+        // Fail if we were called from a thread-local's destructor, where `Handle::enter` would
+        // panic.
         if Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed()) {
             let reason = "a blocking call can't be made from the destructor of a thread-local \
                           value; make the call before the thread starts to exit";

@@ -1,5 +1,5 @@
-//! The state that a call's lifecycle shares with the code inside its future: the lease, the attempt
-//! and the verdict.
+//! The state that a call's lifecycle shares with the code inside its future: the lease, the
+//! at-most-once attempt, and a `Verdict` that can override what the call saves.
 
 use std::mem;
 use std::sync::{Arc, OnceLock};
@@ -33,8 +33,9 @@ pub(crate) enum Verdict {
     /// A gate refused to start the function. The call saves nothing, regardless of what `or_else`
     /// returns.
     Refused,
-    /// The function has returned, but an attribute below this one may still replace its output with
-    /// an error. Contains the serialized result, or `None` if the function failed.
+    /// The function has returned, but a lock attribute below this call's attribute could still
+    /// replace the output with an error. Contains the serialized result, or `None` if the function
+    /// failed.
     Returned(Option<String>),
 }
 

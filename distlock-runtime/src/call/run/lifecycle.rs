@@ -335,9 +335,11 @@ impl Running {
 }
 
 impl Drop for Running {
-    /// Saves the result if the function has already returned, and only a lower attribute's call was
-    /// still pending. Otherwise, reports the cancellation of an idempotent function, which may have
-    /// done its work without saving a result.
+    /// Handles a cancelled call.
+    ///
+    /// A function with several lock attributes may already have returned while an inner attribute's
+    /// call is still pending. In that case, this saves the result. Otherwise, if the function is
+    /// idempotent, this reports that it may have done its work without saving a result.
     fn drop(&mut self) {
         let Some(mut guard) = self.guard.take() else {
             return;
@@ -371,8 +373,8 @@ fn begin_to_hold(
     spans: &mut CallSpans,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // If the acquisition carried a mark, the attempt was already created then, so that dropping
-        // the call would clear the mark.
+        // The attempt already exists if the mark was sent together with the lock request. It is
+        // created early in that case, so that dropping the call clears the mark.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
@@ -437,8 +439,9 @@ fn poll_body(
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
 
-    // Don't cancel the body once the function has finished, because its result would be lost. At
-    // that point, the body is only waiting for lower attributes to release their locks.
+    // Don't cancel the body once the user's function has finished, because its result would be
+    // lost. At that point, the body is only waiting for the function's inner lock attributes to
+    // release their locks.
     let check = || match lease.ensure_held() {
         Err(error) if cancels && !held.is_some_and(Held::has_verdict) => Err(error),
         _ => Ok(()),

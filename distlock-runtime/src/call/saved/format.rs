@@ -29,8 +29,8 @@ use crate::{LockError, events};
 /// The format version that this release writes, which is also the newest that it can read.
 const FORMAT: u32 = 2;
 
-/// The size limit for storing a list of more than [`Keys::MAX`] keys in full. A larger list is
-/// hashed.
+/// The size above which a record stores a hash instead of a call's full list of keys. This only
+/// applies if duplicates make the list longer than [`Keys::MAX`].
 const MAX_REPEATED_BYTES: usize = 16 * 1_024;
 
 /// Builds the record to save for `value`.
@@ -43,7 +43,8 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let identity = &request.identity;
 
     let (error, result) = match to_json(value, request.max_result_bytes) {
-        // A result that fails the check stays in the record so that an operator can inspect it.
+        // Check that a replay would return the same value. Even if it wouldn't, include the JSON in
+        // the record so that an operator can inspect it.
         Ok(json) => (
             identity
                 .result_type
@@ -184,7 +185,8 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     let unreadable = |reason: String| LockError::UnreadableResult { key: key(), reason };
 
     let record = SavedCall::parse(saved).map_err(unreadable)?;
-    // The plain tombstone doesn't identify its call, so there is nothing to compare.
+    // Make sure that the record belongs to this request. Skip this for `TOMBSTONE`, which doesn't
+    // identify the call that saved it.
     if saved != TOMBSTONE
         && let Some(difference) = record.difference(request).map_err(unreadable)?
     {
@@ -357,7 +359,7 @@ impl SavedCall<'_> {
         }
     }
 
-    /// See [`dropped::member`].
+    /// Logs a warning if the replay ignored a field of the saved result. See [`dropped::member`].
     fn warn_of_dropped_member(
         &self,
         request: &Request,

@@ -191,9 +191,11 @@ fn array(values: &[Encoded], encoding: fn(&Encoded) -> Option<&[u8]>) -> Option<
     Some(array)
 }
 
-/// Returns the fingerprints that the call would have had before its trailing `None` parameters were
-/// added. A `None` in the middle is never removed, because one parameter's value could then be
-/// mistaken for its neighbor's.
+/// Returns the call's fingerprints with one or more trailing `None` parameters removed. These match
+/// records that were saved before those parameters were added to the function.
+///
+/// A `None` in the middle is never removed, because one parameter's value could then be mistaken
+/// for its neighbor's.
 fn earlier_fingerprints(mut values: &[Encoded]) -> Vec<Option<Fingerprint>> {
     let mut earlier = Vec::new();
     while let Some((_, rest)) = values.split_last().filter(|(last, _)| last.is_null()) {
@@ -293,7 +295,8 @@ impl Parameters {
     /// Finds a parameter that is part of the key, and seems to have both a new name and a new
     /// value: its value matches none of the record's `unmatched` hashes.
     ///
-    /// Comparing the tuples wouldn't detect this change, because they omit the key's parameters.
+    /// Comparing the `fingerprint` field wouldn't detect this change, because it omits the
+    /// parameters that are part of the key.
     fn renamed_and_changed(
         &self,
         stored: &StoredParameters,

@@ -78,10 +78,10 @@ impl LockGuard {
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // Don't report the locks as lost, because the watchdog raced with this request and
-                // may have released them first. We check the watchdog's flag as well as the reply,
-                // because the reply doesn't show a result that has since expired or been deleted by
-                // `forget`.
+                // The watchdog raced with this request and may have released the locks first, so
+                // don't report them as lost. The reply alone (`is_saved`) can miss the watchdog's
+                // save, because the result might since have expired or been deleted by `forget`.
+                // That is why we also check `is_saved_by_watchdog`.
                 self.publish_result().await;
                 return Ok(());
             }
