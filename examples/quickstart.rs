@@ -26,7 +26,8 @@ const HANGS: &str = "hangs before the receipt is saved";
 // next call runs `find_charge` to check whether the card was charged.
 #[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "5s")]
 async fn pay(id: u64) -> Result<String, AnyError> {
-    let receipt = format!("receipt {} for order {id}", process());
+    let number = fs::read_to_string(CHARGES)?.lines().count() + 1;
+    let receipt = format!("receipt {number} for order {id}");
     File::options()
         .append(true)
         .open(CHARGES)?

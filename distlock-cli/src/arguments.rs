@@ -150,6 +150,7 @@ pub(crate) enum Command {
   distlock show order:42 --result
   distlock show report")]
     Show {
+        /// The key, without the store's prefix
         #[arg(value_parser = any_key())]
         key: String,
         /// Also print the saved result, which may contain personal data
@@ -162,6 +163,7 @@ pub(crate) enum Command {
     /// Run a scheduled job now, on one of its replicas
     #[command(after_help = HELP_OF_TRIGGER)]
     Trigger {
+        /// The job's key
         #[arg(value_parser = checked_key())]
         key: String,
         /// Rerun the job for a past due time. Use the time that `distlock show` prints
@@ -176,6 +178,7 @@ pub(crate) enum Command {
   distlock pause report
   distlock pause report --for 2h")]
     Pause {
+        /// The job's key
         #[arg(value_parser = checked_key())]
         key: String,
         /// How long to pause the job, up to 365d. Default: until you run `distlock resume`
@@ -189,6 +192,7 @@ pub(crate) enum Command {
   distlock resume report"
     )]
     Resume {
+        /// The job's key
         #[arg(value_parser = checked_key())]
         key: String,
     },
@@ -203,6 +207,7 @@ Example:
   distlock revoke order:42 --wait"
     )]
     Revoke {
+        /// The key, without the store's prefix
         #[arg(value_parser = any_key())]
         key: String,
         /// Wait until the revoked holders have released the lock or their leases have expired
@@ -214,6 +219,7 @@ Example:
     #[command(after_help = "Example:
   distlock resolve order:42 '{\"id\":7}'")]
     Resolve {
+        /// The key, without the store's prefix
         #[arg(value_parser = any_key())]
         key: String,
         /// The `Ok` value that the function would have returned, as JSON, such as '"receipt 7"' or
@@ -239,6 +245,7 @@ A deleted result can reappear if a process is still trying to save it.")]
 
 #[derive(Args)]
 pub(crate) struct Forget {
+    /// The key, without the store's prefix
     #[arg(value_parser = any_key())]
     pub(crate) key: String,
     /// Clear the key only if it is still in doubt, and never delete a saved result. Fails if the
@@ -267,7 +274,8 @@ pub(crate) struct Run {
     /// Acquire a read lock, which other readers can hold at the same time
     #[arg(long, conflicts_with = "permits")]
     pub(crate) read: bool,
-    /// How long to skip the command after a successful run
+    /// How long to skip the command after a successful run, such as 24h. A number without a unit
+    /// means seconds
     #[arg(
         long,
         value_name = "TIME",
@@ -276,7 +284,8 @@ pub(crate) struct Run {
     )]
     pub(crate) idempotent: Option<Duration>,
     /// After a crash or failure, don't run the command again until you run `distlock resolve` or
-    /// `distlock forget`, or until the --keep-doubt time has passed
+    /// `distlock forget`, or until the --keep-doubt time has passed. Requires --idempotent. Pass
+    /// this flag on every run, because a run without it ignores earlier failures
     #[arg(long, requires = "idempotent")]
     pub(crate) at_most_once: bool,
     /// How long the key stays in doubt after a crash or failure, up to 365d. After this time, the

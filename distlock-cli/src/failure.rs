@@ -31,8 +31,9 @@ const CLI_TERMS: [(&str, &str); 24] = [
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
     (
-        "call `resolve` if it was, or `forget_doubt`",
-        "run `distlock resolve` if it was, or `distlock forget --in-doubt`",
+        "call `LockManager::resolve` if it was, or `forget_doubt` if it wasn't. To check \
+         automatically, set `recover`",
+        "run `distlock resolve` if it was, or `distlock forget --in-doubt` if it wasn't",
     ),
     (
         "replace `#[once]` or `at_most_once` with \

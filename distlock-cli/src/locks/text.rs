@@ -72,7 +72,7 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
     let error = doubt
         .error
         .as_ref()
-        .map(|error| format!("error: {}\n", printable(error)));
+        .map(|error| format!("the attempt's error: {}\n", printable(error)));
     format!(
         "\n{table}\ntoken: {}\n{}",
         quoted(&doubt.token),

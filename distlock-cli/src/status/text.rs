@@ -60,7 +60,7 @@ fn verdict(overview: &Overview) -> String {
     } else if parts.is_empty() {
         "Nothing needs your attention.".to_owned()
     } else {
-        format!("NEEDS A PERSON: {}", parts.join(", "))
+        format!("NEEDS ATTENTION: {}", parts.join(", "))
     }
 }
 

@@ -46,8 +46,9 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
 
     let recover = args.value("recover");
     if recover.as_ref().is_some_and(is_no_call) {
-        let message = "`recover` expects a function call without `.await`, as in \
-                       `recover = find_charge(id)`; the call can use this function's parameters";
+        let message = "`recover` expects a function call, as in `recover = find_charge(id)`; \
+                       include the arguments, which can use this function's parameters, and leave \
+                       out `.await`";
         args.errors.at(&recover, message);
     }
 

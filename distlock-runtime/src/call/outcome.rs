@@ -31,10 +31,10 @@ pub trait Outcome {
     message = "a locked function returns a `LockError` if it fails to acquire its lock, but \
                `{Self}` can't be made of one",
     label = "the error type must implement `From<LockError>`",
-    note = "if `{Self}` is defined in another crate, convert the error in the attribute: `or_else \
-            = |error| Err(..)`",
     note = "if the error type is your own, add `impl From<distlock::LockError> for ..` (or use \
-            `#[from]` with thiserror)"
+            `#[from]` with thiserror)",
+    note = "if `{Self}` is defined in another crate, convert the error in the attribute: `or_else \
+            = |error| Err(..)`"
 )]
 pub trait Failure {
     /// Converts a lock error into this type.

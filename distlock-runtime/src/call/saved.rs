@@ -34,10 +34,10 @@ use crate::request::ResultType;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be saved as the result of an idempotent call",
     label = "the result must implement `Serialize` and `Deserialize`",
-    note = "for a response type such as `Json<T>` or `StatusCode`, lock an inner function that \
-            returns the `T`, and build the response in the handler",
     note = "for your own type, add `#[derive(serde::Serialize, serde::Deserialize)]`; for a \
-            generic type, add the bound `serde::Serialize + serde::de::DeserializeOwned`"
+            generic type, add the bound `serde::Serialize + serde::de::DeserializeOwned`",
+    note = "for a response type such as `Json<T>` or `StatusCode`, lock an inner function that \
+            returns the `T`, and build the response in the handler"
 )]
 pub trait Savable: Serialize + DeserializeOwned {}
 

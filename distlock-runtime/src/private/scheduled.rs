@@ -69,10 +69,10 @@ impl<E: JobError> JobResult for Result<(), E> {
     message = "a scheduled function returns a `LockError` if its schedule can't start, but \
                `{Self}` can't be made of one",
     label = "the error type must implement `Display` and `From<LockError>`",
-    note = "if `{Self}` is defined in another crate, convert the error in the attribute: \
-            `or_else = |error| Err(..)`",
     note = "if you own the error type, add `impl From<distlock::LockError> for ..` (or use \
-            `#[from]` with thiserror)"
+            `#[from]` with thiserror)",
+    note = "if `{Self}` is defined in another crate, convert the error in the attribute: \
+            `or_else = |error| Err(..)`"
 )]
 pub trait JobError: Display {
     /// Converts the error that prevented the schedule from starting.

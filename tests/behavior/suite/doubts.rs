@@ -292,7 +292,7 @@ async fn keep_doubt_outlasts_idempotent(cx: &Context) {
     assert!(
         refused
             .to_string()
-            .contains("and the next call runs the work again."),
+            .contains("after which a call runs the work again."),
         "{refused}"
     );
 

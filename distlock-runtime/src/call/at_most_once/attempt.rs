@@ -240,8 +240,8 @@ impl MarkedAttempt {
             ),
             Report::LeftInDoubt => (
                 "left",
-                "the function ended without a result, so the key is now in doubt, unless another \
-                 call or an operator has already resolved it",
+                "the function failed or was interrupted, but may have done some of its work; the \
+                 key is now in doubt, unless another call or an operator has already resolved it",
             ),
         };
         self.report(outcome, text);

@@ -405,8 +405,9 @@ impl SavedCall<'_> {
 /// several secrets joined with `+`.
 fn other_parameter(names: &str) -> String {
     format!(
-        "that request had a different `{}`, and a retry must pass the same value; only `skip` a \
-         parameter if it doesn't affect the work, such as a request ID",
+        "that request had a different `{}`, and a retry must pass the same value. For new work, \
+         use a new key. List the parameter in `skip(..)` only if it doesn't affect the work, as \
+         with a request ID",
         names.replace('+', "` or `")
     )
 }

@@ -313,8 +313,8 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         return error;
     }
 
-    let causes = "it may have reached its `maxclients` limit, require TLS, or be twemproxy, which \
-                  distlock doesn't support";
+    let causes = "check whether the server has reached its `maxclients` limit, requires TLS, or \
+                  is behind twemproxy, which distlock doesn't support";
     let hint = match (usual_server(&address.to_string()), address) {
         // This is the default port of another kind of server. `describe` already points that out,
         // so no hint is needed.

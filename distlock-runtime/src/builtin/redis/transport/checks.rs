@@ -231,10 +231,10 @@ impl Info<'_> {
             .filter(|policy| *policy != "noeviction")
         {
             let text = format!(
-                "Redis is configured with `maxmemory-policy {policy}`, so when memory \
-                    runs low it can evict held locks, saved results and records of started \
-                    attempts, and work can run twice; set `noeviction` as the policy, or switch \
-                    services if yours doesn't allow that (ElastiCache Serverless doesn't)"
+                "Redis is configured with `maxmemory-policy {policy}`, so when memory runs low it \
+                 can evict held locks, saved results and records of started attempts, and work \
+                 can run twice; set `noeviction` as the policy, or switch Redis providers if \
+                 yours doesn't allow that (ElastiCache Serverless doesn't)"
             );
             findings.push((ServerCheck::Eviction, text));
         }
@@ -247,9 +247,9 @@ impl Info<'_> {
 
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
             let text = "Redis is configured with `appendonly no`, so a restart can lose saved \
-                results and let two callers hold the same lock; set `appendonly yes`, or use \
-                replicas with `replica_acks` if your service (such as ElastiCache) doesn't have \
-                that setting";
+                        results and let two callers hold the same lock; set `appendonly yes`, or \
+                        use replicas with `replica_acks` if your Redis provider (such as \
+                        ElastiCache) doesn't have that setting";
             findings.push((ServerCheck::Persistence, text.to_owned()));
         }
 

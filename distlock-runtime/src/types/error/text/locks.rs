@@ -25,7 +25,7 @@ pub(super) fn busy(
 fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
     let name = OneLine(holder);
     match HolderKind::parse(holder) {
-        HolderKind::Unknown => "busy, and its holder is no longer known".to_owned(),
+        HolderKind::Unknown => "busy (holder unknown)".to_owned(),
         HolderKind::Waiter => format!("reserved for {name}"),
         HolderKind::Transaction | HolderKind::WithoutExpiry => format!("held by {name}"),
         HolderKind::Lease | HolderKind::Revoked => {
@@ -35,7 +35,7 @@ fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
                     "held by {name} (this process), and expires in {remaining} unless it is renewed"
                 ),
                 HolderHint::Revoked => format!(
-                    "held by {name}, but has been revoked, and will be free within {remaining}"
+                    "held by {name}, but has been revoked and will be free within {remaining}"
                 ),
                 HolderHint::None => {
                     format!("held by {name}, and expires in {remaining} if its holder has crashed")

@@ -65,14 +65,14 @@ pub(super) fn in_doubt(
     }
 
     f.write_str(
-        ". Find out whether the work was done, then call `resolve` if it was, or `forget_doubt` \
-         if it wasn't",
+        ". Find out whether the work was done, then call `LockManager::resolve` if it was, or \
+         `forget_doubt` if it wasn't. To check automatically, set `recover`",
     )?;
     if let Some(expires) = expires {
         let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
         write!(
             f,
-            ". If you do neither, the in-doubt state expires in {left}, and the next call runs \
+            ". If you do nothing, the in-doubt state expires in {left}, after which a call runs \
              the work again"
         )?;
     }
