@@ -51,7 +51,7 @@ const TRAITS_WITHOUT_STATIC: &[&str] = &[
     "Unpin",
 ];
 
-/// Returns whether the function's future borrows, or is generic over a type that could be a borrow.
+/// Returns whether the function's future borrows, or is generic over a type that might borrow.
 pub(crate) fn borrows(function: &Function) -> bool {
     // Check the parameters even if the function returns a future. That future isn't created until
     // the at-most-once gate has run, so the call has to hold all parameters until then.

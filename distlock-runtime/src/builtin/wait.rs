@@ -53,9 +53,9 @@ where
                 report(WaitEvent::Refused(&refusal));
                 pause(refusal, hint).await;
             }
-            // Retry transient errors, unless a release is still in flight (`is_unsettled`). That
-            // release could delete a lock acquired with the same token, so the caller has to start
-            // over with a new token.
+            // Retry transient errors, unless a release may still be in flight (`is_unsettled`).
+            // That release could delete a lock acquired with the same token, so the caller has to
+            // start over with a new token.
             Err(error) if error.is_transient() && !error.is_unsettled() => {
                 report(WaitEvent::Failed(&error));
                 let _ = timeout(

@@ -28,8 +28,8 @@ use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// How long a cleanup keeps repeating its release in case a delayed request sets the lock again.
-/// This is measured from when the store starts responding again.
+/// The longest time for which a cleanup repeats its release in case a delayed request sets the lock
+/// again. This is measured from when the store starts responding again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// The initial backoff of a release.

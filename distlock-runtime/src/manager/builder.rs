@@ -584,8 +584,8 @@ impl Config {
     }
 }
 
-/// Validates `trigger_poll`. The interval is capped at 30 minutes, which is half of the time within
-/// which a triggered run must start.
+/// Validates `trigger_poll`. The interval must be at most 30 minutes, which is half of the time
+/// within which a triggered run must start.
 fn check_trigger_poll(interval: Option<Duration>) -> Result<(), LockError> {
     match interval {
         Some(interval)

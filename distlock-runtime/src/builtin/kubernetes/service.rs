@@ -35,7 +35,8 @@ const TOKENS: &str = "distlock-tokens";
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 /// Keeps the cost of sweeping proportional to this store's writes. After a sweep, the store waits
-/// for one write per this many Leases read before it sweeps again.
+/// for one write per this many Leases read before it sweeps again. That number of writes is clamped
+/// to between `WRITES_PER_PAGE` and `MAX_WRITES`.
 ///
 /// Each sweep has to read all Leases, because a list can't start at a random position.
 const LEASES_PER_WRITE: usize = 4;

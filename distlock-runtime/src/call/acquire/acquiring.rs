@@ -34,7 +34,8 @@ const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 /// How often the caller at the front signals to the local waiters that it is still being polled.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// The number of callers above which [`stretched`] starts to lengthen wake-up intervals.
+/// [`stretched`] multiplies a wake-up interval by the number of callers divided by this value. The
+/// division rounds down, so intervals only start to grow at twice this many callers.
 const CROWD: usize = 256;
 
 /// A call that is acquiring its locks.

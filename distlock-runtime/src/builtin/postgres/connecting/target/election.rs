@@ -130,8 +130,8 @@ impl History {
         self.standbys.drain(..excess(self.standbys.len()));
     }
 
-    /// Returns the last election's winner if it has replaced `server`, which means that `server`
-    /// can't win. See rules 4 and 5 in the module documentation.
+    /// Returns the last election's winner if it still prevents `server` from winning. See rules 4
+    /// and 5 in the module documentation.
     fn absent_successor(
         &self,
         server: Server,
