@@ -1,12 +1,15 @@
--- Calls `distlock_hold` or `distlock_save` with $1, unless the transaction's snapshot hides a lock.
+-- Calls `distlock_hold` or `distlock_save` with $1, but fails if one of the locks isn't visible in
+-- the transaction's snapshot.
 --
--- Above `READ COMMITTED`, a snapshot that is older than a lock lacks its token. The function would
--- report such a lock as lost. Plain SQL can't raise an error, so this lets `distlock_hold` fail for a
--- key that names the isolation level. The functions stay as they are, and need no migration.
+-- At isolation levels above `READ COMMITTED`, a snapshot taken before a lock was acquired doesn't
+-- contain the lock's token, so the function would wrongly report the lock as lost. Plain SQL can't
+-- raise a more accurate error. Instead, we make `distlock_hold` fail on a fake key that names the
+-- isolation level. Checking here rather than in the functions avoids a schema migration.
 --
--- The statement is planned for each call, so it looks up only one row. `<newest>` is the path to the
--- lock that was acquired last: a snapshot that shows it also shows the others. `<table>` is the table
--- for its mode. A revoked token has a suffix.
+-- The statement is planned on every call, so we keep it cheap by looking up only the most recently
+-- acquired lock. A snapshot that includes this lock also includes the older locks. `<newest>` is
+-- the lock's JSON path in $1, and `<table>` is the table for the lock's mode. We compare tokens
+-- with `starts_with`, because revoking a lock adds a suffix to its token.
 SELECT CASE WHEN current_setting('transaction_isolation') IN ('repeatable read', 'serializable')
     AND NOT EXISTS (SELECT FROM public.distlock_<table>
         WHERE key = $1::text::jsonb #>> '{<newest>,0}'

@@ -1,5 +1,7 @@
--- `distlock_acquire_free` for one lock that looks for no result. Most keys are new, and a plain
--- `INSERT` costs less than a call of PL/pgSQL. The function handles a key that has a row.
+-- A fast path for `distlock_acquire_free`, for a single lock whose call isn't idempotent.
+--
+-- Most keys are new, so we try a plain `INSERT` first, which is cheaper than a PL/pgSQL call. If
+-- the key already has a row, we fall back to the function.
 WITH created AS (
     INSERT INTO public.distlock_locks (key, token, owner, expires, fence)
         VALUES ($1, $2, $3, clock_timestamp() + $4 * interval '1 ms', public.distlock_fence(0))

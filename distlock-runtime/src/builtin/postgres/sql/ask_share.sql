@@ -1,8 +1,9 @@
--- `distlock_acquire_or_queue` for one reader or permit that needs no fencing token and no result.
+-- A fast path for `distlock_acquire_or_queue`, for a single reader or permit that needs neither a
+-- fencing token nor a saved result.
 --
--- It is granted here if there is room, and the key has only holders of the same mode. That costs
--- less than the function, which handles all other cases. `batch_ask.sql` explains why no holder is
--- missed.
+-- The statement grants the lock directly if there is room for another holder, and all of the key's
+-- callers are holders in the same mode. This is cheaper than calling the function, which handles
+-- all other cases. `batch_ask.sql` explains why the check can't miss a concurrent holder.
 WITH claimed AS (
     INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
         VALUES ($1[1], true, public.distlock_fence(0))
@@ -21,5 +22,5 @@ WITH claimed AS (
 SELECT <answer> FROM public.distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)
 WHERE NOT EXISTS (SELECT FROM granted)
 UNION ALL
--- Any fence means a grant.
+-- The client treats any non-null `fence` as a grant, so 0 is enough.
 SELECT 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM granted

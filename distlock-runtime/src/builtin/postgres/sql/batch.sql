@@ -1,5 +1,7 @@
--- The members of a batch as a table, from the JSON array $1. `<columns>` stands for their fields.
+-- Turns the JSON array $1 into a table with one row for each member (request) of a batch.
+-- `<columns>` is replaced with the members' fields.
 --
--- They are sorted by key to prevent deadlocks: `distlock_lock_rows` locks rows in that order, too.
+-- The members are sorted by key, so that a batch locks rows in the same order as
+-- `distlock_lock_rows`. This prevents deadlocks.
 SELECT * FROM ROWS FROM (json_to_recordset($1::json) AS (<columns>)) WITH ORDINALITY member
 ORDER BY 1, ordinality

@@ -1,11 +1,14 @@
--- `distlock_acquire_free` for a batch. Most keys are new, and one `INSERT` for all of them costs
--- less than a function call for each.
+-- The batched form of `distlock_acquire_free`. Most keys are new, and inserting them all with one
+-- `INSERT` is cheaper than calling the function for each key.
 --
--- The function handles the other keys in a second pass. That can deadlock with a call for several
--- of these keys, until the `lock_timeout`. Without the `CASE` in the `INSERT`, the planner would
--- expect one new row, and join by a nested loop.
+-- A second pass calls the function for the remaining keys. Because there are two passes, rows
+-- aren't always locked in key order, so the batch can deadlock with a call that acquires several of
+-- the same keys. Such a deadlock lasts until `lock_timeout` expires.
 --
--- `<select>` stands for the end of the statement, which returns the `answers`.
+-- The `CASE` in the `INSERT` is there for the planner, which would otherwise expect only one new
+-- row and choose a nested loop join.
+--
+-- `<select>` is replaced with the end of the statement, which returns the rows of `answers`.
 WITH members AS (
     SELECT *, CASE WHEN idempotent THEN public.distlock_result(key) END AS result FROM (<members>) m
 ), created AS (

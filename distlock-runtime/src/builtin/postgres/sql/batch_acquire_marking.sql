@@ -1,5 +1,6 @@
--- The end of `batch_acquire.sql` for calls with `at_most_once`. It does for each member what
--- `acquire_marking.sql` does. The first comma continues the `WITH` of `batch_acquire.sql`.
+-- Replaces `<select>` in `batch_acquire.sql` for calls with `at_most_once`, and writes each
+-- member's mark in the same way as `acquire_marking.sql`. The leading comma continues the `WITH`
+-- clause of `batch_acquire.sql`.
 , marked AS (
     INSERT INTO public.distlock_results
         SELECT mark_key, mark, clock_timestamp() + keep * interval '1 ms' FROM members m

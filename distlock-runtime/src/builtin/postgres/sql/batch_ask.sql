@@ -1,12 +1,14 @@
--- `distlock_acquire_or_queue` for a batch. A member may have several keys, so the rows of all
--- members are locked first, in key order.
+-- The batched form of `distlock_acquire_or_queue`. A member may have several keys, so sorting the
+-- members isn't enough to lock rows in key order. Instead, we first lock the rows of all their
+-- keys, in that order.
 --
--- Readers and permits are granted together if there is room, and the key has only holders of the
--- same mode. That costs a fraction of the function, which handles all other members.
+-- Readers and permits are granted in bulk if there is room for them, and all of the key's callers
+-- are holders in the same mode. This is much cheaper than calling the function, which handles all
+-- other members.
 --
--- The holders are read before the rows are locked. Each grant changes the key's row, so an
--- unchanged row proves that no holder was missed. A waiter that was missed arrived after this
--- statement began.
+-- We read the holders before we lock the rows, so another transaction could add a holder in
+-- between. However, every grant updates the key's row, so an unchanged `ctid` proves that we didn't
+-- miss a holder. We can still miss a waiter, but only if it arrived after this statement began.
 WITH members AS (<members>), shares AS (
     SELECT m.keys[1] AS key, m.* FROM (
         SELECT *, row_number() OVER (by_key ORDER BY ordinality) AS number,
@@ -20,8 +22,9 @@ WITH members AS (<members>), shares AS (
     WHERE m.same_mode AND holders.has_others IS NOT TRUE
         AND (m.mode = -1 OR holders.count + m.number <= m.mode)
 ), claimed AS (
-    -- This also locks the rows that it doesn't update. If a row has a token, its last exclusive
-    -- holder may still be in `distlock_hold`.
+    -- `ON CONFLICT` locks every existing row, even if it doesn't update the row. We leave a row
+    -- that has a token to the function, because the last exclusive holder's transaction may still
+    -- hold the lock through `distlock_hold`.
     INSERT INTO public.distlock_locks AS l (key, has_callers, fence)
         SELECT key, key IN (SELECT key FROM shares), public.distlock_fence(0)
         FROM (SELECT DISTINCT unnest(keys) AS key FROM members) asked ORDER BY key
@@ -36,8 +39,8 @@ WITH members AS (<members>), shares AS (
         WHERE (key IN (SELECT key FROM claimed)) IS TRUE
         ON CONFLICT DO NOTHING RETURNING key, token
 )
--- A refusal turns `synchronous_commit` off for the whole transaction, but a grant needs it. NULL
--- resets the setting.
+-- When the function refuses a member, it turns off `synchronous_commit` for the whole transaction.
+-- The grants in the same batch must be durable, so we reset the setting by passing NULL.
 SELECT <answer>, m.ordinality, set_config('synchronous_commit', NULL, true)
 FROM (
     SELECT *, is_plain_share AND (keys[1], tokens[1]) IN (SELECT * FROM granted) AS is_granted
@@ -49,5 +52,5 @@ FROM (
         m.idempotent, m.waits, m.patience)
     WHERE NOT m.is_granted OFFSET 0
 ) answer (new_fence) ON true,
--- Any fence means a grant.
+-- The client treats any non-null `fence` as a grant, so 0 is enough.
 LATERAL (SELECT CASE WHEN m.is_granted THEN 0 ELSE new_fence END AS fence) f

@@ -1,10 +1,12 @@
 /*NO LOAD BALANCE*/
--- The first line keeps Pgpool-II from sending this to a server that lags.
+-- The hint above stops Pgpool-II from sending this statement to a lagging server.
 --
--- Returns for each member the milliseconds that are `remaining` of the lease that keeps it from its
--- key: the exclusive holder's, or the first to end of `max_holders` shares. It is null if there is none.
+-- For each member, returns the milliseconds `remaining` on the lease that blocks it, or null if no
+-- lease does. This is the exclusive holder's lease or, if the key has at least `max_holders`
+-- readers or permit holders, the first of their leases to expire.
 --
--- This neither writes nor locks a row, so it leaves no row versions that an open snapshot would keep.
+-- The statement doesn't write or lock any rows, so it leaves no dead row versions that would pile
+-- up while a snapshot is open.
 SELECT ceil(1000 * date_part('epoch', coalesce(
     (SELECT l.expires FROM public.distlock_locks l WHERE l.key = m.key AND l.expires > now()),
     (SELECT min(c.expires) FROM public.distlock_callers c

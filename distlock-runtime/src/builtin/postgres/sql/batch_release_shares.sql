@@ -1,14 +1,18 @@
--- `distlock_release` for a batch of readers and permits. It locks all rows in key order, and then
--- deletes the shares together. The function handles the shares that are unanswered, revoked,
--- expired, renewed just now, or kept by a transaction.
+-- The batched form of `distlock_release`, for readers and permits. It locks all rows in key order,
+-- and then removes the holders with a single `DELETE`.
 --
--- This can't see a waiter that has arrived since the statement began. So `has_callers` stays set,
--- and `distlock_notify` finds the waiters to wake. The next writer then needs a second request.
+-- We fall back to the function if a lock was revoked, has expired, was just renewed or is held by a
+-- transaction, or if its acquisition received no reply (`unanswered`).
+--
+-- The statement can't see waiters that arrived after it began, so it leaves `has_callers` set and
+-- relies on `distlock_notify` to find the waiters to wake. As a result, the next writer misses the
+-- fast path and needs a second request.
 WITH members AS (<members>), locked AS (
     SELECT m.* FROM members m,
         LATERAL (SELECT l.key FROM public.distlock_locks l WHERE l.key = m.key FOR NO KEY UPDATE) l,
-        -- A renewal locks only these rows. Skipping one here and waiting for it later would
-        -- deadlock.
+        -- Lock the holders' rows now too, because a renewal locks them without locking the key's
+        -- row. If we skipped a row here and waited for it later, we could deadlock with the
+        -- renewal.
         LATERAL (SELECT FROM public.distlock_callers c WHERE c.key = l.key AND c.token = m.token
             FOR NO KEY UPDATE) c
     OFFSET 0
@@ -26,9 +30,11 @@ SELECT CASE WHEN NOT unanswered AND (key, token) IN (SELECT * FROM ended)
     THEN public.distlock_notify(key, false) IS NOT NULL
     ELSE <release> END, ordinality
 FROM members
--- The count forces the deletion to complete before a function runs. The commit is asynchronous: if
--- a crash undoes a release, the share ends with its lease. `distlock_notify` relies on its caller
--- to set the plan mode. Its `void` result is never null.
+-- The count forces the `DELETE` to complete before either function runs. An asynchronous commit is
+-- safe here: if a crash undoes a release, the lock is still freed when its lease expires.
+--
+-- `distlock_notify` relies on its caller to set `plan_cache_mode`. It returns `void`, which is
+-- never null, so the `IS NOT NULL` above is always true.
 WHERE (SELECT count(*) FROM ended) >= 0
     AND (SELECT set_config('synchronous_commit', 'off', true)
         || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL

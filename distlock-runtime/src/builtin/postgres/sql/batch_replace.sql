@@ -1,11 +1,13 @@
--- Replaces the result of each member's key with `new` if it is `old`. A `keep` of 0 deletes it.
--- With `is_tail`, `old` has only the last 40 characters of the expected result.
+-- Compares and swaps a batch of results. If the result of a member's key equals `old`, it is
+-- replaced with `new`, or deleted if `keep` is 0. If `is_tail` is set, `old` contains only the last
+-- 40 characters of the expected result.
 --
--- Returns for each member whether it `is_replaced`, and otherwise the `result` that was found.
+-- Returns `is_replaced` for each member, and the `result` that was found if the swap failed.
 --
--- The key's row is locked, so that nobody acquires the lock meanwhile and reads the old result. Of
--- several members with one key, only the first is tried. A mark that an application's open
--- transaction has deleted isn't tried, because the whole batch would wait for that transaction.
+-- We lock the key's row, so that no caller can acquire the lock and read the old result during the
+-- swap. If several members have the same key, we only try the first member's swap. We also skip a
+-- mark that the application has deleted in a transaction that is still open, because the whole
+-- batch would otherwise wait for that transaction.
 WITH members AS (<members>), free AS (
     INSERT INTO public.distlock_locks AS l (key) SELECT DISTINCT key FROM members ORDER BY key
         ON CONFLICT (key) DO UPDATE SET fence = l.fence WHERE l.expires <= clock_timestamp()

@@ -1,4 +1,5 @@
--- Lists distlock's objects in the schema $1: the `kind` of each, its `name`, and a `detail`.
+-- Lists distlock's database objects in schema $1. Returns each object's `kind` and `name`, and a
+-- `detail` whose meaning depends on the kind.
 WITH schema AS (SELECT oid FROM pg_namespace WHERE nspname = $1),
     tables AS (SELECT c.oid, c.relname::text AS name FROM pg_class c
         JOIN schema s ON s.oid = c.relnamespace

@@ -1,7 +1,7 @@
--- Scans the $2 callers after the cursor $1, and deletes the expired ones. Skips locked rows.
+-- Scans up to $2 callers after cursor $1, and deletes those that have expired. Skips locked rows.
 --
--- This is a part of `sweep.sql`.
--- Its `outcome` has the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
+-- This fragment replaces `<batch>` in `sweep.sql`. `outcome` returns the number of rows `seen` and
+-- `deleted`, and the `cursor` for the next batch.
 batch AS (
     SELECT ctid, key, token FROM public.distlock_callers
     WHERE (key, token) > (coalesce($1::json ->> 0, ''), coalesce($1::json ->> 1, ''))

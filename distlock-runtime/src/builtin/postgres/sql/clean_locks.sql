@@ -1,14 +1,18 @@
--- Scans the $2 keys after the cursor $1, and deletes the rows that nobody has used for an hour. A row
--- stays that long so that fencing tokens keep rising if the server's clock is set back. The scan
--- follows the primary key, because an index on `expires` would slow every acquisition. Skips locked
--- rows.
+-- Scans up to $2 keys after cursor $1, and deletes the rows that have been unused for an hour.
+-- Skips locked rows.
 --
--- The cursor is a JSON array of the previous key and the last key of the pass. The first batch fixes
--- the last key, because a pass could otherwise follow ascending keys for ever. The scan may pass it, but
--- later keys don't count as `seen`. With a second bound, the planner might sort the whole range.
+-- We retain rows for an hour so that fencing tokens keep increasing even if the server's clock is
+-- set back. The scan uses the primary key, because an index on `expires` would slow down every
+-- acquisition.
 --
--- This is a part of `sweep.sql`.
--- Its `outcome` has the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
+-- The cursor is a JSON array of two keys: the last key scanned, and the key at which the pass
+-- stops. The first batch chooses where to stop, because the pass might otherwise never finish while
+-- the application keeps creating higher keys. A batch may scan beyond that point, but the extra
+-- keys aren't included in `seen`. The scan itself has no upper bound, because the planner might
+-- then sort the whole range.
+--
+-- This fragment replaces `<batch>` in `sweep.sql`. `outcome` returns the number of rows `seen` and
+-- `deleted`, and the `cursor` for the next batch.
 pass AS (
     SELECT coalesce($1::json ->> 1, (SELECT max(key) FROM public.distlock_locks)) AS last
 ), batch AS (

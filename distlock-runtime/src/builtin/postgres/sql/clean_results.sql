@@ -1,7 +1,7 @@
--- Deletes up to $2 expired results, from the expiry $1 on. Skips locked rows.
+-- Deletes up to $2 expired results, starting from expiry time $1. Skips locked rows.
 --
--- This is a part of `sweep.sql`.
--- Its `outcome` has the number of rows `seen` and `deleted`, and the `cursor` of the next batch.
+-- This fragment replaces `<batch>` in `sweep.sql`. `outcome` returns the number of rows `seen` and
+-- `deleted`, and the `cursor` for the next batch.
 deleted AS (
     DELETE FROM public.distlock_results r WHERE r.ctid = ANY (ARRAY(
         SELECT e.ctid FROM public.distlock_results e

@@ -1,6 +1,9 @@
--- Returns the first schema of the `search_path`, and the `roles` of anonymous users that can read
--- or change the results in the schema $1. `anon`, `authenticated` and `web_anon` are the roles of
--- Supabase and PostgREST. `unlogged` names the tables that a crash empties.
+-- Checks whether the data in schema $1 is exposed to anonymous users or to a crash. Returns:
+--
+-- - `search_path`: the first schema on the search path
+-- - `roles`: the roles that let anonymous users read or change results. Supabase and PostgREST use
+--   `anon`, `authenticated` and `web_anon`.
+-- - `unlogged`: the unlogged tables, which a crash would empty
 SELECT coalesce(current_schema()::text, current_setting('search_path')) AS search_path, (
     SELECT string_agg(role, ', ' ORDER BY role)
     FROM (SELECT 'public' UNION SELECT rolname::text FROM pg_roles

@@ -2,10 +2,11 @@
 --
 -- - $1, $2: the waiters' keys and tokens
 -- - $3: the tokens of the idempotent waiters
--- - $4: how many milliseconds to keep the entries
+-- - $4: how long to keep the entries, in milliseconds
 --
--- Returns each waiter's `token`, the `holder` that blocks it, and the milliseconds `remaining`. A
--- waiter without a row or a holder has to poll by itself.
+-- Returns each waiter's `token`, the `holder` that blocks it, and the milliseconds `remaining`. If
+-- a waiter is missing from the reply, or its `holder` is null, the waiter has to poll the lock with
+-- its own request.
 WITH kept AS (
     UPDATE public.distlock_callers c SET expires = now() + $4 * interval '1 ms'
     WHERE c.ctid = ANY (ARRAY(
@@ -13,8 +14,8 @@ WITH kept AS (
             SELECT w.ctid FROM public.distlock_callers w
             WHERE w.key = asked.key AND w.token = asked.token AND w.state = 'waits'
                 FOR UPDATE SKIP LOCKED) waiter))
-        -- A crash may lose a heartbeat. `distlock_refusal` relies on its caller to set the plan
-        -- mode.
+        -- The commit is asynchronous, because we can afford to lose a heartbeat in a crash.
+        -- `distlock_refusal` relies on its caller to set `plan_cache_mode`.
         AND (SELECT set_config('synchronous_commit', 'off', true)
             || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL
     RETURNING c.key, c.token, c.mode
@@ -22,8 +23,8 @@ WITH kept AS (
 SELECT k.token, coalesce(exclusive.owner, other.holder) AS holder,
     ceil(date_part('epoch', greatest(exclusive.expires, other.until, now()) - now()) * 1000)::bigint
         AS remaining
--- The sort forces the update to complete before `distlock_refusal` deletes expired entries.
--- `OFFSET 0` keeps each lookup on its index.
+-- The sort forces the `UPDATE` to complete before `distlock_refusal` deletes expired entries.
+-- `OFFSET 0` stops the planner from flattening the subqueries, so that each lookup uses its index.
 FROM (SELECT * FROM kept ORDER BY mode) k
     LEFT JOIN LATERAL (SELECT l.expires, l.owner
             || CASE right(l.token, 8) WHEN '.revoked' THEN ', whose lock was revoked' ELSE '' END

@@ -1,11 +1,12 @@
 /*NO LOAD BALANCE*/
--- The first line keeps Pgpool-II from sending this to a standby.
+-- The hint above stops Pgpool-II from sending this statement to a standby.
 --
--- Returns whether the index $2 of the table $1 is valid, whether our user may build it, and the
--- table's size. Both names are quoted.
+-- Returns whether index $2 on table $1 is valid, whether our database user may build the index, and
+-- the table's size. Both parameters are quoted names.
 --
--- An index is also invalid while an operator builds it, and must not be rebuilt then. Other users'
--- builds don't show their table, but their locks do.
+-- An index is also invalid while an operator is still building it, and we must not rebuild it
+-- during that time. `pg_stat_progress_create_index` doesn't show which table another user is
+-- indexing, so we find the table through `pg_locks`.
 SELECT (SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass($2) AND indrelid = t.oid) AS is_valid,
     pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'CREATE') AND NOT EXISTS (
         SELECT FROM pg_stat_progress_create_index JOIN pg_locks USING (pid) WHERE relation = t.oid

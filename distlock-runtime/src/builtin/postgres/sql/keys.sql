@@ -1,8 +1,8 @@
 /*NO LOAD BALANCE*/
--- The first line keeps Pgpool-II from sending this to a standby.
+-- The hint above stops Pgpool-II from sending this statement to a standby.
 --
--- Scans the 1,000 keys after $1. They are in the order of the database's collation, in which the
--- keys with one prefix needn't be adjacent.
+-- Scans up to 1,000 keys after $1. We can't scan just the prefix's range, because the database's
+-- collation doesn't necessarily sort keys with the same prefix next to each other.
 --
 -- Returns the `keys` that begin with $2 and may be held, and the `cursor` of the next page if there
 -- is one.

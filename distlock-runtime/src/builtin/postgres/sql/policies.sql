@@ -1,4 +1,5 @@
--- Returns the row-level security policies that our user lacks on the tables in the schema $1.
+-- Returns the row-level security policies that our database user is missing on the tables in schema
+-- $1.
 SELECT string_agg('a row-level security policy for ' || command || ' on ' || name, ', ') AS missing
 FROM (VALUES ('SELECT', 'r'), ('INSERT', 'a'), ('UPDATE', 'w'), ('DELETE', 'd')) commands (command, code),
     unnest('{distlock_locks,distlock_callers,distlock_results}'::text[]) name,

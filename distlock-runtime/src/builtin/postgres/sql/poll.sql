@@ -1,5 +1,5 @@
--- `distlock_acquire_or_queue` for a waiter that gets no notifications. It also returns how many
--- waiters are `ahead`.
+-- Calls `distlock_acquire_or_queue` for a waiter that can't receive notifications. Also returns how
+-- many waiters are `ahead` of it in the queue.
 SELECT <answer>, (
     SELECT coalesce(array_position(array_agg(c.token ORDER BY c.place), $2[1]) - 1, count(*))
     FROM public.distlock_callers c WHERE c.key = $1[1] AND c.state = 'waits'

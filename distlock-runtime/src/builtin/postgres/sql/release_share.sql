@@ -1,5 +1,6 @@
--- `batch_release_shares.sql` for one reader or permit, whose plan costs less to start. It also
--- leaves `has_callers` set, so the next writer needs a second request.
+-- Releases a single reader or permit. This works like `batch_release_shares.sql`, but its plan has
+-- a lower startup cost. It also leaves `has_callers` set, so the next writer misses the fast path
+-- and needs a second request.
 WITH ended AS (
     DELETE FROM public.distlock_callers WHERE NOT $5 AND ctid = (
         SELECT c.ctid FROM public.distlock_callers c

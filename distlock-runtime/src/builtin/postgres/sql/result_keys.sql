@@ -1,8 +1,9 @@
 /*NO LOAD BALANCE*/
--- The first line keeps Pgpool-II from sending this to a standby.
+-- The hint above stops Pgpool-II from sending this statement to a standby.
 --
--- Scans the 1,000 results after the key $1. With $4, scans only those in the partial index of
--- `setup/index.rs`. Without that index, the same condition would make one page read the whole table.
+-- Scans up to 1,000 results after key $1. If $4 is true, scans only the results in the partial
+-- index that `setup/index.rs` creates. Set $4 only if the index exists, or fetching a single page
+-- could read the whole table.
 --
 -- Returns the `keys` that begin with $2 and end with $3, and the `cursor` of the next page if there
 -- is one.

@@ -1,10 +1,13 @@
--- Revokes the holders of the key $1 that have the tokens $2, and returns the revoked tokens. The
--- stored tokens get the suffix `.revoked`. So no version of distlock renews them, and all versions
--- treat them as holders until they expire.
+-- Revokes the holders of key $1 whose tokens are in $2, and returns the revoked tokens.
 --
--- A share gets a new row, because an open transaction may keep the old row's primary key from being
--- changed. A share that is being renewed is skipped, since a renewal of several shares could
--- otherwise deadlock with this statement.
+-- Revoking appends `.revoked` to the stored token. This works with every version of distlock:
+-- renewals fail because the token no longer matches, but the lock is still treated as held until it
+-- expires.
+--
+-- For a reader or permit holder, we insert a new row instead of changing the token. The token is
+-- part of the row's primary key, so an open transaction could block the change. We skip any such
+-- holder that is being renewed, because this statement could otherwise deadlock with a renewal of
+-- several holders.
 WITH exclusive AS (
     UPDATE public.distlock_locks SET token = token || '.revoked'
     WHERE key = $1 AND token = ANY ($2) AND expires > clock_timestamp()

@@ -1,10 +1,10 @@
--- Returns the privileges that our user lacks in the schema $1 although it may acquire a lock.
--- Without them, a call could run and then fail to save its result. `has_policies` tells whether
--- row-level security applies to our user.
+-- Returns the privileges that our database user is `missing` in schema $1, provided that the user
+-- is able to acquire a lock. With incomplete privileges, a call could run and then fail to save its
+-- result. `has_policies` says whether row-level security applies to the user.
 --
--- Administrators may hide the system catalogs, so this reads none of them.
+-- The statement doesn't query the system catalogs, because administrators may hide them.
 WITH schema AS (
-    -- The lookup of a name fails without this privilege.
+    -- Check `USAGE` first, because looking up a name in the schema fails without this privilege.
     SELECT quote_ident($1) || '.' AS qualifier
     WHERE has_schema_privilege(to_regnamespace(quote_ident($1)), 'USAGE')
     OFFSET 0

@@ -1,4 +1,5 @@
--- Returns what decides whether locks survive a crash and a failover.
+-- Returns the server settings that determine whether locks survive a crash or a failover, along
+-- with the server's version and whether autovacuum is enabled.
 SELECT current_setting('server_version') AS version,
     current_setting('server_version_num')::int AS version_number,
     current_setting('fsync')::bool AS fsync,

@@ -1,9 +1,13 @@
--- Returns a row for each holder, waiter and result of the keys $1, with the milliseconds that are
--- `remaining`. Never waits for a row lock.
+-- Returns a row for each holder, waiter and result of the keys in $1, with the milliseconds
+-- `remaining` until it expires. Never waits for a row lock.
 --
--- A holder whose lease has ended `is_kept` while a transaction has its row `FOR KEY SHARE`. Only
--- `FOR UPDATE` conflicts with that. `xmax` is 0 in a row that nobody has locked. Each key is looked
--- up by itself: for a list of keys, the planner would scan the whole table.
+-- `is_kept` means that a holder's lease has ended, but a transaction still has its row locked
+-- `FOR KEY SHARE`. Only `FOR UPDATE` conflicts with that row lock, so we check whether we can lock
+-- the row `FOR NO KEY UPDATE` but not `FOR UPDATE`. We skip the check if `xmax` is 0, which means
+-- that no transaction has locked the row.
+--
+-- Each key is looked up separately, because the planner would scan the whole table for a list of
+-- keys.
 SELECT key, state, token, owner, mode, since, is_kept, CASE WHEN expires < 'infinity' THEN
     ceil(date_part('epoch', greatest(expires, clock_timestamp()) - clock_timestamp())
         * 1000)::bigint END AS remaining

@@ -1,5 +1,7 @@
--- Returns the `name` and the `cursor` of each sweep that is due, and creates the missing rows.
--- `sweep.sql` describes them. `NOT EXISTS` keeps the `INSERT` from waiting for a running batch.
+-- Returns the `name` and `cursor` of each sweep that is due. Also creates the row for any sweep
+-- that doesn't have one yet (see `sweep.sql`).
+--
+-- Without the `NOT EXISTS`, the `INSERT` would wait for any batch that is updating a sweep's row.
 WITH sweeps AS (
     SELECT token, owner, expires FROM public.distlock_callers WHERE key = ''
 ), created AS (

@@ -1,13 +1,15 @@
--- Returns those of the keys $1 that a waiter should ask for again, because a transaction that kept
--- the lock has ended. Never waits for a row lock.
+-- Returns the keys in $1 that a waiter should try to acquire again, because a transaction that held
+-- the lock has finished. Never waits for a row lock.
 --
--- `distlock_hold` locks a holder's row `FOR KEY SHARE`, and only `FOR UPDATE` conflicts with that.
--- While the row is locked, this statement writes nothing. Otherwise it locks the row for a moment,
--- and its commit needn't wait for a flush.
+-- `distlock_hold` locks a holder's row `FOR KEY SHARE`, which conflicts only with `FOR UPDATE`, so
+-- we try to lock the row in that mode. While the transaction is open, we skip the row and write
+-- nothing. Otherwise, we lock the row briefly but change no data, so the commit doesn't need to
+-- wait for a flush to disk.
 SELECT asked.key FROM unnest($1) asked (key)
 WHERE (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
 AND CASE
-    -- Transactions may keep several shares. The end of one may be enough for a permit.
+    -- Several readers or permit holders may have open transactions. Return the key as soon as any
+    -- of those transactions finishes, because a waiter may need only one free permit.
     WHEN EXISTS (SELECT FROM public.distlock_callers c
         WHERE c.key = asked.key AND c.state = 'holds' AND c.expires <= now() OFFSET 0)
     THEN EXISTS (SELECT FROM public.distlock_callers c
