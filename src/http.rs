@@ -211,11 +211,11 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Sets which unsaved responses prove that the handler had no effect, and enables
+    /// Sets which responses are *definite*, meaning that the handler had no effect. Also enables
     /// [`at_most_once`](Self::at_most_once).
     ///
-    /// These responses are called *definite*. After a definite response, a retry runs the handler
-    /// again.
+    /// After a definite response, a retry runs the handler again. This setting applies only to
+    /// responses that aren't saved for replay.
     ///
     /// By default, every 4xx response is definite, with two exceptions:
     ///

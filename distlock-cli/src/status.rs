@@ -19,8 +19,9 @@ const LONGEST_HOLDS: usize = 5;
 /// A snapshot of the store's locks, in-doubt keys and jobs.
 #[derive(Default)]
 struct Overview {
-    /// The number of held locks. `contended` is how many of them have a waiter.
+    /// The number of held locks.
     held: usize,
+    /// The number of held locks that have a waiter.
     contended: usize,
     /// The longest-held locks, oldest first.
     longest: Vec<LockStatus>,

@@ -45,7 +45,7 @@ pub(super) struct InFlight<'a> {
     pub(super) values: Vec<String>,
     pub(super) attempt: Attempt,
     pub(super) route: Option<Arc<dyn Route>>,
-    /// Whether the reply was a grant. `None` while there is no reply.
+    /// Whether the backend granted the locks, or `None` if it hasn't replied.
     pub(super) granted: Option<bool>,
 }
 

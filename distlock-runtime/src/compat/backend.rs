@@ -62,9 +62,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         0
     }
 
-    /// Returns whether a failed attempt may be retried with the same value.
+    /// Returns whether distlock may reuse the same [`Entry::value`] when it retries a failed
+    /// acquisition.
     ///
-    /// If this returns `false`, the backend is also treated as having no queue.
+    /// If this returns `false`, distlock also assumes that the backend can't queue waiters.
     fn reuses_values(&self) -> bool {
         true
     }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use crate::LockManager;
 use crate::base::sync::Mutex;
 
-/// Returns the value that the jobs of a lock manager share, creating it if necessary. `all` pairs
-/// each value with the number of its lock manager's engine.
+/// Returns the value shared by all jobs of the lock manager `locks`, creating it if necessary.
+/// `all` holds one value per lock manager, keyed by `Engine::number`.
 pub(super) fn per_manager<T>(
     all: &Mutex<Vec<(u64, Weak<T>)>>,
     locks: &LockManager,

@@ -240,9 +240,11 @@ impl State {
     /// time.
     pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
         // `reached` and `done` may have been set by a clock that was ahead and has since been
-        // corrected, so ignore them if they are later than `credible_until`. A finished run needs
-        // no allowance for clock skew, because `job::order` already decided to ignore future due
-        // times when it let the run start.
+        // corrected, so ignore them if they are later than `credible_until`.
+        //
+        // Another replica's clock may still be ahead, so we normally trust times up to `MAX_SKEW`
+        // in the future. If this run finished, we trust no future time. `job::order` would have
+        // blocked the run from starting if it had trusted a run with a later due time.
         let credible_until = if run.has_finished() {
             now
         } else {

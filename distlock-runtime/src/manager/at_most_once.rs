@@ -215,8 +215,8 @@ impl<'a, T, E> AtMostOnceRequest<'a, T, E> {
 
     /// Saves the error message if the work fails and leaves the key in doubt.
     ///
-    /// You can read the message from [`Doubt::error`](crate::Doubt::error). The attribute saves it
-    /// automatically.
+    /// You can read the message from [`Doubt::error`](crate::Doubt::error). If you use an attribute
+    /// such as `#[once]` instead of this builder, the message is saved automatically.
     pub fn save_error(self) -> Self
     where
         E: fmt::Display,

@@ -19,8 +19,8 @@ impl LockManager {
     /// method doesn't wait for that to happen.
     ///
     /// If a function finishes before its next renewal, the call succeeds and its result is saved.
-    /// If that call has handed the lock directly to the next call in the same process, the next
-    /// call is stopped instead.
+    /// However, the call may pass the revoked lock directly to a waiter in the same process. In
+    /// that case, the waiter's function is stopped instead.
     ///
     /// A holder that runs an older version of distlock stops with
     /// [`LostReason::Gone`](crate::LostReason::Gone) instead. It doesn't save a result, and leaves

@@ -371,8 +371,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the maximum size of a result, in bytes of JSON.
     ///
-    /// The saved record is larger than the result by a few hundred bytes plus the call's keys. The
-    /// default is 1 MiB, which is also the maximum.
+    /// The default is 1 MiB. A store can lower this limit, but can't raise it. When you choose a
+    /// limit, leave room for the rest of the saved record, which contains the call's keys and a few
+    /// hundred bytes of metadata.
     fn longest_result(&self) -> usize {
         MAX_RESULT_BYTES
     }

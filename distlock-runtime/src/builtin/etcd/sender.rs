@@ -13,10 +13,11 @@
 //! 4. The task splits the reply among the callers. If etcd rejected the whole transaction, each
 //!    request is resent on its own, so that only the faulty one fails.
 //!
-//! If a caller is cancelled while it is creating a node, its request either is never sent or keeps
-//! its key busy until the transaction finishes. Either way, the release that follows can't overtake
-//! it. The only transaction that can still be applied later is one that received no reply, and
-//! `Client::last_unanswered` records when that last happened.
+//! If a caller is cancelled while creating a node, its release can't overtake the create request.
+//! Either the create request is never sent, or it blocks conflicting requests for the key until its
+//! transaction finishes. The exception is a transaction that received no reply, which etcd may
+//! still apply later. `Client::last_unanswered` records the last time a transaction went
+//! unanswered.
 
 use std::collections::BTreeMap;
 use std::future::pending;

@@ -451,8 +451,11 @@ async fn decide(
     }
 }
 
-/// Prepares to run `recover`. Unless the mark is checked, this fails if the call has no `recover`
-/// or if the mark belongs to a different request.
+/// Prepares to run `recover` for the earlier attempt that wrote `mark`.
+///
+/// Fails if the call has no `recover`, or if the mark belongs to a different request. Neither rule
+/// applies if `LockManager::recover` has already looked for the attempt's effect and found nothing
+/// (`is_checked`).
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
     let at = Time::now();

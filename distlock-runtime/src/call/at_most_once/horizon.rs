@@ -42,7 +42,8 @@ impl MarkedAttempt {
         may_renew.then(|| next_move.min(last_renewal))
     }
 
-    /// Rewrites the mark with a horizon twice as long as `last`. Retries until `last` runs out.
+    /// Extends the mark's horizon to twice `last.length` from now. If the write fails, retries
+    /// until the previous horizon, `last`, has passed.
     async fn move_horizon(&self, last: Horizon) {
         let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
         let until = last.from.saturating_add(last.length);

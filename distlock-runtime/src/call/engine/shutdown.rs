@@ -125,7 +125,8 @@ impl Engine {
             }
         }
 
-        // Saving results may use all the time that remains until the deadline.
+        // The watchdog may still be saving results, so give it until the deadline to finish, and at
+        // least `GRACE`.
         self.wait_for(until.remaining().max(GRACE), self.watchdog.idle())
             .await;
         self.watchdog.unsaved.report();

@@ -89,7 +89,8 @@ impl State {
         self.writes = self.writes.max(stored.writes);
     }
 
-    /// Returns whether this state shows that `run` has ended, or that a later due time has started.
+    /// Returns whether, according to this state, `run` has ended or a run with a later due time has
+    /// started.
     fn is_past(&self, run: &Run) -> bool {
         let known = self.find(run.id);
         let is_overtaken = if let Some(due) = run.id.due_time() {
