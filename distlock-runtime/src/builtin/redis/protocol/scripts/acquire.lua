@@ -1,36 +1,42 @@
--- Acquires an exclusive lock where a plain SET isn't enough: an earlier request may have set it, though its answer was lost; or a
--- fencing token is needed; or others share the lock.
+-- Acquires an exclusive lock when a plain `SET` isn't enough. For example, an earlier request may
+-- have set the lock without its reply arriving, the caller may need a fencing token, or the lock
+-- may have shared holders.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its last fencing token
 -- KEYS[3]  its reservation
 -- KEYS[4]  its saved result, if the call is idempotent
--- KEYS[5]  the lock of its mark's key, if the call has a mark to create
--- KEYS[6]  that mark
+-- KEYS[5]  the lock of the mark's key, if the call must create a mark
+-- KEYS[6]  the mark
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  1 if a fencing token is needed, else 0
 -- ARGV[4]  the highest fencing token that our store has seen
--- ARGV[5]  how many milliseconds our pause before the next try may last, or 0 for the last try
--- ARGV[6]  the text of the mark
--- ARGV[7]  for how many milliseconds to keep it
+-- ARGV[5]  the longest pause before our next attempt in milliseconds, or 0 on the last attempt
+-- ARGV[6]  the mark's content
+-- ARGV[7]  the mark's ttl in milliseconds
 --
--- Returns  {2, the saved result or the length of a long one, 0} if there is one,
---          1 or {1, the fencing token or '', 0} if the lock is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for
---          something that is no lock, 0, 0}. A grant has 3 in place of 1 if the mark was created
+-- Returns:
+-- - {2, result, 0} if there is a saved result. A result over 8 KiB is replaced by its length.
+-- - 1 or {1, fencing token or '', 0} if the lock was acquired.
+-- - 3 or {3, fencing token or '', 0} if the mark was also created.
+-- - {0, blocker, remaining, 0, 0} otherwise. `blocker` describes who is blocking us, and
+--   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
+--   lock.
 
 local result = KEYS[4] and redis.call('GET', KEYS[4])
 if result then
   return {2, #result > 8192 and #result or result, 0}
 end
 
--- An error must not end the script after it has set the lock.
+-- This function uses `pcall`, because an error must not abort the script once the lock is set.
 local function granted()
   local set = KEYS[6] and redis.pcall('PTTL', KEYS[5]) == -2 and redis.pcall('SET', KEYS[6], ARGV[6], 'NX', 'PX', ARGV[7])
   return set and set.ok and 3 or 1
 end
 
--- Nobody has the lock. This comes before the other functions, because Redis makes these anew in each run.
+-- Fast path for a free lock. It comes before the includes, because Redis recreates their functions
+-- on every run.
 if ARGV[3] == '0' and redis.call('PTTL', KEYS[3]) < 0 and redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then
   return granted()
 end
@@ -42,7 +48,8 @@ local value = redis.pcall('GET', KEYS[1])
 -- include value
 
 if type(value) == 'table' then
-  -- A bare key has no shares, so this value is another program's. Only a tagged lock has this name for its reservation.
+  -- A bare key is never shared, so this value belongs to another program. We recognize a bare key
+  -- by the name of its reservation, which is `<lock>:reserved` only in the tagged layout.
   if KEYS[3] ~= KEYS[1] .. ':reserved' and string.find(value.err, 'WRONGTYPE') then
     return {0, '', redis.call('PTTL', KEYS[1]), 0, 0}
   end

@@ -1,21 +1,28 @@
--- Acquires several locks of the same mode, or none. An earlier request may have acquired them, though its answer was lost.
+-- Acquires several locks of the same mode: either all of them or none. The caller may already hold
+-- them, if the reply to an earlier request was lost.
 --
 -- KEYS[1..n]     the locks
 -- KEYS[n+1..2n]  their last fencing tokens, if a token is needed
--- then n         their reservations, if others may share the locks, or if the caller tries again
--- then n         their queues, if others may share the locks
+-- then n         their reservations, if the mode is shared or the caller will retry
+-- then n         their queues, if the mode is shared
 -- then one       the saved result, if the call is idempotent
 -- ARGV[1]        the ttl in milliseconds
 -- ARGV[2]        1 if a fencing token is needed, else 0
 -- ARGV[3]        the highest fencing token that our store has seen
--- ARGV[4]        the kind of share, an empty text for exclusive locks, or `bare` for exclusive locks with bare keys
--- ARGV[5]        how many milliseconds our pause before the next try may last, or 0 for the last try
+-- ARGV[4]        the kind of share, '' for exclusive locks, or `bare` for exclusive locks with bare
+--                keys
+-- ARGV[5]        the longest pause before our next attempt in milliseconds, or 0 on the last
+--                attempt
 -- ARGV[6]        1 if the last key is a result, else 0
 -- ARGV[7..n+6]   our values: token and owner
 --
--- Returns  {2, the saved result or the length of a long one, 0} if there is one,
---          1 or {1, the fencing token or '', 0} if the locks are ours now, else {0, who is in the way or '' if that is nobody, for how many
---          milliseconds yet or -1 for something that is no lock, the place of that lock from 0 on, 0}
+-- Returns:
+-- - {2, result, 0} if there is a saved result. A result over 8 KiB is replaced by its length.
+-- - 1 or {1, fencing token or '', 0} if the locks were acquired.
+-- - {0, blocker, remaining, index, 0} otherwise. `blocker` describes who is blocking us, and
+--   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
+--   lock. `blocker` is '' if there is no holder to name. `index` is the zero-based index of the
+--   unavailable lock.
 
 local result = ARGV[6] == '1' and redis.call('GET', table.remove(KEYS))
 if result then
@@ -27,7 +34,8 @@ if is_bare then
   kind = ''
 end
 
--- Exclusive locks that nobody has. This comes before all functions, because Redis makes these anew in each run.
+-- Fast path for exclusive locks that are all free. It comes before the includes, because Redis
+-- recreates their functions on every run.
 if #KEYS == n and kind == '' and redis.pcall('EXISTS', unpack(KEYS)) == 0 then
   for i = 1, n do
     redis.call('SET', KEYS[i], ARGV[i + 6], 'PX', ARGV[1])
@@ -45,7 +53,8 @@ end
 local offset = fenced and 2 * n or n
 local reserves, now = #KEYS > offset, 0
 
--- Why the lock at this place can't be acquired, if so, and whether that is because callers of other modes share it.
+-- Returns nil if lock `i` can be acquired. Otherwise, returns the script's reply, and whether the
+-- lock is unavailable because callers of another mode share it.
 local function refusal(i)
   local lock, reservation, value = KEYS[i], KEYS[offset + i], ARGV[i + 6]
   if kind == '' then
@@ -56,7 +65,7 @@ local function refusal(i)
     if holder then
       return {0, brief(holder), redis.call('PTTL', lock), i - 1, 0}, false
     end
-    -- A bare key has no shares, so a value of another type is another program's.
+    -- A bare key is never shared, so a value that isn't a string belongs to another program.
     if is_bare then
       return {0, '', redis.call('PTTL', lock), i - 1, 0}, false
     end
@@ -79,7 +88,8 @@ end
 for i = 1, n do
   local refused, of_others = refusal(i)
   if refused then
-    -- All locks are reserved: newcomers must not take one that is free now while the caller waits for the others.
+    -- Reserve every lock, so that new callers can't take the free locks while this caller waits for
+    -- the busy ones.
     if of_others and pause ~= '0' then
       for j = 1, n do
         reserve(KEYS[offset + j], kind, pause)

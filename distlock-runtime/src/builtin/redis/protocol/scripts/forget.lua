@@ -1,10 +1,11 @@
 -- Deletes a saved result if it is the expected one.
 --
--- KEYS[1]  the lock, by which a proxy routes the script. A cluster gets only the result's key
+-- KEYS[1]  the lock, which a proxy uses to route the script. Omitted in a cluster, where the result
+--          is the only key
 -- KEYS[2]  its saved result
 -- ARGV[1]  the last 40 bytes of the expected result
 --
--- Returns  1 if it was deleted, else 0
+-- Returns 1 if the result was deleted, or 0 otherwise.
 
 local result = KEYS[#KEYS]
 if redis.call('GETRANGE', result, -40, -1) ~= ARGV[1] then

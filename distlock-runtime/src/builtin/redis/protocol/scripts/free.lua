@@ -1,11 +1,11 @@
--- Releases a lock that is still ours, or a share of it, without a look at its queue. There is none if a lock is kept on several
--- independent servers. In a cluster, the queue may be on another node for a moment.
+-- Releases a lock or share that we still hold, without checking the queue. Redlock has no queue,
+-- and in a cluster the queue may briefly be on another node.
 --
 -- KEYS[1]  the lock
 -- ARGV[1]  our value: token and owner
--- ARGV[2]  the kind of share, or nothing for an exclusive lock
+-- ARGV[2]  the kind of share. Omitted for an exclusive lock
 --
--- Returns  1 if the lock was released, 0 if it was not ours
+-- Returns 1 if the lock was released, or 0 if we didn't hold it.
 
 -- include value
 

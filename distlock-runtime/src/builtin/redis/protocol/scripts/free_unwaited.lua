@@ -1,9 +1,12 @@
--- Releases an exclusive lock that is still ours and that nobody waits for.
+-- Releases an exclusive lock if we still hold it and it has no waiters.
 --
 -- KEYS[1]  the lock
 -- ARGV[1]  our value: token and owner
 --
--- Returns  1 if the lock was released, 2 if it is ours and others wait, 0 if it is not ours or revoked
+-- Returns:
+-- - 1 if the lock was released.
+-- - 2 if we hold the lock, but it has waiters.
+-- - 0 if we don't hold the lock, or it was revoked.
 
 local value = redis.call('GET', KEYS[1])
 if value == ARGV[1] then

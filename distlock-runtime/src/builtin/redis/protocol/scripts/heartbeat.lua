@@ -1,12 +1,15 @@
--- Keeps the places of several waiters in their queues. It never adds a place, and never grants a lock.
+-- Records a heartbeat for several waiters, so that they keep their places in their queues. This
+-- script never adds a waiter or grants a lock.
 --
--- KEYS     for each waiter its lock, queue, reservation and saved result
--- ARGV[1]  the name of our store, in 32 characters
--- ARGV[2]  after how many milliseconds of silence a caller loses its place
--- ARGV[3]  by how many milliseconds to date the heartbeat ahead, so that it lasts longer: at most PATIENCE
--- ARGV     then for each waiter its value, its kind of share, and 1 if it is idempotent
+-- KEYS     for each waiter: its lock, queue, reservation and saved result
+-- ARGV[1]  our store's 32-character name
+-- ARGV[2]  how many milliseconds a waiter may be silent before it loses its place
+-- ARGV[3]  milliseconds to add to the heartbeat's time so that it lasts longer, at most `PATIENCE`
+-- ARGV     then for each waiter: its value, its kind of share, and 1 if it is idempotent
 --
--- Returns  for each waiter who is in its way, and for how many milliseconds yet. With -1, the waiter has to run wait.lua
+-- Returns two values for each waiter:
+-- - Who is blocking the waiter.
+-- - For how many more milliseconds, or -1 if the waiter must run `wait.lua`.
 
 -- include value
 -- include reservation

@@ -1,10 +1,11 @@
--- Writes the expiry of a saved result again, unchanged. So a WAIT after this has a write to wait for.
+-- Rewrites the expiry of a saved result without changing it, so that a subsequent `WAIT` has a
+-- write to wait for.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its saved result
--- ARGV     isn't used
+-- ARGV     unused
 --
--- Returns  1 if there is a result, else 0
+-- Returns 1 if there is a result, or 0 otherwise.
 
 local remaining = redis.call('PTTL', KEYS[2])
 if remaining > 0 then

@@ -5,7 +5,7 @@
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the highest fencing token that our store has seen
 --
--- Returns  the fencing token, or 0 if the lock is not ours
+-- Returns the fencing token, or 0 if we don't hold the lock.
 
 -- include fence
 -- include value

@@ -1,9 +1,11 @@
--- Raises the last fencing tokens of locks to a token that another server has handed out.
+-- Raises each lock's last fencing token to a token that another server issued.
 --
 -- KEYS     the last fencing tokens of the locks
 -- ARGV[1]  the token
 --
--- Returns  1 if the next tokens will be above it, 0 if it is too far ahead of the server's clock
+-- Returns:
+-- - 1 if future tokens will be greater than this token.
+-- - 0 if the token is too far ahead of the server's clock.
 
 -- include fence
 

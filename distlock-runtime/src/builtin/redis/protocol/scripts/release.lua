@@ -1,5 +1,6 @@
--- Releases a lock that is still ours, or a share of it, revoked or not, and gives up our place in its queue. If others wait, the lock goes
--- to those who can have it next. If the call has a result, that is saved first.
+-- Releases a lock or share that we still hold, even if it was revoked, and removes us from the
+-- queue. The lock is then handed to the next waiters that can acquire it. If the call has a result,
+-- the script saves the result first.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its queue
@@ -7,17 +8,20 @@
 -- KEYS[4]  where the result is saved, if there is one
 -- KEYS[5]  the mark to delete once the result is saved, if there is one
 -- ARGV[1]  our value: token and owner
--- ARGV[2]  the name of our store, in 32 characters, if we may have a place in the queue; else nothing, or an empty text
--- ARGV[3]  the kind of share; for an exclusive lock nothing, or an empty text
+-- ARGV[2]  our store's 32-character name if we may be in the queue. Otherwise, '' or omitted
+-- ARGV[3]  the kind of share. For an exclusive lock, '' or omitted
 -- ARGV[4]  the result
--- ARGV[5]  for how many milliseconds to keep it
+-- ARGV[5]  the result's ttl in milliseconds
 --
--- Returns  1 if the lock was released, also by an earlier request that has saved the same result, 2 if only a place was given up, 0 if nothing was ours
+-- Returns:
+-- - 1 if the lock was released, either now or by an earlier request that saved the same result.
+-- - 2 if we only left the queue.
+-- - 0 if we were neither a holder nor a waiter.
 
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
 local value, store, kind = ARGV[1], ARGV[2] or '', ARGV[3] or ''
 local result, mark = KEYS[4], KEYS[5]
--- Waiters would have added their sign to this value.
+-- A waiter would have appended `+` to the value, so an exact match means that nobody is waiting.
 if kind == '' and store == '' and string.sub(value, -1) == '/' and redis.call('GET', lock) == value then
   if result then
     redis.call('SET', result, ARGV[4], 'PX', ARGV[5])
@@ -28,7 +32,8 @@ if kind == '' and store == '' and string.sub(value, -1) == '/' and redis.call('G
   end
   return redis.call('DEL', lock)
 end
--- The only share of a lock that has no queue ends with its key. Beside a permit, there is a counter.
+-- If there is no queue and we hold the only share, the whole key can be removed. A set with one
+-- permit has two members, because it also contains a counter.
 if kind ~= '' and redis.call('PTTL', queue) == -2 and redis.pcall('ZCARD', lock) == (kind == 'r' and 1 or 2) then
   if kind == 'r' and redis.call('ZREM', lock, 'r:' .. value) == 1 then
     return 1
@@ -52,8 +57,9 @@ if result then
     return 1
   end
 end
--- A lock without a queue needs no right for this question that it doesn't need anyway. If something else stands under the queue's
--- name, the lock must be released all the same.
+-- Check `PTTL` first, so that releasing a lock without a queue needs no additional ACL permission.
+-- `ZCARD` uses `pcall` because the lock must be released even if the queue's key has the wrong
+-- type.
 local queued = redis.call('PTTL', queue) ~= -2 and type(redis.pcall('ZCARD', queue)) ~= 'table'
 if kind == '' and not queued then
   if state_of(redis.call('GET', lock), value) then
@@ -62,7 +68,7 @@ if kind == '' and not queued then
   return 0
 end
 
--- Redis makes these functions anew in each run. So the usual cases come first.
+-- Redis recreates these functions on every run, so they are included after the common cases.
 -- include reservation
 -- include shares
 -- include stored
@@ -79,13 +85,14 @@ elseif state_of(ask('GET', lock), value) then
   freed = redis.call('DEL', lock)
 end
 if queued and result and freed == 1 then
-  -- All waiting callers can have the result now. It is saved, whether this works or not.
+  -- Notify all waiters, since they can now use the result. Ignore errors, because the result is
+  -- already saved.
   pcall(each_live, queue, now, function(member)
     notify(lock, member)
   end)
 end
 if queued and freed + left > 0 then
-  -- The lock is released, whether this works or not.
+  -- Ignore errors, because the release has already succeeded.
   pcall(hand_over, lock, queue, reservation, now)
 end
 if freed == 1 then

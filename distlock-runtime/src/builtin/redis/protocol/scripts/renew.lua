@@ -1,15 +1,20 @@
--- Extends an exclusive lock that is still ours, and saves the result of its call, if there is one.
+-- Renews an exclusive lock that we still hold, and saves the call's result if there is one.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  where the result is saved, if there is one
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  the result
--- ARGV[4]  for how many milliseconds to keep it
--- ARGV[5]  1 to save the result also if nobody has the lock, and it has none; else 0
+-- ARGV[4]  the result's ttl in milliseconds
+-- ARGV[5]  1 to allow a late save, which requires a free lock that has no result, else 0
 --
--- Returns  1 if the lock was extended, 2 if it was not, but the result is saved, 0 if the lock is not ours, -1 if it is revoked. A
---          revoked holder that saves its result gets 1, and no more time
+-- Returns:
+-- - 1 if the lock was renewed.
+-- - 2 if the lock wasn't renewed, but the result is saved.
+-- - 0 if we don't hold the lock.
+-- - -1 if the lock was revoked.
+--
+-- If a revoked holder saves a result, the script returns 1 but doesn't extend the lease.
 
 -- include value
 

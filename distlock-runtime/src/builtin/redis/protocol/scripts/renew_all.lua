@@ -1,18 +1,21 @@
--- Extends those of several exclusive locks that are still ours.
+-- Renews several exclusive locks, skipping any that we no longer hold.
 --
 -- KEYS  the locks
--- ARGV  for each lock our value (token and owner), and the ttl in milliseconds
+-- ARGV  for each lock: our value (token and owner), and the ttl in milliseconds
 --
--- Returns  for each lock that was not extended its index, counted from 0, and then 0 if it is not ours or -1 if it is revoked
+-- Returns two values for each lock that wasn't renewed:
+-- - The lock's zero-based index.
+-- - 0 if we don't hold the lock, or -1 if it was revoked.
 
 -- include value
 
--- The script looks at all locks before it extends the first. So an error that is about one lock leaves all of them unchanged.
+-- Read all locks before renewing any, so that an error on one lock leaves them all unchanged.
 local states = {}
 for i, lock in ipairs(KEYS) do
   local value = redis.pcall('GET', lock)
   if type(value) == 'table' and value.err and not string.find(value.err, 'WRONGTYPE') then
-    -- This error doesn't tell who has the lock. The same command again ends the script with an error that names the line.
+    -- After this error, we don't know who holds the lock. Repeat the command without `pcall`, so
+    -- that the script fails with an error that includes the line number.
     redis.call('GET', lock)
   end
   states[i] = state_of(value, ARGV[2 * i - 1]) or false

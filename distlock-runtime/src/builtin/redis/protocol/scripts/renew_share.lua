@@ -1,11 +1,14 @@
--- Extends our share of a lock, and no other.
+-- Renews our share of a lock, without affecting the other shares.
 --
 -- KEYS[1]  the lock
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  the kind of share
 --
--- Returns  1 if the share was extended, 0 if it is not ours, -1 if it is revoked
+-- Returns:
+-- - 1 if the share was renewed.
+-- - 0 if we don't hold the share.
+-- - -1 if the share was revoked.
 
 -- include value
 -- include shares

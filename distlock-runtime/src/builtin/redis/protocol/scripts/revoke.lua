@@ -1,11 +1,13 @@
--- Marks the values of a lock's holders as revoked. No version of distlock renews such a value, and all take it for a holder until it
--- expires. The values of other programs stay as they are.
+-- Marks the values of a lock's holders as revoked. Every version of distlock refuses to renew a
+-- revoked value, but treats it as a holder until it expires. Values written by other programs are
+-- left unchanged.
 --
 -- KEYS[1]  the lock
--- ARGV[1]  isn't used
+-- ARGV[1]  unused
 -- ARGV[2]  1 if the lock has a bare key, else 0
 --
--- Returns  {the holders afterwards as in `holders`, no waiters, -2}
+-- Returns {holders, {}, -2}, which has the same shape as the reply of `status.lua`. The holders are
+-- listed as they are after the revocation, in the format of `holders()`.
 
 -- include value
 -- include reservation
@@ -14,7 +16,8 @@
 
 local lock, now = KEYS[1], milliseconds()
 
--- A bare key may have the application's own data, which may begin with a UUID, too.
+-- A bare key may contain application data that also begins with a UUID, so it needs a stricter
+-- pattern.
 local AFTER_TOKEN = ARGV[2] == '1' and '[%d.]*%-%-%d+/.*/$' or '[%d.%-]*/'
 
 local function is_revocable(value)
@@ -26,7 +29,8 @@ for _, holder in ipairs(found) do
   local kind, value, remaining = unpack(holder)
   if remaining > 0 and is_revocable(value) then
     holder[2] = revoked(value)
-    -- If memory is short, a script may add something only after it has changed something else.
+    -- Start with `PEXPIRE`. When the server is out of memory, a script may add data only if it has
+    -- already made another write.
     redis.call('PEXPIRE', lock, math.max(remaining, redis.call('PTTL', lock)))
     if kind == '' then
       redis.call('SET', lock, revoked(redis.call('GET', lock)), 'PX', remaining)

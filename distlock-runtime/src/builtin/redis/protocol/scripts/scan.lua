@@ -1,6 +1,10 @@
--- Runs one SCAN, and leaves out the saved results, of which there may be millions. A glob can't.
+-- Runs one `SCAN` and filters out the saved results, of which there may be millions. A glob alone
+-- can't exclude them.
 --
--- ARGV: the cursor, the glob, and the count
+-- ARGV[1]  the cursor
+-- ARGV[2]  the glob
+-- ARGV[3]  the count
+--
 -- Returns the next cursor, and the names of locks and of distlock's own records.
 local page = redis.call('SCAN', ARGV[1], 'MATCH', ARGV[2], 'COUNT', ARGV[3])
 

@@ -1,5 +1,5 @@
--- Acquires a share of a lock: that of a reader, or one of its permits. An earlier request may have acquired it, though its answer was
--- lost.
+-- Acquires a share of a lock, which is a read lock or a permit. The caller may already hold the
+-- share, if the reply to an earlier request was lost.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its queue
@@ -7,17 +7,21 @@
 -- ARGV[1]  our value: token and owner
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  the kind of share
--- ARGV[4]  how many milliseconds our pause before the next try may last, or 0 for the last try
+-- ARGV[4]  the longest pause before our next attempt in milliseconds, or 0 on the last attempt
 --
--- Returns  1 if the share is ours now, else {0, who is in the way, for how many milliseconds yet or -1 for something that is
---          no lock, 0, 0}
+-- Returns:
+-- - 1 if the share was acquired.
+-- - {0, blocker, remaining, 0, 0} otherwise. `blocker` describes who is blocking us, and
+--   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
+--   lock.
 
 local lock, queue, reservation = KEYS[1], KEYS[2], KEYS[3]
 local value, ttl, kind, pause = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4]
 
--- Nobody has the lock, and nobody waits for it. This comes before all functions, because Redis makes these anew in each run.
+-- Fast path for a lock with no holders or waiters. It comes before the includes, because Redis
+-- recreates their functions on every run.
 if redis.call('EXISTS', lock, queue, reservation) == 0 then
-  -- Redis is slow to convert numbers, so these are texts.
+  -- Pass the scores as strings, because Redis is slow to convert numbers.
   local time = redis.call('TIME')
   local expires = string.format('%.0f', time[1] * 1000 + math.floor(time[2] / 1000) + ttl)
   if kind == 'r' then
@@ -28,7 +32,7 @@ if redis.call('EXISTS', lock, queue, reservation) == 0 then
   if type(redis.pcall('PEXPIRE', lock, ARGV[2])) == 'number' then
     return 1
   end
-  -- We have no right to that. The lock must not stay for ever.
+  -- We don't have permission to run `PEXPIRE`. Delete the lock, or it would never expire.
   redis.call('DEL', lock)
 end
 

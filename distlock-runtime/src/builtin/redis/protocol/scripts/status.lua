@@ -1,12 +1,15 @@
--- Tells who holds a lock, and who waits for it. It writes nothing.
+-- Lists a lock's holders and waiters, without writing anything.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its queue
 -- KEYS[3]  its saved result
--- ARGV[1]  isn't used
+-- ARGV[1]  unused
 -- ARGV[2]  1 if the lock has a bare key, else 0
 --
--- Returns  {the holders as in `holders`, the same for the waiters with 0 milliseconds, the PTTL of the result}
+-- Returns three values:
+-- - The holders, in the format of `holders()`.
+-- - The waiters, in the same format, each with 0 milliseconds remaining.
+-- - The `PTTL` of the result.
 
 -- include value
 -- include reservation
@@ -18,7 +21,8 @@ if redis.call('PTTL', queue) ~= -2 then
   for _, place in ipairs(redis.call('ZRANGEBYSCORE', queue, 0, '+inf', 'LIMIT', 0, MAX_LISTED)) do
     local kind, value = string.match(place, '^([^:]*):(.*)$', 34)
     local seen = kind and redis.call('ZSCORE', queue, 's' .. string.sub(place, 2))
-    -- A waiter whose process has ended stays in the queue for a while. One that has been handed the lock counts as a holder.
+    -- Skip silent waiters, because a waiter stays in the queue for a while after its process exits.
+    -- Also skip waiters that were handed the lock, because they are listed as holders.
     if seen and now + tonumber(seen) < 3000 and not is_held_by(lock, kind, value, now) then
       waiters[#waiters + 1] = {kind, brief(value), 0}
     end

@@ -1,5 +1,5 @@
--- Acquires a lock, or a share of it, if it is our turn. Otherwise it takes a place in the queue, or keeps ours by a sign of life. The
--- script may be repeated.
+-- Acquires a lock or a share if it is our turn. Otherwise, joins the queue, or records a heartbeat
+-- if we are already queued. The script is safe to repeat.
 --
 -- KEYS[1]  the lock
 -- KEYS[2]  its last fencing token
@@ -10,13 +10,17 @@
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[3]  1 if a fencing token is needed, else 0
 -- ARGV[4]  the highest fencing token that our store has seen
--- ARGV[5]  the name of our store, in 32 characters
--- ARGV[6]  after how many milliseconds of silence a caller loses its place
--- ARGV[7]  the kind of share, or an empty text for an exclusive lock
+-- ARGV[5]  our store's 32-character name
+-- ARGV[6]  how many milliseconds a waiter may be silent before it loses its place
+-- ARGV[7]  the kind of share, or '' for an exclusive lock
 --
--- Returns  {2, the saved result or the length of a long one, 0} if there is one,
---          {1, the fencing token or '', how many others wait} if the lock is ours now, else {0, who is in the way, for how many
---          milliseconds yet or -1 for something that is no lock, 0, 1 if we are the first in the queue}
+-- Returns:
+-- - {2, result, 0} if there is a saved result. A result over 8 KiB is replaced by its length.
+-- - {1, fencing token or '', others} if the lock was acquired. `others` is the number of members
+--   left in the queue's sorted set, which has two for each waiter.
+-- - {0, blocker, remaining, 0, first} otherwise. `blocker` describes who is blocking us, and
+--   `remaining` is for how many more milliseconds, or -1 if the key contains something other than a
+--   lock. `first` is 1 if we are first in the queue.
 
 -- include fence
 -- include value
@@ -30,7 +34,7 @@ local member = ARGV[5] .. kind .. ':' .. value
 local now = milliseconds()
 local result = KEYS[5] and redis.call('GET', KEYS[5])
 if result then
-  -- We need neither our place any more, nor the lock, if it was handed over to us.
+  -- The result is all we need, so leave the queue, and release the lock if it was handed to us.
   local freed = is_held_by(lock, kind, value, now) and redis.call('DEL', lock) or 0
   if leave(queue, member) + freed > 0 then
     pcall(hand_over, lock, queue, reservation, now)
@@ -52,7 +56,7 @@ end
 local ours, head = is_held_by(lock, kind, value, now), nil
 if not ours then
   if redis.call('ZSCORE', queue, 'q' .. member) == false then
-    -- A caller that comes later has a later place, whatever the clock does.
+    -- Always join behind the last waiter, even if the clock was set back.
     local last = redis.call('ZRANGE', queue, -1, -1, 'WITHSCORES')
     redis.call('ZADD', queue, math.max(now, (tonumber(last[2]) or 0) + 1), 'q' .. member)
     expire(queue, last[1] == nil, forget)
@@ -70,12 +74,13 @@ if not ours then
 end
 
 if ours or (not who and head == member) then
-  -- These commands come before the lock is set. If we had no right to them afterwards, the lock would be left behind. The count
-  -- comes before the place is given up: an empty queue is gone, and a cluster that moves the slot then has no answer about it.
+  -- Run these commands before setting the lock, so that a permission error can't leave the lock
+  -- behind. Count before leaving the queue. Redis deletes a set when it becomes empty, and a
+  -- cluster rejects commands on a missing key while its slot is migrating.
   local standing = redis.call('ZCARD', queue)
   local others = standing - leave(queue, member)
   if kind == '' then
-    -- The value gets the time of the grant in place of that of our arrival.
+    -- Replace our arrival time in the value with the time of the acquisition.
     local granted = string.gsub(value, '^([^/]-%-%-)%d+', '%1' .. string.format('%.0f', now))
     redis.call('SET', lock, granted, 'PX', math.max(ttl, redis.call('PTTL', lock)))
   else

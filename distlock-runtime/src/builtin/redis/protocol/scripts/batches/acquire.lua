@@ -1,13 +1,13 @@
 -- `acquire.lua` for idempotent calls that find a result or a free lock.
 --
--- KEYS     for each member its lock and its saved result
+-- KEYS     for each member: its lock and its saved result
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[6]  the first member's value, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, answers, results = redis.pcall, KEYS, ARGV, {}, {}
--- Mostly no member has a result. One command shows that.
+-- Usually no member has a result, which a single `EXISTS` can confirm.
 for i = 1, #keys / 2 do
   results[i] = keys[2 * i]
 end

@@ -5,7 +5,7 @@
 -- ARGV[2]  the ttl in milliseconds
 -- ARGV[8]  the value of the first lock, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, count, answers = redis.call, KEYS, ARGV, tonumber(ARGV[1]), {}
 for first = 1, #keys, count do

@@ -1,14 +1,14 @@
 -- `acquire.lua` for calls with a mark that find a result or a free lock.
 --
--- KEYS     for each member its lock, its saved result, the lock of its mark's key, and its mark
+-- KEYS     for each member: its lock, its saved result, the lock of its mark's key, and its mark
 -- ARGV[2]  the ttl in milliseconds
--- ARGV[6]  for how many milliseconds to keep the marks
+-- ARGV[6]  the marks' ttl in milliseconds
 -- ARGV[7]  the first member's value and the text of its mark, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, answers, obstacles = redis.pcall, KEYS, ARGV, {}, {}
--- Mostly no member has a result, and nobody holds the lock of a mark. One command shows that.
+-- Usually no member has a result and no mark's key is locked, which a single `EXISTS` can confirm.
 for i = 1, #keys / 4 do
   obstacles[2 * i - 1], obstacles[2 * i] = keys[4 * i - 2], keys[4 * i - 1]
 end

@@ -1,9 +1,9 @@
 -- `free_unwaited.lua` for several locks.
 --
--- KEYS     for each member its lock
+-- KEYS     for each member: its lock
 -- ARGV[2]  the first member's value, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, freed, answers = redis.pcall, KEYS, ARGV, {}, {}
 for i = 1, #keys do
@@ -13,7 +13,8 @@ for i = 1, #keys do
   elseif value == arguments[i + 1] .. '+' then
     answers[i] = 2
   else
-    -- A table is an error, which the member gets when it is sent by itself.
+    -- A table means that `GET` failed. The member will receive the error when it is resent on its
+    -- own.
     answers[i] = type(value) ~= 'table' and 0
   end
 end

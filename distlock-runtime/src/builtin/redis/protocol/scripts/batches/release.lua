@@ -1,11 +1,12 @@
 -- `release.lua` for exclusive locks that nobody waits for.
 --
--- KEYS     for each member its lock and, if it has a result, where that is saved, and perhaps its mark
+-- KEYS     for each member: its lock, then the keys of its result and its mark, if it has them
 -- ARGV[1]  how many keys a member has
--- ARGV[2]  without results the first member's value, and so on
--- ARGV[4]  with results, for how many milliseconds to keep them. Each member's value and result follow
+-- ARGV[2]  in a batch without results: the first member's value, and so on
+-- ARGV[4]  in a batch with results: their ttl in milliseconds, followed by each member's value and
+--          result
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, step, freed, answers = redis.pcall, KEYS, ARGV, tonumber(ARGV[1]), {}, {}
 local own = step == 1 and 2 or 5

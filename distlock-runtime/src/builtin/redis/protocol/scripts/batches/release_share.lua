@@ -1,10 +1,10 @@
 -- `release.lua` for shares. A release can't be repeated, so no error may end the batch.
 --
--- KEYS        for each member its lock, queue and reservation
--- ARGV[2..3]  the name of our store or an empty text, and the kind of share
+-- KEYS        for each member: its lock, queue and reservation
+-- ARGV[2..3]  the name of our store or '', and the kind of share
 -- ARGV[4]     the first member's value, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local function whole(KEYS, ARGV)
 -- include script

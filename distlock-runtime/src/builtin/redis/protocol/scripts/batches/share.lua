@@ -1,10 +1,10 @@
 -- `share.lua`. Many callers may share one lock, so this runs the whole script for those whose lock is in use.
 --
--- KEYS        for each member its lock, queue and reservation
+-- KEYS        for each member: its lock, queue and reservation
 -- ARGV[2..4]  the ttl in milliseconds, the kind of share, and the pause
 -- ARGV[5]     the first member's value, and so on
 --
--- Returns  for each member its answer, or nothing if it has to be sent by itself
+-- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local function whole(KEYS, ARGV)
 -- include script
@@ -19,7 +19,7 @@ for i = 1, #keys / 3 do
   if are_free and not taken[lock] then
     taken[lock] = true
     call('ZADD', lock, expires, kind .. ':' .. value, unpack(counter))
-    -- Without the right to that, the lock must not stay for ever.
+    -- If we don't have permission to run `PEXPIRE`, delete the lock, or it would never expire.
     answers[i] = redis.pcall('PEXPIRE', lock, ttl) == 1 and 1
     if not answers[i] then
       call('DEL', lock)

@@ -1,5 +1,6 @@
--- Attempts. On several independent servers, each attempt to acquire a lock has a value of its own: `<token>/<owner>`, then
--- `<token>.2/<owner>`, and so on. The value of an earlier attempt is not in the way of a later one, which replaces it.
+-- With Redlock, each attempt to acquire a lock uses its own value: `<token>/<owner>`, then
+-- `<token>.2/<owner>`, and so on. A later attempt replaces an earlier attempt's value instead of
+-- being blocked by it.
 
 -- Whether a value belongs to an earlier attempt than ours.
 local function is_earlier(value, ours)

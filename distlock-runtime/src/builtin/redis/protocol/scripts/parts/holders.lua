@@ -1,10 +1,11 @@
--- Who holds a lock. This needs the functions of `shares`.
+-- Lists a lock's holders. Requires `shares.lua`.
 
--- The most holders, and the most waiters, that a script looks at. The server serves nobody else meanwhile.
+-- The maximum number of holders, and of waiters, that a script examines. The limit is needed
+-- because a running script blocks all other clients.
 local MAX_LISTED = 10000
 
--- For each holder its kind of share, its value, and the milliseconds that are left. These are -1 for something that is no lock. A bare
--- key has no shares.
+-- Returns {kind of share, value, remaining milliseconds} for each holder. The remaining time is -1
+-- if the key contains something other than a lock. A bare key is never read as a set of shares.
 local function holders(lock, now, is_bare)
   local remaining = redis.call('PTTL', lock)
   local whole = remaining ~= -2 and ask('GETRANGE', lock, 0, 399)

@@ -1,26 +1,33 @@
--- The queue of the callers that wait for a lock: a sorted set with two members for each caller. Their names end with
--- `<store><kind>:<value>`, where the store's name has 32 characters. The member that begins with a `q` has the time of arrival for its
--- score. The member that begins with an `s` has the time of the last sign of life, with a minus. A caller that has been silent for a
--- while keeps its place, but others pass it.
+-- A lock's queue is a sorted set with two members for each waiter:
+--
+-- - `q<store><kind>:<value>`, whose score is the waiter's arrival time.
+-- - `s<store><kind>:<value>`, whose score is the time of its last heartbeat, negated.
+--
+-- `<store>` is the store's 32-character name. A waiter that is silent for a while keeps its place,
+-- but other waiters can overtake it.
 
--- For how many milliseconds a waiting caller may be silent, and for how many a lock that was handed over stays reserved for it.
+-- `PATIENCE` is how long a waiter may be silent before it can be overtaken. `CLAIM` is how long a
+-- waiter has to claim a lock that was handed to it. Both are in milliseconds.
 local PATIENCE, CLAIM = 1000, 1000
 
--- How many readers, or holders of permits, get a lock at once. The others get it when these claim it.
+-- The maximum number of shares to hand over at a time. When those waiters claim their shares, they
+-- hand the lock to the next waiters.
 local MOST = 64
 
--- How many places of silent callers one script looks at. The server serves nobody else meanwhile.
+-- The maximum number of silent waiters that a script examines. The limit is needed because a
+-- running script blocks all other clients.
 local MAX_SILENT = 4096
 
 local function kind_and_value(member)
   return string.match(member, '^([^:]*):(.*)$', 33)
 end
 
--- Calls a function for each caller that gave a sign of life lately, from the first one on, until the function returns true.
+-- Calls `enough` for each waiter with a recent heartbeat, in queue order, until it returns true.
 local function each_live(queue, now, enough)
   local silent, score, same = {}, '0', 0
   while #silent < MAX_SILENT do
-    -- From the last score on, behind the members that have that score too. An offset from the beginning would take longer each time.
+    -- Resume at the last score, skipping the members with that score that we already visited. An
+    -- offset from the start of the queue would make each page slower than the last.
     local places = redis.call('ZRANGEBYSCORE', queue, score, '+inf', 'WITHSCORES', 'LIMIT', same, 16)
     for i = 1, #places, 2 do
       local member = string.sub(places[i], 2)
@@ -41,11 +48,12 @@ local function each_live(queue, now, enough)
       return
     end
   end
-  -- These places are removed, so that the next script gets further. A caller that is alive after all takes a new place.
+  -- Remove these silent waiters, so that the next script can search further down the queue. Any
+  -- that are still alive will rejoin the queue.
   redis.call('ZREM', queue, unpack(silent))
 end
 
--- The first caller that the lock was not handed over to, or nothing.
+-- Returns the first live waiter, or nil. Skips waiters that were already handed a share.
 local function first_waiting(queue, lock, now)
   local first = nil
   each_live(queue, now, function(member, kind, value)
@@ -57,8 +65,8 @@ local function first_waiting(queue, lock, now)
   return first
 end
 
--- The waiting caller that comes before a newcomer that shares the lock, as a text for people. Nothing if nobody waits, or if the lock
--- is reserved for the newcomer's family.
+-- Describes the waiter that is ahead of a new request for a share. Returns nil if nobody is
+-- waiting, or if the lock is reserved for the request's family (see `reservation.lua`).
 local function first_before(queue, lock, reservation, kind, now)
   if redis.call('PTTL', queue) == -2 or reserved(reservation) == string.sub(kind, 1, 1) then
     return nil
@@ -75,7 +83,7 @@ local function leave(queue, member)
   return redis.call('ZREM', queue, 'q' .. member, 's' .. member)
 end
 
--- Adds the sign that others wait to the value of an exclusive lock, if its holder looks for the sign.
+-- Appends `WAITED` to an exclusive lock's value, provided that its holder checks for this flag.
 local function mark_contended(lock)
   local held = ask('GET', lock)
   if held and string.find(held, '^%x%x%x%x%x%x%x%x%-[%x%-]+/.*/$') then
@@ -83,14 +91,15 @@ local function mark_contended(lock)
   end
 end
 
--- Notifies the store of a waiting caller. If that fails, the caller finds out when it asks again.
+-- Notifies a waiter's store. If the notification fails, the waiter finds out when it next polls.
 local function notify(lock, member)
   local store, token = string.sub(member, 1, 32), string.match(member, ':([^/]*)', 33)
   redis.pcall('PUBLISH', string.match(lock, '^[^{]*') .. 'waiter:' .. store, token)
 end
 
--- Hands the lock over to the first callers in the queue that can have it, and notifies their stores. They have CLAIM milliseconds to
--- claim it. If setting the lock fails, for example because memory is short, nobody is notified.
+-- Hands the lock to the first waiters that can acquire it, and notifies their stores. Each waiter
+-- has `CLAIM` milliseconds to claim the lock. A waiter isn't notified if setting the lock fails,
+-- for example because the server is out of memory.
 local function hand_over(lock, queue, reservation, now)
   local given = 0
   each_live(queue, now, function(member, kind, value)

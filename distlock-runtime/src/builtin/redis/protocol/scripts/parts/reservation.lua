@@ -1,14 +1,18 @@
--- Reservations. A caller that tries again and again for a lock that others share might never find it free: some leave, but more
--- come. So it reserves the lock until its next try, and callers of other families are refused meanwhile. The families are: callers
--- that want the lock exclusively, readers, and holders of permits.
+-- A caller that keeps retrying a shared lock might never find it free, because new holders arrive
+-- as others leave. To avoid starving, the caller reserves the lock until its next attempt.
+-- Meanwhile, requests for a share are rejected unless they are from the same *family*. The three
+-- families are exclusive callers, readers and permit holders.
 --
--- A reservation is a string `reserved:<the first letter of the kind>:<pause>`. Nobody owns it, and nobody takes it back. It counts
--- until only the pause is left of its time. Nobody can set a new one in that last part, so that callers that were refused get in.
+-- A reservation is the string `reserved:<first letter of the kind>:<pause>`. It has no owner and is
+-- never withdrawn. It applies until `<pause>` milliseconds before its key expires. No new
+-- reservation can be made in that final period, which gives the rejected callers a turn.
 
--- For how many milliseconds longer than the pause a reservation counts. The next request needs this time.
+-- How many milliseconds a reservation lasts beyond the pause, so that the next request has time to
+-- arrive.
 local REQUEST = 250
 
--- The family that the lock is reserved for, for how many milliseconds yet, and the pause. Nothing if it is not reserved.
+-- Returns the family that reserved the lock, the remaining milliseconds and the pause, or nil if
+-- the lock isn't reserved.
 local function reserved(reservation)
   local value = redis.pcall('GET', reservation)
   local family, pause = string.match(type(value) == 'string' and value or '', '^reserved:([rp]?):(%d+)$')
@@ -23,12 +27,12 @@ end
 local function reserve(reservation, kind, pause)
   if redis.call('PTTL', reservation) == -2 then
     local value = 'reserved:' .. string.sub(kind, 1, 1) .. ':' .. pause
-    -- Where that fails, out of memory say, nobody is refused for it.
+    -- Ignore errors, such as running out of memory. The lock then simply isn't reserved.
     redis.pcall('SET', reservation, value, 'PX', 2 * pause + REQUEST)
   end
 end
 
--- Ends a reservation that a caller of this kind has used.
+-- Consumes the reservation, if it was made for this kind's family.
 local function use(reservation, kind)
   local family, _, pause = reserved(reservation)
   if family == string.sub(kind, 1, 1) then

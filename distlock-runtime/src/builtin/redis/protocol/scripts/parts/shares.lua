@@ -1,12 +1,17 @@
--- Shares of a lock: each of its readers has one, or each holder of one of its permits. They are a sorted set under the same name that
--- has a string while the lock is held exclusively. So a lock is either shared or exclusive, never both. The members of the set are
--- `<kind>:<value>`. The kind is `r` for a reader and `p<permits>` for a permit. The score is the millisecond in which the share
--- expires. Permits also have counters: `#<permits>`, whose score is COUNTS plus the number of holders that asked for so many permits.
+-- A *share* is a read lock or a permit. A lock's shares are stored in a sorted set, under the same
+-- key that contains a string when the lock is exclusive. A lock therefore can't be both shared and
+-- exclusive. The set has two types of member:
 --
--- The kind of an exclusive lock is an empty text. These functions need those of `value` and `reservation`.
+-- - `<kind>:<value>` is a share. The kind is `r` for a reader, or `p<permits>` for a permit. The
+--   score is the share's expiry time in milliseconds.
+-- - `#<permits>` is a counter. Its score is `COUNTS` plus the number of holders that specified this
+--   number of permits.
+--
+-- The kind of an exclusive lock is ''. This file requires `value.lua` and `reservation.lua`.
 
--- The sign that others wait. It is added to the value of an exclusive lock, so that its holder need not look for a queue when it releases
--- the lock. A value that ends with a slash says that its holder knows the sign.
+-- The flag that waiters append to an exclusive lock's value. If the flag is absent, the holder can
+-- release the lock without checking the queue. A holder shows that it supports the flag by ending
+-- its value with a slash.
 local WAITED = '+'
 
 local COUNTS = 1e15
@@ -16,14 +21,15 @@ local function milliseconds()
   return tonumber(time[1]) * 1000 + math.floor(tonumber(time[2]) / 1000)
 end
 
--- The answer to a command that reads, or nothing if the name has a value of another type.
+-- Runs a read command and returns its reply, or nil if the key has the wrong type.
 local function ask(command, name, ...)
   local answer = redis.pcall(command, name, ...)
   if type(answer) ~= 'table' or not answer.err then
     return answer
   end
   if not string.find(answer.err, 'WRONGTYPE') then
-    -- The same command again ends the script with an error that names the line.
+    -- Repeat the command without `pcall`, so that the script fails with an error that includes the
+    -- line number.
     if command == 'GET' then
       redis.call('GET', name)
     elseif command == 'GETRANGE' then
@@ -36,7 +42,8 @@ local function ask(command, name, ...)
   return nil
 end
 
--- The counter of a kind of share, and its score after `more` holders were added. Nothing for readers.
+-- Returns the name of this kind's counter, and the score that it would have with `more` additional
+-- holders. Returns nil for readers, which have no counter.
 local function counter(lock, kind, more)
   local permits = string.match(kind, '^p(%d+)$')
   if not permits then
@@ -46,7 +53,8 @@ local function counter(lock, kind, more)
   return name, (tonumber(redis.call('ZSCORE', lock, name)) or COUNTS) + more
 end
 
--- Removes shares of one kind. This comes before anything is added: if memory is short, a script may not begin with that.
+-- Removes shares of one kind. `ZREM` must come before `ZADD`. When the server is out of memory, a
+-- script may add data only if it has already made another write.
 local function remove(lock, kind, shares)
   local name, left = counter(lock, kind, -#shares)
   if name and left <= COUNTS then
@@ -58,7 +66,8 @@ local function remove(lock, kind, shares)
   end
 end
 
--- Sets the expiry of a name that was just written. If we have no right to that, a new name is deleted, or it would stay for ever.
+-- Sets the expiry of a key that was just written. If we don't have permission and the key is new,
+-- deletes the key, because it would otherwise never expire.
 local function expire(name, new, ttl)
   local set = redis.pcall('PEXPIRE', name, ttl)
   if type(set) == 'table' then
@@ -69,8 +78,11 @@ local function expire(name, new, ttl)
   end
 end
 
--- Sets a score in a sorted set that exists, and the set's expiry. The expiry comes first: if memory is short, a script may add something
--- only after it has changed something else. If the clock is set back during a script, that deletes the set, and the new one needs it again.
+-- Sets a score in an existing sorted set, and sets the key's expiry.
+--
+-- `PEXPIRE` comes first. When the server is out of memory, a script may add data only if it has
+-- already made another write. However, if the clock is set back during the script, `PEXPIRE` can
+-- delete the set. `ZADD` then creates a new set, which also needs an expiry.
 local function write(name, ttl, score, member)
   redis.call('PEXPIRE', name, ttl)
   if redis.call('ZADD', name, score, member) == 1 then
@@ -91,8 +103,8 @@ local function purge(lock, now)
   end
 end
 
--- The share that expires first, and when. Shares that have expired are removed. Nothing if there is no share, and false if the name has
--- something that is no set of shares.
+-- Removes expired shares, and returns the share that expires next and its expiry time. Returns nil
+-- if there are no shares, or false if the key contains something other than a set of shares.
 local function first_share(lock, now)
   while true do
     local first = ask('ZRANGE', lock, 0, 0, 'WITHSCORES')
@@ -104,7 +116,7 @@ local function first_share(lock, now)
       return nil
     end
     if expires >= COUNTS and string.find(share, '^#%d+$') then
-      -- Only counters are left, and nothing to count.
+      -- Only counters remain, so the lock has no holders.
       redis.call('DEL', lock)
       return nil
     end
@@ -118,7 +130,7 @@ local function first_share(lock, now)
   end
 end
 
--- The beginning of a value, for people. Values of other programs may be megabytes long.
+-- Truncates a value for display. Values written by other programs may be megabytes long.
 local function brief(value)
   return string.sub(value, 1, 400)
 end
@@ -131,8 +143,8 @@ local function name_of(share, others)
   return text
 end
 
--- Who keeps a caller from joining those that share the lock, and for how many milliseconds yet. Nothing if nobody does. `first` is the
--- share that expires first.
+-- Returns who prevents a caller from joining the lock's shared holders, and for how many more
+-- milliseconds. Returns nil if the caller can join. `first` is the share that expires first.
 local function obstacle_of_shares(lock, kind, now, first, expires)
   if kind == 'r' and string.sub(first, 1, 1) == 'r' then
     return nil
@@ -160,9 +172,13 @@ local function obstacle_of_shares(lock, kind, now, first, expires)
   return name_of(last[1], holders - 1), tonumber(last[2]) - now
 end
 
--- Who keeps a caller from the lock, as a text for people; for how many milliseconds yet; and whether callers of another family share the
--- lock. Nothing if nobody does. With -1 milliseconds, the name holds something that is no lock. A reservation counts only for callers
--- that share the lock, because a plain SET doesn't look at it either.
+-- Returns nil if the caller can acquire the lock. Otherwise, returns:
+-- - A description of who is blocking the caller.
+-- - For how many more milliseconds, or -1 if the key contains something other than a lock.
+-- - Whether callers of another family share the lock.
+--
+-- A reservation blocks only requests for a share. Exclusive requests ignore it, because a plain
+-- `SET` ignores it too.
 local function obstacle(lock, reservation, kind, now)
   local whole, first, expires = nil, nil, nil
   if kind == '' then
@@ -184,7 +200,8 @@ local function obstacle(lock, reservation, kind, now)
   if first then
     local who, remaining = obstacle_of_shares(lock, kind, now, first, expires)
     if who then
-      -- A waiting caller asks again after this time. A share that another program has set may never expire.
+      -- A waiter retries after this time. Cap it, because a share written by another program may
+      -- never expire.
       return who, math.min(remaining, COUNTS), string.sub(first, 1, 1) ~= family
     end
   end
@@ -197,7 +214,7 @@ local function obstacle(lock, reservation, kind, now)
   return nil
 end
 
--- Whether the lock, or a share of it, is held by a value, and isn't revoked.
+-- Returns whether `value` holds the lock or a share of it, and hasn't been revoked.
 local function is_held_by(lock, kind, value, now)
   if kind == '' then
     return state_of(ask('GET', lock), value) == 'held'
@@ -206,8 +223,8 @@ local function is_held_by(lock, kind, value, now)
   return expires and tonumber(expires) > now or false
 end
 
--- Acquires a share, or starts its expiry again. The expiry of the lock is always set, because replicas can only confirm something that
--- was written.
+-- Acquires or renews a share. Always sets the key's expiry, so that replicas have a write to
+-- acknowledge.
 local function set_share(lock, kind, value, ttl, now)
   local share, left = kind .. ':' .. value, redis.call('PTTL', lock)
   if redis.call('ZSCORE', lock, share) then
@@ -232,8 +249,11 @@ local function take(lock, kind, value, ttl, now)
   end
 end
 
--- Releases a share, revoked or not. The other shares last as long as before, and the set as long as the last of them. Returns 1 if the share
--- had not expired. All commands that read come first: an empty set is gone, and a cluster that moves the slot then has no answer about it.
+-- Releases a share, even if it was revoked. The other shares keep their expiry times, and the set
+-- expires with the last of them. Returns 1 if the share hadn't expired.
+--
+-- All reads come before the removal. Redis deletes a set when it becomes empty, and a cluster
+-- rejects commands on a missing key while its slot is migrating.
 local function release_share(lock, kind, value, now)
   local share = kind .. ':' .. value
   local expires = tonumber(ask('ZSCORE', lock, share))

@@ -1,5 +1,6 @@
--- The value of a share with its time. A program that uses the store directly knows only token and owner, so its share has to be searched
--- for. This needs the functions of `shares`.
+-- Returns a share's value as it is stored, including the timestamp. A program that uses the store
+-- directly knows only the token and the owner, so we have to search for its share. Requires
+-- `shares.lua`.
 local function stored(lock, kind, value)
   if without_time(value) ~= value or ask('ZSCORE', lock, kind .. ':' .. value) then
     return value

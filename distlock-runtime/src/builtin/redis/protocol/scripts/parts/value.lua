@@ -1,4 +1,5 @@
--- The value of a lock is `<token>[--<time>][.revoked]/<owner>`, and may end with the sign that others wait. The time is for people.
+-- A lock's value is `<token>[--<time>][.revoked]/<owner>`, and may end with `+` to show that there
+-- are waiters. The time is only for display.
 
 local function without_time(value)
   return (string.gsub(value, '^([^/]-)%-%-%d+', '%1'))
@@ -8,7 +9,8 @@ local function revoked(value)
   return (string.gsub(value, '/', '.revoked/', 1))
 end
 
--- Whether an exclusive lock has our value: 'held', 'revoked', or nothing.
+-- Compares an exclusive lock's value with ours. Returns 'held', 'revoked', or nil if the lock isn't
+-- ours.
 local function state_of(found, ours)
   if found == ours or found == ours .. '+' then
     return 'held'
