@@ -78,7 +78,7 @@ async fn only_the_holder_gets_a_new_fencing_token(store: Tested) {
         let is_higher = later.is_some_and(|later| later.get() > first);
         assert!(
             is_higher,
-            "expected `fencing_token` to return a token greater than {first} to the lock's holder, \
+            "expected `fencing_token` to give the lock's holder a token greater than {first}, \
              but got {later:?}"
         );
     }

@@ -55,7 +55,7 @@ const FLAWS: &[(Flaw, &str)] = &[
         Flaw::ChangesKeys(|key| key.replace(|c: char| !c.is_ascii(), "?")),
         "`conformance:key:ö` (18 bytes) with another key",
     ),
-    (Flaw::NoOptions, "this kind of lock, reject it in `check`"),
+    (Flaw::NoOptions, "reject the option in `check`"),
     (
         Flaw::RenewsAll,
         "to report `Lost` for `locks[0]`, but got `Extended`",
