@@ -56,8 +56,8 @@ impl Store {
                 );
             }
 
-            // Set the prefix twice: `config` makes the library warn if the prefix looks suspicious,
-            // and `prefix` overrides the environment variable.
+            // Set the prefix in two ways. Passing it to `config()` makes the library warn about a
+            // suspicious prefix, and passing it to `prefix()` overrides the environment variable.
             let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
             builder = builder.config(as_text).prefix(prefix);
         }

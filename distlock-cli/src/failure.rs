@@ -73,8 +73,8 @@ pub(crate) type Outcome = Result<u8, Failure>;
 /// An exit code, with an optional message.
 pub(crate) struct Failure {
     code: u8,
-    /// The message, or `None` if the exit code needs no explanation, such as the command's own
-    /// code.
+    /// The message, or `None` if there is nothing to explain, for example when we just pass on the
+    /// exit code of the user's command.
     text: Option<String>,
     /// Whether the command is known to have had no effect.
     pub(crate) is_definite: bool,
@@ -127,8 +127,8 @@ impl Failure {
         self.code == BUSY
     }
 
-    /// Returns whether the lock was lost. The exit code alone isn't enough, because the user's
-    /// command can exit with the same code. In that case, however, the failure has no message.
+    /// Returns whether the lock was lost. The user's command can also exit with the `LOST` code, so
+    /// we tell the two cases apart by the message, which only a lost lock has.
     pub(crate) fn is_lost(&self) -> bool {
         self.code == LOST && self.text.is_some()
     }

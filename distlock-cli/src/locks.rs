@@ -137,7 +137,7 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
-/// Revokes the lock from its holders. With `wait`, returns only after they no longer hold the lock.
+/// Revokes a lock. If `wait` is true, also waits until the revoked holders no longer hold it.
 pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
     let locks = &target.locks;
     let holders = locks.revoke(key).await?;

@@ -24,8 +24,8 @@ const UNKNOWN: &str = "?";
 #[derive(Clone, Copy)]
 pub(crate) struct Output {
     pub(crate) json: bool,
-    /// Whether `--watch` is set, so that each text update replaces the previous one and starts with
-    /// a timestamp.
+    /// Whether `--watch` is set. If so, each refresh of the text output replaces the previous
+    /// output and starts with a timestamp.
     pub(crate) is_watch: bool,
 }
 
@@ -70,9 +70,9 @@ pub(crate) async fn watch(subcommand: impl AsyncFn() -> Outcome) -> Outcome {
     loop {
         let begin = Instant::now();
         match subcommand().await {
-            // Retry at the normal interval, however long the failed request took. Waiting for a
-            // timeout puts no load on the store, and the operator wants to see promptly when an
-            // outage is over.
+            // Retry at the normal interval, even if the failed request was slow. Waiting for a
+            // timeout puts no load on the store, so there is no need to back off, and the operator
+            // wants to see promptly when an outage is over.
             Err(failure) if failure.is_of_store => {
                 let _ = failure.report();
                 tokio::time::sleep(WATCH_INTERVAL).await;

@@ -10,7 +10,7 @@
 //! The last form wraps the key in two *markers*. They stop a leading `-` from being parsed as an
 //! option, and stop the shell from stripping a trailing newline. They also tell `distlock` that any
 //! whitespace or quotes around the key are intentional. The marker is a byte that never occurs in
-//! UTF-8, so an argument that is itself a valid key always refers to that key.
+//! UTF-8, so an ordinary key can't be mistaken for a wrapped key.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;

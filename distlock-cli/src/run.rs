@@ -89,8 +89,8 @@ struct Invocation<'a> {
     phase: Cell<Phase>,
     drain: Drain,
     log: InterruptionLog,
-    /// The signal that `distlock` terminates itself with when it finishes. It is only used if the
-    /// exit code would otherwise be 128 plus this signal's number.
+    /// The signal to re-raise when `distlock` finishes. It is only raised if `distlock` would
+    /// otherwise exit with 128 plus the signal's number.
     ///
     /// This is the signal that terminated the command or cancelled the wait for the lock. It can
     /// also be a forwarded SIGINT, which the command might catch and turn into exit code 130.
@@ -158,7 +158,8 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
     Ok(code)
 }
 
-/// Returns the builder of the lock manager, and warns if the store is local to this process.
+/// Returns a lock manager builder. Warns if the URL is `memory://`, which doesn't share locks with
+/// other processes.
 fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     let builder = store.builder()?;
     if unquoted(&store.url()?)
@@ -270,8 +271,8 @@ impl Invocation<'_> {
         }
     }
 
-    /// Runs the command. An interruption or any exit code but 0 is an error, so that only a success
-    /// is saved.
+    /// Runs the command. Returns an error if the command is interrupted or exits with a nonzero
+    /// code, so that only a successful run is saved.
     ///
     /// The result is a `Value`, so that the saved result of any function with the same `--name` can
     /// be deserialized.

@@ -13,7 +13,7 @@ use crate::failure::{Failure, NEGATIVE, Outcome};
 use crate::target::Target;
 use crate::{jobs, locks};
 
-/// The number of locks that the overview keeps.
+/// How many of the longest-held locks the overview shows.
 const LONGEST_HOLDS: usize = 5;
 
 /// A snapshot of the store's locks, in-doubt keys and jobs.
@@ -68,7 +68,8 @@ impl Overview {
         Ok(overview)
     }
 
-    /// Counts the held locks. Locks that may belong to a job's run are returned instead of counted.
+    /// Counts the held locks, except those whose keys look like `<job>@<due time>`. Returns those
+    /// locks so that the caller can check whether they really belong to a job.
     async fn count_locks(&mut self, locks: &LockManager) -> Result<Vec<LockStatus>, LockError> {
         let mut possible_runs = Vec::new();
         let mut list = locks.list("");
@@ -96,7 +97,8 @@ impl Overview {
         self.longest.truncate(LONGEST_HOLDS);
     }
 
-    /// Returns whether `key` is the extra lock that a run holds in addition to its job's key.
+    /// Returns whether `key` is `<job>@<due time>` for a known job. A running job locks such a key
+    /// in addition to the job's own key.
     fn is_lock_of_run(&self, key: &str) -> bool {
         job_of_run(key).is_some_and(|job| {
             let find = |known: &JobStatus| known.key.as_str().cmp(job);
@@ -133,7 +135,7 @@ impl Overview {
     }
 }
 
-/// Returns the job in a key of the form `<job>@<due time>`.
+/// Extracts `<job>` from a key of the form `<job>@<due time>`.
 fn job_of_run(key: &str) -> Option<&str> {
     let (job, due) = key.rsplit_once('@')?;
     let is_time = due

@@ -9,7 +9,7 @@ use distlock::{JobOutcome, JobPause, JobProblem, JobRunStatus, JobStatus};
 use crate::output::{brief, or_unknown, table, timestamp, with_heading};
 use crate::quoting::quoted;
 
-/// Returns the table of `list --jobs`.
+/// Formats the table that `list --jobs` prints.
 pub(super) fn list(jobs: &[JobStatus]) -> String {
     let row = |job: &JobStatus| {
         [
@@ -88,7 +88,8 @@ pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
     })
 }
 
-/// Describes the job's problem, pause and unfinished runs, or returns `idle` if there are none.
+/// Describes the job's state: whether it has a problem, is paused, or has an unfinished run.
+/// Returns `idle` if none of these apply.
 pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
         problem(job).map(str::to_uppercase),

@@ -16,8 +16,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let doubt = match locks.doubt(key).await {
         Ok(doubt) => doubt,
         Err(error) if what.in_doubt => return Err(error.into()),
-        // Ignore the error, because the store may not save results or may hide marks from this
-        // user. `locks.forget` below reports any error that matters.
+        // Ignore the error, because the store might not support saved results, or this user might
+        // not be allowed to read marks. `locks.forget` below reports any error that matters.
         Err(_) => None,
     };
 
@@ -86,7 +86,8 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
-/// Clears the in-doubt attempt `seen`, even if its `settle` time hasn't passed.
+/// Clears an in-doubt key, but only if its attempt is still the one that the caller read earlier
+/// (`seen`). Doesn't wait for the `settle` time to pass.
 ///
 /// Fails if the lock is held. This applies even to a key that isn't in doubt yet, because the
 /// holder may still leave it in doubt.

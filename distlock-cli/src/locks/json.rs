@@ -48,7 +48,7 @@ fn waiter(waiter: &Waiter) -> Value {
     json!({ "owner": waiter.owner, "mode": mode, "permits": permits })
 }
 
-/// Returns the name of a mode, and the number of permits of a semaphore.
+/// Returns the mode's name and, for a semaphore, its number of permits.
 pub(super) fn mode(mode: LockMode) -> (&'static str, Option<u32>) {
     match mode {
         LockMode::Exclusive => ("exclusive", None),

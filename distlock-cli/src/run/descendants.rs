@@ -62,9 +62,9 @@ pub(super) struct Descendants {
     /// Whether this process adopts orphaned descendants. Only Linux supports this, and QEMU's user
     /// mode rejects the request.
     pub(super) is_subreaper: bool,
-    /// The most recently signalled processes, if this process isn't a subreaper. The walk also
-    /// starts from each of them, because a process drops out of our tree if the signal kills its
-    /// parent.
+    /// The processes that we signalled most recently. Only used if this process isn't a subreaper.
+    /// In that case, a process drops out of our tree when the signal kills its parent, so `walk`
+    /// uses these processes as additional roots.
     signalled: RefCell<Vec<Pid>>,
     /// The thread that `warn` spawns to print its message. Writing to a full pipe blocks, so
     /// printing on the calling thread could delay killing the work.
@@ -157,8 +157,8 @@ impl Descendants {
         };
         if all.is_empty() {
             // The list is empty, so if the kernel still reports a child, the walk missed a process.
-            // This only follows if none of the excluded processes is still our child, because the
-            // kernel reports those too.
+            // The kernel also reports excluded children, however, so we can only draw that
+            // conclusion if there are none.
             return has_child(WaitId::All)
                 && !self.excluded.iter().any(|id| has_child(WaitId::Pid(*id)));
         }

@@ -14,7 +14,7 @@ use crate::failure::note;
 
 pub(super) struct InterruptionLog {
     has_drain: bool,
-    /// Whether the run belongs to a scheduled job, so that another machine may repeat it.
+    /// Whether the run belongs to a scheduled job, in which case another machine might repeat it.
     is_scheduled: bool,
     is_silent: bool,
     /// The last signal that was reported.

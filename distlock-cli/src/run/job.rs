@@ -43,7 +43,7 @@ pub(super) struct Job<'a> {
     pub(super) due: Option<SystemTime>,
 }
 
-/// The progress of a job, which decides what a signal does.
+/// How far a job has progressed. Signals are handled differently in each phase.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Phase {
     /// The supervisor hasn't been started.
@@ -54,7 +54,7 @@ pub(super) enum Phase {
     Ended,
 }
 
-/// The outcome of a command that didn't have to be stopped.
+/// The outcome of a command that exited without `distlock` having to stop it.
 pub(super) struct Exit {
     pub(super) status: ExitStatus,
     /// The signal that interrupted the work, if any. After an interruption, the exit code doesn't
@@ -98,9 +98,9 @@ impl Job<'_> {
         let deadline = self.kill_deadline();
         self.lease.ensure_held()?;
 
-        // A scheduled command runs in its own process group, so that its `kill 0` can't terminate
-        // `distlock`. With `--drain`, a separate group stops a SIGTERM to the group of `distlock`
-        // from reaching the command.
+        // A scheduled command runs in its own process group, so that it can't terminate `distlock`
+        // by calling `kill 0`. With `--drain`, the command also needs its own group, so that it
+        // doesn't receive a SIGTERM that is sent to our group.
         let start = Start {
             command: self.program.command.clone(),
             deadline,

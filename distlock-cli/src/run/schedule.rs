@@ -4,9 +4,10 @@
 //! The library decides which machine handles each due time. Each run is a [`Job`], just as it is
 //! under `run`.
 //!
-//! The library treats a run that fails during a shutdown as interrupted. For that reason, a
-//! terminating signal starts the shutdown immediately, whereas a drain starts it only after the run
-//! has finished.
+//! If a run fails while the lock manager is shutting down, the library records it as interrupted
+//! rather than failed. A termination signal interrupts the run, so we start the shutdown
+//! immediately. With `--drain`, the first SIGTERM lets the run continue, so we delay the shutdown
+//! until the run has finished.
 
 use std::cell::Cell;
 use std::ffi::OsStr;
@@ -275,8 +276,8 @@ impl Replica<'_> {
         }
     }
 
-    /// Returns `why` as the run's error, and logs it if the lease is stopping. The library treats
-    /// such a run as interrupted, so it doesn't log the failure itself.
+    /// Returns `why` as the run's error. If the run was asked to stop, also logs the error, because
+    /// the library treats such a run as interrupted and doesn't log its failure.
     fn failed(&self, run: &JobRun, why: String) -> String {
         if run.lease.is_stopping() {
             let text = format!("the run was interrupted, so it may be repeated: {why}");

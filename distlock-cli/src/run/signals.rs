@@ -45,8 +45,9 @@ pub(super) struct Interruption {
 }
 
 impl Interruption {
-    /// Returns `None` for a signal that isn't in [`ENDING`]. SIGHUP is treated as an interruption,
-    /// because we can't tell whether it is a request to reload or means that the terminal closed.
+    /// Converts a signal number to an interruption, or returns `None` if the signal isn't in
+    /// [`ENDING`]. SIGHUP is treated as an interruption, because we can't tell a request to reload
+    /// from a closed terminal.
     pub(super) fn of(number: i32) -> Option<Interruption> {
         let name = match number {
             libc::SIGHUP => "SIGHUP",
@@ -150,7 +151,8 @@ static BEFORE_MAIN: extern "C" fn() = {
     read_sigpipe
 };
 
-/// Ignores SIGPIPE again if this process inherited it as ignored. Call it between fork and exec.
+/// Makes a child process ignore SIGPIPE if the signal was ignored when this process started. Call
+/// this function between fork and exec.
 pub(super) fn pass_on_sigpipe() {
     if IGNORES_SIGPIPE.load(Ordering::Relaxed) {
         // SAFETY: this installs no handler.

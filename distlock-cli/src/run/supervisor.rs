@@ -51,7 +51,7 @@ const STOP: u64 = 0;
 pub(super) struct Start {
     pub(super) command: Vec<OsString>,
     pub(super) deadline: Duration,
-    /// Whether the command leads a new process group, or shares that of `distlock`.
+    /// Whether the command runs in its own process group instead of the group of `distlock`.
     pub(super) has_own_group: bool,
 }
 
@@ -137,8 +137,8 @@ impl Supervisor {
 
     /// Sends a new deadline, unless it is within a millisecond of the previous deadline.
     ///
-    /// If the write fails, the next call tries again. In the meantime, the supervisor enforces the
-    /// previous deadline, unless it has already exited.
+    /// If the write fails, the next call tries again. Until then, a supervisor that is still
+    /// running enforces the previous deadline.
     pub(super) fn kill_at(&mut self, deadline: Duration) {
         if self.deadline.abs_diff(deadline) >= Duration::from_millis(1)
             && send(&self.socket, nanos(deadline)).is_ok()

@@ -19,7 +19,7 @@ const MAX_ROWS: usize = 18;
 
 const MAX_NAME_CHARS: usize = 28;
 
-/// The width reserved for the columns other than the key, unless the screen is narrow.
+/// The width reserved for all columns except the key. Less is reserved on a narrow screen.
 const OTHER_COLUMNS: usize = 60;
 
 const LEGEND: &str =

@@ -23,8 +23,8 @@ pub struct Grant {
     /// The fencing token, if the lock is [`fenced`](super::Lock::fenced).
     ///
     /// Create the token with [`FencingToken::new`], from a counter that persists after the lock is
-    /// released or expires. Each grant must increase the counter by at least
-    /// [`FencingToken::STEP`], even if a caller repeats its `acquire` with the same lock token.
+    /// released or expires. Each successful `acquire` must increase the counter by at least
+    /// [`FencingToken::STEP`], even if it is a retry with the same lock token.
     pub fencing_token: Option<FencingToken>,
     /// Whether callers from other processes may be waiting in the store's queue.
     ///
@@ -48,8 +48,8 @@ pub struct Refusal {
     pub holder: String,
     /// The time until the holder's lease expires, unless it is renewed.
     pub remaining: Duration,
-    /// Whether part of the attempt may still be stored or in flight, in which case distlock has to
-    /// release the locks.
+    /// Whether the refused attempt might have left a lock in the store, or still have a request in
+    /// flight. If so, distlock has to release the locks to clean up.
     pub unsettled: bool,
 }
 
@@ -126,7 +126,7 @@ pub enum Renewed {
 pub struct Released {
     /// Whether the caller still held the lock when it was released.
     pub held: bool,
-    /// Whether it is certain that no earlier request can set the lock again.
+    /// Whether the release is final, meaning that no delayed request can set the lock again.
     ///
     /// If this is `false`, a request may still be in flight, so distlock repeats the release after
     /// a delay. If your store can't tell, use the same value as for [`held`](Self::held).

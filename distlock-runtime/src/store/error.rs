@@ -84,8 +84,8 @@ impl StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Creates an error for an attempt that the store tried to undo with a release, but the release
-    /// received no response.
+    /// Creates an error for a failed acquisition whose rollback is unconfirmed: the store sent a
+    /// release, but received no response.
     ///
     /// The release may still be in flight, so distlock retries with a new token that the release
     /// can't affect. A store may need to undo an attempt if, for example, the servers of a cluster

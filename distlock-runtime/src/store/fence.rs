@@ -30,9 +30,9 @@ use std::fmt;
 /// keep increasing after the store restarts without its data, and after a failover that loses the
 /// latest writes.
 ///
-/// This works because a token is never lower than the store's current time in microseconds. After a
-/// failover, the new server's clock must therefore not be behind by more than the duration of the
-/// failover.
+/// This works because a token is never lower than the store's current time in microseconds. The
+/// guarantee therefore depends on clocks: after a failover, the new server's clock must not lag
+/// behind the old server's by more than the time that the failover took.
 ///
 /// Tokens for different keys can't be compared. A token is at most 2⁵³, so it fits in an `i64` and
 /// in a JSON number.

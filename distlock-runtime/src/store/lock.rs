@@ -41,10 +41,12 @@ pub struct Lock<'a> {
     /// Whether this call has requested the lock before. The response to that request may have been
     /// lost.
     pub asked_before: bool,
-    /// The time until the caller retries if it is refused, or `None` if this is its last attempt.
+    /// How long the caller will wait before retrying if this attempt is refused. `None` means that
+    /// this is the last attempt.
     ///
-    /// If the lock is currently shared, the store refuses new callers in the holders' mode until
-    /// the retry. Otherwise, new holders could keep arriving and starve this caller.
+    /// If readers or permit holders currently share the lock, the store stops admitting more of
+    /// them until this caller retries. Otherwise, new holders could keep arriving and starve this
+    /// caller.
     ///
     /// Zero means that the caller will join the store's queue if it is refused. In that case, the
     /// store doesn't need to name the holder or wait for a connection.
@@ -55,7 +57,7 @@ pub struct Lock<'a> {
     /// The result to save when the lock is released or renewed.
     pub save: Option<Save<'a>>,
     /// When the caller requested the lock, in milliseconds since 1970, or 0 if not set. A retry
-    /// updates this time only if no earlier request can have set the lock.
+    /// updates this time only if it is certain that the earlier requests didn't set the lock.
     pub(crate) asked_at: u64,
     /// A change to the key's mark, which the store may apply as part of this acquisition or
     /// release.
@@ -71,12 +73,12 @@ pub struct Lock<'a> {
         allow(dead_code)
     )]
     pub(crate) replaces_result: bool,
-    /// Whether this request (a ping, or a read or replacement of a result) is part of a renewal,
-    /// release or deletion. Those operations don't wait for the store's replicas, so this request
-    /// doesn't either.
+    /// Whether this request is one step of a renewal, release or deletion, such as a ping or a
+    /// request to read or replace a result. Those operations don't wait for the store's replicas,
+    /// so this request doesn't either.
     pub(crate) is_of_holder: bool,
-    /// Whether [`Store::wait`](super::Store::wait) may skip queueing, and grant the lock in any
-    /// order.
+    /// Whether [`Store::wait`](super::Store::wait) is allowed to serve waiters in any order instead
+    /// of using a queue.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
     pub(crate) allows_any_order: bool,
     /// Whether this process just released the lock. If so, a store without a queue lets other
@@ -103,9 +105,9 @@ const TAIL_BYTES: usize = 40;
 
 /// Returns a result's *tail*: its last bytes, which identify the result to delete.
 ///
-/// The tail is enough to identify a record of any length, because records end with a random token.
-/// The only exception is the plain tombstone, which records that the work is done without
-/// identifying the call.
+/// A saved result ends with a random token, so its tail identifies it regardless of its length. The
+/// only exception is the plain tombstone, a record that says that the work is done but not which
+/// call did it.
 ///
 /// Returns `None` if the tail would start in the middle of a character.
 pub(crate) fn result_tail(result: &str) -> Option<&str> {
@@ -161,8 +163,8 @@ impl<'a> Lock<'a> {
         self.result_tail.is_none() || self.result_tail == result_tail(result)
     }
 
-    /// Returns the last bytes of the expected result `old`, if `Store::replace_result` can compare
-    /// just those bytes instead of the whole result.
+    /// Returns `result_tail` if it matches the end of the expected result `old`.
+    /// `Store::replace_result` can then compare just those bytes instead of the whole result.
     ///
     /// A store wrapper may have rewritten `old` so that it no longer ends with `result_tail`. The
     /// tail then doesn't identify the result, so this method returns `None`.

@@ -1,7 +1,7 @@
 //! Store support for the marks of at-most-once calls, and for distlock's other records.
 //!
-//! The key of such a record ends with `%distlock.` followed by a word. Every built-in store can
-//! list these keys.
+//! Each of these records is saved under a key that ends with `%distlock.<word>`, such as
+//! `%distlock.mark`. Every built-in store can list these keys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -230,8 +230,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// steps. distlock doesn't acquire any locks until this method has succeeded on the lock
     /// manager's runtime.
     ///
-    /// If only some calls need a step, you can instead check that the step is allowed when those
-    /// calls reach [`acquire`](Self::acquire).
+    /// If only some calls need a permission, such as the permission to save results, you can
+    /// instead check it when those calls reach [`acquire`](Self::acquire).
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
         boxed(ready(Ok(())))
     }
@@ -463,9 +463,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns whether a request can overtake an earlier request from the same process.
     ///
-    /// If this returns `true`, a call first waits for any background release of the same lock by an
-    /// earlier call, instead of sending a request that may be refused. The default implementation
-    /// returns `false`.
+    /// If this returns `true`, distlock waits for any background release of a lock before it
+    /// requests the same lock again. Without that wait, the new request could arrive before the
+    /// release and be refused. The default implementation returns `false`.
     fn may_overtake(&self) -> bool {
         false
     }
@@ -485,7 +485,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Returns whether standbys poll once a second because [`wait`](Self::wait) doesn't queue them.
+    /// Returns whether standbys poll for the lock once a second, instead of joining the store's
+    /// queue through [`wait`](Self::wait).
     #[doc(hidden)]
     fn has_polling_standbys(&self) -> bool {
         false

@@ -8,7 +8,7 @@
 //! 2. Read the result and compare it with the expected value.
 //! 3. Release the lock, and save the new result in the same request.
 //!
-//! If the request in step 3 arrives late, the lock is already gone, so the request changes nothing.
+//! If the request in step 3 is delayed until we no longer hold the lock, it changes nothing.
 //!
 //! Saving a key's first result doesn't require the lock. It uses a [late](Save::late) save, which a
 //! store accepts only while the key has neither a holder nor a result. Such a save therefore can't
@@ -119,8 +119,8 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         return Err(StoreError::unsettled(NOT_REPLACED));
     }
 
-    // Read the result back, because a custom store may report success without overwriting the key's
-    // first result.
+    // Read the result back, because a custom store might report success without overwriting an
+    // existing result.
     if replacement.old != Some(replacement.new) && store.result(lock).await? == found {
         return Err(StoreError::permanent(NOT_REPLACED).because(Cause::NotImplemented));
     }

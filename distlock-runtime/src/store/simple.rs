@@ -92,7 +92,7 @@ where
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rollback {
     Settled,
-    /// Each release was answered, but an earlier request may still set a lock.
+    /// The store responded to every release, but a delayed request might still set a lock.
     Unsettled,
     /// A release may still be in flight.
     Unanswered,

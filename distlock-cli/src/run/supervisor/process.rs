@@ -28,8 +28,9 @@ use super::{Report, STOP, Start, now, receive};
 use crate::failure::{FAILED, LOST, USAGE, note};
 use crate::run::descendants::{Descendants, KILL_INTERVAL};
 
-/// The maximum time between two checks. Polling is needed because timers stop while the machine is
-/// suspended, and no signal is sent when a daemon leaves its process group.
+/// The maximum interval between checks of the deadline and the remaining processes. Polling is
+/// needed because timers stop while the machine is suspended, and no signal is sent when a daemon
+/// leaves its process group.
 const TICK: Duration = Duration::from_millis(250);
 
 /// Runs the supervisor. The command's outcome is in the report, and not in the exit code.
@@ -51,8 +52,7 @@ pub(crate) fn main() -> ExitCode {
         Report::Failed(FAILED, format!("the supervisor can't start: {error}"))
     });
 
-    // Sending the report fails if `distlock` has died. It can't log the interruption in that case,
-    // so log it here.
+    // If the report can't be sent, `distlock` has died, so log the interruption on its behalf.
     if socket.write_all(report.encode().as_bytes()).is_err() {
         note("the run was interrupted because distlock itself was terminated");
     }
@@ -155,8 +155,9 @@ async fn watch(
 
 /// Kills the work, and waits until it has ended.
 ///
-/// SIGKILL is repeated, because a process may fork between the listing and the signal. A process
-/// that isn't listed, or belongs to another user, can only be waited for.
+/// Sends SIGKILL repeatedly, because a process might fork after we list it but before we kill it.
+/// We can't kill a process that is missing from the list or belongs to another user, so we wait for
+/// it to exit.
 async fn kill(program: &Program) {
     loop {
         let must_repeat = program.kill();
@@ -171,8 +172,8 @@ async fn kill(program: &Program) {
 /// The supervisor's end of the socket, and the latest state that `distlock` has sent.
 struct ControlSocket {
     socket: UnixStream,
-    /// A duplicate of `socket`, used only to wait for input. Reads bypass Tokio, whose cached
-    /// readiness would hide what has arrived since its last poll.
+    /// A duplicate of `socket`, used only to wait for input. We read from `socket` directly,
+    /// because Tokio caches readiness and could miss messages that arrived since its last poll.
     readiness: tokio::net::UnixStream,
     deadline: Duration,
     /// Whether [`STOP`] has arrived.

@@ -7,10 +7,11 @@
 //! - A member, such as a script's background job.
 //! - Any other descendant that still shares our standard output or standard error.
 //!
-//! All other descendants are treated as daemons, and may outlive the lock. That exemption no longer
-//! applies once the command has been interrupted or asked to terminate, because what it leaves
-//! behind in other groups may be unfinished work, as happens under `su -c`. The supervisor then
-//! sends SIGTERM to those processes and waits for them.
+//! All other descendants are treated as daemons, and are allowed to outlive the lock.
+//!
+//! However, if the command is interrupted or asked to terminate, the processes that it leaves in
+//! other groups might be unfinished work rather than daemons, as happens under `su -c`. The
+//! supervisor then sends SIGTERM to those processes and waits for them.
 //!
 //! A process list may be incomplete, so it can only prove that work remains. The end of the work is
 //! always confirmed with `waitid`.
@@ -121,8 +122,10 @@ impl Program {
         })
     }
 
-    /// Reaps children, and returns the command's wait status once the work has ended. Sends SIGTERM
-    /// to the other process groups when it first finds that an interrupted command has exited.
+    /// Reaps children, and returns the command's wait status once the work has finished.
+    ///
+    /// After an interrupted command exits, this method also sends SIGTERM, once, to the descendants
+    /// in other process groups.
     pub(super) fn status(&self) -> Option<i32> {
         if let Some(status) = reap(self.id) {
             self.status.set(Some(status));
@@ -180,8 +183,8 @@ impl Program {
             return Remains::BackgroundWork;
         }
 
-        // Wait for any process that shares our output, unless SIGKILL terminated the command. In
-        // that case, the supervisor kills those processes.
+        // Wait for any process that shares our output. Skip this check if SIGKILL terminated the
+        // command, because the supervisor then kills the remaining processes.
         if self.status.get() != Some(libc::SIGKILL)
             && let Some(Process { id, .. }) =
                 all.iter().flatten().find(|process| process.shares_output())
@@ -215,7 +218,8 @@ impl Program {
         }
     }
 
-    /// Forwards `signal` to the members that didn't receive it directly.
+    /// Forwards `signal` to the descendants in the command's process groups (see `is_member`),
+    /// skipping those that already received it directly.
     ///
     /// Other process groups are included only after the supervisor has sent them SIGTERM. Until
     /// then, the command is responsible for passing signals on to them.
@@ -228,9 +232,9 @@ impl Program {
         let has_it =
             |process: &Process| has_reached_first_group && process.group == self.first_group;
 
-        // Skip the other process groups for one second after `status` sends them SIGTERM. It might
-        // have done so because this same signal terminated the command, and they shouldn't be
-        // signalled twice.
+        // Skip the other process groups for one second after `status` sends them SIGTERM. The
+        // signal that we are forwarding might be what terminated the command and triggered that
+        // SIGTERM, in which case those groups would be signalled twice.
         let is_for_all = self
             .terminated_at
             .get()

@@ -5,8 +5,10 @@
 //! A signal doesn't reveal whether it was sent only to `distlock` or also to the command, as
 //! happens with a terminal, `kill %1`, `timeout` or systemd. To find out, the supervisor starts a
 //! *witness*, a process that reports each signal it receives. Under `run`, the witness has the same
-//! parent and the same initial process group as the command. It is a shell, because
-//! `kill $(pidof distlock)` would also reach another instance of this executable.
+//! parent and the same initial process group as the command.
+//!
+//! The witness is a shell. If it were another instance of this executable, `kill $(pidof distlock)`
+//! would reach it, and we would wrongly conclude that the command had received the signal too.
 //!
 //! When a signal arrives, the relay runs these steps:
 //!
@@ -174,7 +176,8 @@ impl Witness {
         Some(line)
     }
 
-    /// Returns whether the witness reported `signal` after `around`, or shortly before.
+    /// Returns whether the witness has reported `signal` recently. Reports that precede `around` by
+    /// `DUPLICATE_WINDOW` or more are ignored.
     fn has_seen(&self, signal: Signal, around: Instant) -> bool {
         self.seen
             .get(&signal.as_raw())
