@@ -85,8 +85,11 @@ pub(super) fn acquire(
     }
 }
 
-/// If a call with `recover` received a saved result that it can't read, returns a future that
-/// acquires a plain lock. The call's gate then runs `recover` under that lock.
+/// Handles a call with `recover` that received a saved result that it can't read. Returns `None`
+/// for any other call.
+///
+/// The returned future acquires the same locks with `idempotent` turned off, so that the call can
+/// run `recover` while holding them.
 fn lock_for_recovery(
     acquired: &Result<LockGuard, NoLock>,
     acquisition: &Acquisition,
@@ -113,9 +116,9 @@ pub(crate) async fn acquire_guard(
     acquisition: Acquisition,
 ) -> Result<LockGuard, LockError> {
     let report = AcquireReport::begin(acquisition.reporter());
-    // A task that holds a guard may acquire more locks during a shutdown, but only if it requested
-    // the guard before the shutdown began. Otherwise, a loop that passes its guards to other tasks
-    // could keep starting new work until the deadline.
+    // A task that holds a guard is allowed to acquire more locks during a shutdown, but only if it
+    // requested the guard before the shutdown began. Without this restriction, a loop that passes
+    // its guards to other tasks could keep starting new work until the shutdown's deadline.
     let makes_a_holder = !engine.is_closing();
 
     let acquired = match NestedCall::of(&engine, &acquisition.request) {
@@ -165,8 +168,8 @@ async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGu
     call.enter(engine, added).await
 }
 
-/// Like [`acquire_from_store`], but fails instead of waiting for the caller's own transaction.
-/// `kept` is a lock from an earlier call, which that transaction may still hold.
+/// Like [`acquire_from_store`], but fails with a deadlock error if the caller's own PostgreSQL
+/// transaction still holds `kept`, a lock that an earlier call acquired.
 async fn acquire_unless_kept(
     engine: Arc<Engine>,
     acquisition: &Acquisition,

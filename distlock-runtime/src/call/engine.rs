@@ -72,7 +72,8 @@ pub(crate) struct Engine {
     pub(super) last_request: LastRequest,
     #[cfg(feature = "idempotent")]
     conflicts: conflicts::Conflicts,
-    /// When this lock manager first read each in-doubt mark, keyed by the mark's text.
+    /// When this lock manager first read each mark that put a key in doubt. The map is keyed by the
+    /// serialized mark.
     #[cfg(feature = "idempotent")]
     pub(super) seen_marks: crate::base::sync::Mutex<std::collections::HashMap<String, Time>>,
     /// The I/O thread for blocking calls, which is started by the first such call.
@@ -196,8 +197,8 @@ impl Engine {
         context.set_origin(settings.origin, options.job());
 
         if settings.at_most_once {
-            // After the lock is acquired, the call's gate may use the rest of `wait`, so the gate
-            // needs to know when the call started.
+            // Record when the call started. If the call finds its key in doubt after acquiring the
+            // lock, it needs to know how much of `wait` is left.
             context.asked = Time::now();
         }
 
@@ -239,7 +240,7 @@ impl Engine {
         }
     }
 
-    /// Logs a warning if a value in one of `keys` was escaped by the key template of `site`. The
+    /// Logs a warning if the function's key template had to escape a value in one of `keys`. The
     /// warning only applies to a store that shares its keys with other programs.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
         if let Some(key) = &keys.escaped
@@ -270,8 +271,8 @@ impl Engine {
             // missing.
             Ok(seen) => self.delete_result(lock, &seen.unwrap_or_default()).await,
             Err(error) if error.is_transient() => Err(error),
-            // Delete the result even if the store can't read it, or this user isn't allowed to read
-            // it.
+            // The result is unreadable, or the store's account has no permission to read it. Delete
+            // it anyway.
             Err(_) => self.store.forget(lock).await,
         }
         .map_err(failed)

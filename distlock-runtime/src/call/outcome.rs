@@ -149,7 +149,8 @@ pub fn or_else<F: Future, G: OrElse<F::Output>>(body: F, or_else: G) -> BodyOrEl
     BodyOrElse(body, fallback)
 }
 
-/// An `or_else` closure that is shared between a call and its gate.
+/// An `or_else` closure that is shared between an at-most-once call and its gate, which decides
+/// whether the function is allowed to start.
 ///
 /// The gate needs the closure to produce the function's return value when it refuses the call.
 pub struct SharedOrElse<G>(Arc<Mutex<Option<G>>>);
@@ -171,8 +172,9 @@ impl<G> SharedOrElse<G> {
         let fallback = Fallback {
             given: self,
             failed: |shared: SharedOrElse<G>, error| shared.refuse(error),
-            // If the closure is gone, the gate has already used it to reject the call. Return the
-            // value that it produced then, instead of reporting the lost lock.
+            // If the closure is gone, the at-most-once gate rejected the call and has already run
+            // the closure. `returned` is then the closure's output, so return it instead of
+            // reporting the lost lock.
             lost: |shared, returned, error| match shared.take() {
                 Some(or_else) => or_else(error),
                 None => returned,

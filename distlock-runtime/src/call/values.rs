@@ -32,7 +32,8 @@ pub(crate) enum Purpose {
     Start,
     /// The work is running or has finished. Like a renewal, the write doesn't wait for replicas.
     Progress,
-    /// The key already has a result, so nobody is waiting for this write.
+    /// The write deletes the mark of a key that already has a result. It uses the admission lane
+    /// for cleanups.
     Deletion,
     /// An operator's request, which bypasses admission control.
     Operator,

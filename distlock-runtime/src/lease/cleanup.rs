@@ -28,8 +28,8 @@ use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
 
-/// The longest time for which a cleanup repeats its release in case a delayed request sets the lock
-/// again. This is measured from when the store starts responding again.
+/// The maximum time to keep repeating a successful release, as a precaution against a delayed
+/// request that sets the lock again. It is measured from when the store starts responding again.
 const MAX_DELAY: Duration = Duration::from_secs(10);
 
 /// The initial backoff of a release.
@@ -43,8 +43,8 @@ pub(super) struct Cleanup {
     pub(super) refused_at: Option<Time>,
     /// Whether a successful release has been reported. Only the first one is reported.
     pub(super) is_reported: bool,
-    /// Whether this is the single extra cleanup that runs after an outage, for locks that had
-    /// already been left to expire.
+    /// Whether this is a final retry after an outage, for locks that an earlier cleanup gave up on.
+    /// There is at most one such extra cleanup.
     pub(super) is_overdue: bool,
     /// When to stop retrying a release that keeps failing. By this time, the locks would have
     /// expired, and so would the result, if there is one.
@@ -67,8 +67,9 @@ pub(super) enum Kind {
     /// Save the result of a call that has finished, and then release the locks. The lease is
     /// renewed until the save has succeeded or been abandoned.
     SaveAndRelease(Lease),
-    /// Only save the result, because a call still holds the locks. The retention delays the call's
-    /// release, and the channel tells the call whether the result was saved.
+    /// Save the result without releasing the locks, because a call still holds them. The
+    /// `Retention` delays the call's own release, and the channel tells the call whether the result
+    /// was saved.
     Save(Option<Retention>, oneshot::Sender<bool>),
 }
 
@@ -129,9 +130,11 @@ impl Cleanup {
         self.expires = Time::after(self.acquisition.request.settings.ttl);
     }
 
-    /// Records that the store has rejected the result, and returns whether the first rejection was
-    /// at least one `ttl` ago. The lock stays held for that `ttl`, so other callers are kept out
-    /// just as they would be after a crash.
+    /// Records that the store has rejected the result. Returns `true` once a full `ttl` has passed
+    /// since the first rejection.
+    ///
+    /// Until then, the lock stays held, so other callers are kept out just as they would be after a
+    /// crash.
     pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
         now.saturating_since(*self.refused_at.get_or_insert(now))
             >= self.acquisition.request.settings.ttl
@@ -184,7 +187,8 @@ impl Cleanup {
         }
     }
 
-    /// Starts the period in which a delayed request may still arrive.
+    /// Sets the deadline for repeating a successful release that a delayed request could still
+    /// undo. Returns the initial backoff state for those repeats.
     fn begin_unsettled(&mut self, now: Time) -> Streak {
         self.until = self.expires.min(now.saturating_add(MAX_DELAY));
         Streak::Unsettled(0)

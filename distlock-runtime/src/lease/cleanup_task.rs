@@ -249,9 +249,9 @@ enum Saving {
     Over {
         is_saved: bool,
     },
-    /// Another call holds the lock, but the mark shows that it hasn't started the work again. That
-    /// call may only be holding the lock to report that the key is in doubt, so a later save can
-    /// still succeed.
+    /// The save should be retried later. Another call holds the lock, but the mark shows that the
+    /// work hasn't started again. The other call might just report that the key is in doubt and
+    /// release the lock, after which the save can succeed.
     Postponed,
 }
 

@@ -1,9 +1,11 @@
 //! Connects the marks of at-most-once calls to their lease.
 //!
-//! A mark promises that its function will have stopped by a certain time, called the *horizon*. A
-//! renewal doesn't send any request for the mark. It only checks that the lease stays within the
-//! horizon, which is extended long before it is reached. Each check returns the time of the next
-//! one, so most renewals don't touch the marks at all.
+//! A mark stores a deadline, called the *horizon*, by which its function must have stopped. The
+//! horizon is moved forward long before it is reached.
+//!
+//! Renewing a lease doesn't send any request for the mark. The renewal only checks that the lease
+//! won't last beyond the horizon. Each check returns the time at which the next check is needed, so
+//! most renewals don't touch the marks at all.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -111,7 +113,7 @@ impl Lease {
         marks.retain(|mark| mark.strong_count() > 0);
         marks.push(mark);
 
-        // Make the next renewal check the marks' horizons, including the new mark's.
+        // Make the next renewal check the horizon of every mark, including this new mark.
         self.0.next_horizon_check.store(0, Ordering::SeqCst);
     }
 

@@ -116,11 +116,13 @@ struct Inner {
     /// The renewal state, which is set while the lease is in the watchdog's schedule. It is only
     /// modified while holding the schedule's mutex.
     progress: Mutex<Option<RenewalState>>,
-    /// A unique number that breaks ties between leases that are due at the same time.
+    /// A unique ID. The watchdog's schedule uses it to break ties between leases that are due at
+    /// the same time.
     number: u64,
     state: AtomicPhase,
     acquisition: Acquisition,
-    /// The earliest time, in nanoseconds, at which a renewal needs to check the marks' horizons.
+    /// When a renewal next has to check that the lease won't last beyond the deadline (horizon) of
+    /// any at-most-once mark. The time is in nanoseconds.
     next_horizon_check: AtomicU64,
     /// The state of at-most-once calls.
     mark_state: OnceLock<Box<Mutex<mark::MarkState>>>,
@@ -373,8 +375,10 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline to `until`. Returns `false` if the lease is already over at `now`. The
-    /// function may have seen the loss by then, so the lease must stay lost.
+    /// Moves the deadline to `until`. Returns `false` if the lease is no longer held at `now`.
+    ///
+    /// An expired lease must never be revived, because the locked function might already have seen
+    /// that its lock was lost.
     fn extend(&self, until: Time, now: Time) -> bool {
         let lasts = |phase| matches!(phase, Phase::Until(deadline) if now < deadline);
         self.0.state.change_if(lasts, Phase::Until(until)).is_ok()

@@ -101,8 +101,10 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
-    /// Sets a fencing token that was issued for the keys of every lease that this one depends on.
-    /// The outer calls receive the token too, because their later writes would otherwise be
+    /// Raises the fencing token of this lease and all its outer leases to at least `token`, which
+    /// must have been issued for all their keys.
+    ///
+    /// The outer calls need the new token too, because their later writes would otherwise be
     /// rejected as stale.
     pub(crate) fn raise_fencing_token(&self, token: FencingToken) {
         for lease in self.with_outer() {

@@ -20,8 +20,8 @@ use crate::types::key::{Key, Keys};
 /// The background releases in flight.
 #[derive(Default)]
 pub(crate) struct PendingReleases {
-    /// One entry per key of each release, consisting of the key's hash and the release's number. A
-    /// hash collision only costs an unnecessary wait and an extra request.
+    /// A `(key hash, sequence number)` pair for each key of each release. A hash collision only
+    /// costs an unnecessary wait and an extra request.
     in_flight: Mutex<BTreeSet<(u64, u64)>>,
     /// The sequence number of the latest release. While it is 0, calls don't need to lock
     /// `in_flight`.
@@ -58,7 +58,7 @@ impl PendingReleases {
         (last > 0 && self.has(keys, last)).then_some(last)
     }
 
-    /// Waits for all releases of these keys whose number is at most `last`.
+    /// Waits for the releases of `keys` to finish, up to and including sequence number `last`.
     pub(super) async fn ended(&self, keys: &Keys, last: u64) {
         when(&self.ended, || (!self.has(keys, last)).then_some(())).await;
     }

@@ -42,7 +42,8 @@ const PING_PAUSE: Duration = Duration::from_millis(200);
 /// One batch of renewals in flight.
 pub(super) struct Renewals {
     shared: Arc<Shared>,
-    /// A time before the request was sent. The extended leases are measured from here.
+    /// A timestamp taken before the request was sent. The leases' new deadlines are calculated from
+    /// it.
     sent: Time,
     batch: Vec<Renewal>,
 }
@@ -167,10 +168,11 @@ impl Renewals {
     /// Pings the store, and returns once the renewal appears to have been lost: the store has
     /// answered a later ping, and has had enough time to answer the renewal too.
     ///
-    /// When a ping times out, the store replaces its connection. The next successful ping then
-    /// shows that the renewal was lost along with the old connection. If no ping fails, the store
-    /// may just be slow to write, so it is given at least half of the time that was `left` when the
-    /// renewal was sent.
+    /// When a ping times out, the store's client replaces its connection. Once a later ping
+    /// succeeds, we assume that the renewal was lost along with the old connection.
+    ///
+    /// `left` is the lease time that remained when the renewal was sent. If no ping fails, the
+    /// store might just be slow to write, so the renewal is given at least half of `left`.
     async fn until_overtaken(&self, timeout: Duration, left: Duration) {
         let mut earliest = self.sent.saturating_add(left / 2);
 
@@ -202,8 +204,8 @@ impl Renewals {
 
             self.shared.admission.breaker.record_key(key, Some(&error));
 
-            // The renewal may have been lost along with this ping. Once a ping succeeds, retry
-            // without waiting for half of `left` to pass.
+            // The ping failed, so the renewal might have been lost too. Remove the minimum wait of
+            // `left / 2`, so that the renewal is retried soon after a ping succeeds.
             earliest = self.sent;
             sleep(PING_PAUSE.min(timeout / 4).saturating_sub(sent.age())).await;
         }

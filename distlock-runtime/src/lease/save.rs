@@ -14,9 +14,8 @@ pub(crate) const TOMBSTONE: &str = r#"{"error":"the store refused to save it","f
 
 /// Renews the locks after a failed save, so that nobody else repeats the work in the meantime.
 ///
-/// Returns whether the save's `error` means that the store rejected the result. This is the case if
-/// the error is permanent and the renewal receives a reply. The reply shows that the save didn't
-/// fail because of an outage.
+/// Returns `true` if the save failed because the store rejected the result. We conclude this when
+/// the save's `error` is permanent and the renewal receives a reply, which rules out an outage.
 pub(super) async fn renew_unsaved(
     store: &dyn Store,
     acquisition: &Acquisition,
@@ -66,8 +65,8 @@ pub(super) async fn save_tombstone(
     let mark = acquisition.result().and_then(|result| result.mark.as_ref());
     let with_identity = mark.map(|mark| mark.attempt.tombstone());
 
-    // Try the tombstone that includes the call's identity first. If the store rejects it, the
-    // shorter, plain tombstone may still be accepted.
+    // An at-most-once call first tries a tombstone that identifies the call. If that save fails,
+    // the store might still accept the shorter `TOMBSTONE`.
     for text in with_identity.as_deref().into_iter().chain([TOMBSTONE]) {
         if let Ok(is_saved) = save(store, acquisition, Some(text), timeout).await {
             return is_saved;

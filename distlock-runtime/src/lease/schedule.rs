@@ -28,7 +28,7 @@ pub(super) const MAX_RENEWALS: usize = 256;
 /// The watchdog's work, ordered by time.
 #[derive(Default)]
 pub(super) struct Schedule {
-    /// The watched leases, keyed by the time of their next action and their number.
+    /// The watched leases, keyed by `(time of the next action, lease ID)`.
     leases: BTreeMap<(Time, u64), Lease>,
     cleanups: BTreeMap<Due, Cleanup>,
     /// The sequence number of the latest cleanup.
@@ -36,7 +36,7 @@ pub(super) struct Schedule {
     pub(super) is_shutting_down: bool,
 }
 
-/// The key of a cleanup in the schedule: its due time, and a unique number.
+/// The key of a cleanup in the schedule: the time at which it should run, and a unique ID.
 pub(super) type Due = (Time, u64);
 
 /// The work that is due at one wake-up.
@@ -138,7 +138,8 @@ impl Schedule {
         Ok(due)
     }
 
-    /// Removes the lock with this token, if it is parked for the next local caller.
+    /// Removes and returns the cleanup for the lock with this token, if that lock is waiting to be
+    /// handed over to the next local caller.
     pub(super) fn take_parked(&mut self, token: &str) -> Option<Cleanup> {
         let (due, _) = self.cleanups.iter().find(|(_, cleanup)| {
             matches!(cleanup.kind, Kind::HandOver) && cleanup.acquisition.has_token(token)

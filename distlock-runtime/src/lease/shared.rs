@@ -70,9 +70,9 @@ impl Shared {
         let work = state.schedule.take_due(now);
         state.releasing += work.cleanups.len();
 
-        // A short-lived lock is often released before the wake-up that was planned for it. Keep
-        // that wake-up anyway, because the next lock would otherwise have to wake the thread
-        // immediately just to set a new timer.
+        // Never postpone a planned wake-up, even if the lock that needed it has been released, as
+        // short-lived locks often are. Otherwise, the next acquisition would have to wake the
+        // thread immediately just to set an earlier timer.
         let earlier = if state.wakes_at > now {
             state.wakes_at
         } else {

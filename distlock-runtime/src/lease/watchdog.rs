@@ -197,8 +197,10 @@ impl Watchdog {
         self.shared.lock().schedule.unwatch(lease)
     }
 
-    /// Parks locks for the next local caller, for at most [`MAX_PARKED_TIME`]. Like all `park`
-    /// methods, returns `None` if the schedule is full.
+    /// Schedules a fallback release for locks that are being handed over. The next local caller has
+    /// [`MAX_PARKED_TIME`] to take over the locks and cancel the release.
+    ///
+    /// Like all `park` methods, this returns `None` if the schedule is full.
     pub(crate) fn park(&self, acquisition: &Acquisition) -> Option<Parked> {
         self.park_cleanup(
             Cleanup::new(acquisition.clone(), Kind::HandOver),
@@ -206,8 +208,8 @@ impl Watchdog {
         )
     }
 
-    /// Parks locks while their call releases them in the background, and registers that release as
-    /// pending.
+    /// Schedules a fallback release for locks that their call is releasing in the background. Also
+    /// registers the call's release as pending, so that other local calls can wait for it.
     pub(crate) fn park_released(&self, acquisition: &Acquisition) -> Option<Parked> {
         let kind = Kind::BackgroundRelease {
             _pending: self.pending.begin(acquisition.request.clone()),
@@ -242,8 +244,10 @@ impl Watchdog {
         })
     }
 
-    /// Waits for the background releases of these keys, up to and including release number `last`.
-    /// Gives up once there has been time for one attempt by the releasing call and one by the
+    /// Waits for the background releases of the request's keys, up to and including sequence number
+    /// `last`.
+    ///
+    /// The wait has a timeout, which allows for one attempt by the releasing call and one by the
     /// watchdog.
     pub(crate) async fn released(&self, request: &Request, last: u64) {
         let time = MAX_PARKED_TIME.saturating_add(request.settings.command_timeout);

@@ -34,16 +34,16 @@ const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 /// How often the caller at the front signals to the local waiters that it is still being polled.
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
-/// [`stretched`] multiplies a wake-up interval by the number of callers divided by this value. The
-/// division rounds down, so intervals only start to grow at twice this many callers.
+/// The step size for [`stretched`]. A wake-up interval doubles at twice this many callers, triples
+/// at three times as many, and so on.
 const CROWD: usize = 256;
 
 /// A call that is acquiring its locks.
 pub(super) struct Acquiring<'a> {
     pub(super) claim: Claim,
     pub(super) call: ActiveCall,
-    /// The call's original acquisition, which is used for reporting. The current token is in
-    /// `claim`.
+    /// The request and lock token that the call started with, which are used for reporting. A retry
+    /// can switch to a new token, so use `claim` for the current token.
     pub(super) acquisition: &'a Acquisition,
     pub(super) started: Time,
     /// When the call's `wait` runs out. For a call without `wait`, this equals `started`.
@@ -233,8 +233,9 @@ impl<'a> Acquiring<'a> {
         loop {
             let mut wake_at = until;
             if let Some(queue) = &self.front {
-                // A store without shards may rely on these wake-ups to poll its `wait` future
-                // instead of setting a timer, so don't lengthen the interval for such a store.
+                // Lengthen the heartbeat interval under load only if the store reports a shard for
+                // the key. Other stores might not set a timer in `Store::wait`, and rely on each
+                // heartbeat to poll that future.
                 let has_timers = engine
                     .store
                     .shard(self.request().keys.first().as_str())

@@ -189,8 +189,9 @@ impl Acquiring<'_> {
 
 /// Returns a random fraction of the refused request's latency, to be added to the backoff.
 ///
-/// Without jitter, callers that split the votes of a quorum would retry together and collide again.
-/// Collisions are more likely with distant servers, so the jitter grows with the latency.
+/// Concurrent callers can each lock some of the servers, so that none of them reaches a quorum.
+/// Without jitter, they would retry together and collide again. Collisions are more likely with
+/// distant servers, so the jitter grows with the latency.
 fn jitter(refused: &Refused, asked: Time) -> Duration {
     match refused {
         Refused::Held(_) => asked.age().min(MAX_PAUSE).mul_f64(fastrand::f64()),

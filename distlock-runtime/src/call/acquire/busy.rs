@@ -47,7 +47,8 @@ fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint 
 
     // A matching name doesn't prove that this process is the holder, because a restarted container
     // often has the same name as the container that crashed. Also check that the lease was last
-    // renewed after this lock manager was created, with a margin for the clock drift allowance.
+    // renewed after this lock manager was created. `ttl / 25` covers the margin that leases leave
+    // for clock drift.
     let since_renewal = ttl.saturating_sub(refusal.remaining);
     let is_recent = since_renewal <= engine.busy_keys.age() + ttl / 25;
 

@@ -34,7 +34,8 @@ pub(in crate::call) type Admitted = Result<Permit, Box<StoreError>>;
 pub(in crate::call) struct Claim {
     pub(in crate::call) engine: Arc<Engine>,
     pub(in crate::call) acquisition: Acquisition,
-    /// Whether a request may have acquired a lock that no lease is responsible for.
+    /// Whether a request might have acquired a lock that this claim has to release when it is
+    /// dropped.
     pub(in crate::call) is_unsettled: bool,
     /// See [`Lock::expects_refusal`](crate::store::Lock).
     pub(in crate::call) expects_refusal: bool,
@@ -46,7 +47,7 @@ pub(in crate::call) struct Claim {
 pub(in crate::call) enum Refused {
     /// Another caller holds one of the locks.
     Held(Refusal),
-    /// The grant arrived after its lease had already expired.
+    /// The store granted the locks, but their lease had expired by the time the reply arrived.
     Late,
     /// The work has already been done, and this is its saved result.
     Done(String),
@@ -138,7 +139,8 @@ impl Claim {
         next_try: Option<Duration>,
     ) -> Result<(), Refused> {
         let engine = &self.engine;
-        // If the call has a deadline, limit how long it waits for the connection, as the stores do.
+        // A call with `wait` has a deadline, so it waits at most `timeout` for the connection. The
+        // stores limit their own wait for a connection in the same way.
         let until = match next_try {
             WILL_QUEUE => Time::after(timeout),
             _ => Time::FAR_FUTURE,
@@ -195,8 +197,8 @@ impl Claim {
         let refused = match granted(answer) {
             Ok(grant) => {
                 let lease = accept(&self.engine, self.acquisition.clone(), grant, sent);
-                // The store has granted the lock. If we can't accept the grant, leave the claim
-                // unsettled so that the lock is released.
+                // If `accept` failed, the lock was acquired in the store but this call can't use
+                // it. Keep `is_unsettled` set in that case, so that the lock is released.
                 self.is_unsettled = lease.is_err();
                 return lease;
             }
@@ -286,8 +288,9 @@ pub(in crate::call) fn accept(
     grant: Grant,
     sent: Time,
 ) -> Result<Lease, Refused> {
-    // A grant normally shows that the store is working again, and resets the failure streak. An
-    // at-most-once call could still fail to write its mark, so leave the reset to its gate.
+    // Acquiring a lock normally shows that the store is working again, so reset the failure streak.
+    // An at-most-once call could still fail to write its mark, so it resets the streak later, just
+    // before its function starts.
     let settings = &acquisition.request.settings;
     if !settings.at_most_once {
         engine.end_failure_streak(acquisition.request.keys.first());

@@ -66,7 +66,7 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Looks up the holder if the refusal doesn't name it.
+    /// Looks up the name of the lock's holder if `refused` doesn't include it.
     ///
     /// The name is missing when the call is queued behind a standby in this process, because a
     /// standby's polls only check that the lock is still held.

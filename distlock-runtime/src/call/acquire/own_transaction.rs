@@ -39,8 +39,8 @@ pub(in crate::call) const GRACE: Duration = Duration::from_millis(250);
 /// key waits instead of failing early.
 const MAX_CALLS: usize = 1_024;
 
-/// The most recent calls whose locks were still held by the caller's transaction when they
-/// returned, oldest first.
+/// Recent calls that returned while their caller's transaction still held their locks. The oldest
+/// call comes first.
 #[derive(Default)]
 pub(in crate::call) struct KeptLocks(Mutex<VecDeque<(Caller, Vec<Kept>)>>);
 

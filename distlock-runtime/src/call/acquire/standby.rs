@@ -71,9 +71,10 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // With `expects_refusal`, the store might only count a shared lock's holders, without
-            // noticing that one of their leases has expired. Once the expiry time has passed, clear
-            // the flag so that the store really tries to acquire the lock.
+            // `expects_refusal` lets the store refuse the next attempt after a cheap read. For a
+            // shared lock, that read might just count the holders, including any whose lease has
+            // expired. Once `expiry` has passed, clear the flag so that the store makes a full
+            // attempt to acquire the lock.
             let may_miss_expiry = request.settings.mode.is_shared() && Time::now() >= expiry;
             self.claim.expects_refusal = matches!(refused, Refused::Held(_)) && !may_miss_expiry;
         }

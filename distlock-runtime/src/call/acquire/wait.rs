@@ -140,8 +140,8 @@ impl Acquiring<'_> {
             if let Some(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::uncontended()));
             }
-            // Give the store time to report who holds the lock, even if this call wasn't polled
-            // until after its deadline.
+            // The deadline might already have passed if this call was polled late. Extend it if
+            // necessary, so that the store has time to report who holds the lock.
             self.deadline = self.deadline_for_an_answer();
         }
 
@@ -265,8 +265,8 @@ fn take_over(
         && ttl == settings.ttl
         && (fencing_token.is_some() || !settings.fencing_token);
     // An idempotent call can't take over a lock, because it has to check the store for a saved
-    // result. Neither can a call without renewals, which would have less than its full `ttl` to
-    // run.
+    // result. A call with renewals turned off can't either, because the inherited lease would give
+    // it less than its full `ttl` to run.
     if !is_alike || settings.idempotent.is_some() || !settings.watchdog || remaining < ttl / 2 {
         return None;
     }

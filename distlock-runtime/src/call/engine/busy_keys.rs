@@ -61,8 +61,8 @@ impl BusyKeys {
         ttl: Duration,
         waited: Duration,
     ) -> Duration {
-        // Estimate the age of the holder's lease by assuming that it has the same `ttl` as ours.
-        // Only do so if more than half of that `ttl` remains, because a holder with less time left
+        // Estimate the age of the holder's lease by assuming that the holder uses the same `ttl` as
+        // this call. Skip the estimate if half of that `ttl` or less remains, because the holder
         // might simply be using a shorter `ttl`.
         let mut age = waited;
         if refusal.remaining > ttl / 2 {

@@ -13,8 +13,10 @@ use crate::call::saved::is_same_source;
 use crate::events;
 use crate::request::Request;
 
-/// The idempotent functions that have used a lock manager, indexed by the addresses of their path
-/// and their site. The map is bounded, because the functions are defined in the source code.
+/// The idempotent functions that have used a lock manager.
+///
+/// Each entry is keyed by the addresses of two statics: the function's path string and the `Site`
+/// that describes its attribute. Both are fixed at compile time, so the map is bounded.
 #[derive(Default)]
 pub(crate) struct Conflicts(RwLock<BTreeMap<(usize, usize), Function>>);
 

@@ -19,13 +19,13 @@ const NONE: u64 = 0;
 /// The calls that have failed since the store last granted a lock. A refusal or a replayed result
 /// doesn't end the streak, because a store that can't write may still answer reads.
 ///
-/// The times are atomics because every grant has to check and reset the streak. At worst, a race
-/// makes one retry delay inaccurate.
+/// `first` and `last` are atomics because every successful acquisition has to check and reset the
+/// streak. At worst, a race makes one retry delay inaccurate.
 #[derive(Default)]
 pub(in crate::call) struct FailureStreak {
     first: AtomicU64,
     last: AtomicU64,
-    /// The shard of the last failure. A grant on another shard doesn't end the streak.
+    /// The shard of the last failure. Acquiring a lock on another shard doesn't end the streak.
     shard: Mutex<Option<u64>>,
 }
 

@@ -9,12 +9,13 @@ use crate::base::sync::Mutex;
 
 #[derive(Default)]
 pub(crate) struct Jobs {
-    /// Whether `stop_job` has stopped any job. If so, the application might restart a job with a
-    /// different schedule, so a changed schedule doesn't imply a new deployment.
+    /// Whether `stop_job` has stopped any job. A changed schedule normally indicates a new
+    /// deployment. Once this flag is set, it could also mean that this process restarted the job
+    /// with a different schedule.
     pub(crate) has_stopped_one: AtomicBool,
-    /// The function names that don't need a warning about sharing a job's key. These are the
-    /// functions of this lock manager's own jobs, and functions in other programs that we have
-    /// already warned about.
+    /// The functions to ignore when warning that another function uses a job's key. The set
+    /// contains the names of this lock manager's own job functions, and of functions in other
+    /// programs that we have already warned about.
     pub(crate) known_functions: Mutex<BTreeSet<String>>,
     /// A wait group for jobs that are starting. Each task that `spawn_job` starts holds a receiver
     /// until its first poll returns.

@@ -50,7 +50,8 @@ pub(super) async fn issue(
     Ok(highest)
 }
 
-/// One key of a root lease. `index` is its position among that lease's keys.
+/// One lock held by `root`, a lease that isn't nested. `index` is the position of the lock's key
+/// among the keys of `root`.
 struct HeldLock<'a> {
     root: &'a Lease,
     index: usize,

@@ -85,7 +85,8 @@ impl HeldLocks {
             .collect()
     }
 
-    /// Retains the locks from now until `work` finishes, and lets calls in `work` reenter them.
+    /// Delays the release of the locks until `work` finishes, and lets calls in `work` reenter
+    /// them. The delay takes effect immediately, before the returned future is polled.
     pub(crate) fn lend_to<F: Future + ?Sized>(
         mut self,
         work: Pin<Box<F>>,

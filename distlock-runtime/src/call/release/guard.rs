@@ -65,8 +65,9 @@ pub struct LockGuard {
     call: ActiveCall,
     /// Whether the locks have been released, or are no longer this guard's responsibility.
     is_released: bool,
-    /// Whether the acquisition was reported, in which case the end of the hold must be reported
-    /// too. This is `false` for the individual locks of a call that waits for several keys.
+    /// Whether the acquisition was reported. If so, the guard must also report when it stops
+    /// holding the lock. This is `false` for the individual locks of a call that waits for several
+    /// keys.
     is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
@@ -78,7 +79,8 @@ pub struct LockGuard {
     /// Set if the call acquired its lock only to run `recover`, because the saved result is
     /// unreadable.
     pub(in crate::call) unreadable: Option<Box<UnreadableResult>>,
-    /// The front of the local queue that this call waited in, and the lock's hand-over budget.
+    /// This call's place at the front of the local queue, and the limits on how often and for how
+    /// long the lock can still be handed over to other local callers.
     front: Option<(Front, HandOvers)>,
     /// The permits that a nested call holds to exclude its siblings.
     nested_locks: Vec<OwnedSemaphorePermit>,
@@ -212,8 +214,8 @@ impl LockGuard {
         self.lease.acquisition().saving(self.result.clone())
     }
 
-    /// Finishes a call without releasing the locks of its lease, either because an outer call or a
-    /// retention still holds them, or because they were lost.
+    /// Finishes a call without releasing the locks of its lease. This is used when an outer call or
+    /// background work still needs the locks, or when they were lost.
     ///
     /// Only the additional locks that a nested call acquired are released.
     async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
@@ -302,9 +304,9 @@ impl LockGuard {
             self.lease.clone(),
             None,
         );
-        // `rest` is the empty guard that replaces `self` and is dropped right away. Move `counted`
-        // into it, so that a shutdown stops treating the calling task as a holder without waiting
-        // for the postponed release.
+        // `counted` lets the calling task acquire more locks during a shutdown. That permission
+        // should end now rather than at the postponed release, so move `counted` into `rest`, the
+        // empty guard that replaces `self` and is dropped right away.
         rest.counted = self.counted.take();
         mem::replace(self, rest)
     }
@@ -312,8 +314,9 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        // If the lease is retained, postpone the release by moving the locks into a new guard. The
-        // last retention drops that guard, which runs this method again.
+        // If background work holds a `Retention` on the lease, postpone the release by moving the
+        // locks into a new guard. Dropping the last `Retention` drops the new guard, which runs
+        // this method again.
         if !self.lease.clone().seal_or_defer(|| Box::new(self.take())) {
             // Let the caller's span close. Otherwise, `min_hold` would be included in the duration
             // of the caller's request.
@@ -323,7 +326,8 @@ impl Drop for LockGuard {
             return;
         }
 
-        // The mark must be closed before the next caller can acquire the lock.
+        // The final write to an at-most-once call's mark must happen before the next caller can
+        // acquire the lock.
         if let Some(attempt) = self
             .attempt
             .take()

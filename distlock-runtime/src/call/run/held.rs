@@ -30,12 +30,13 @@ pub(crate) enum Verdict {
     /// The output of the call's future determines what is saved.
     #[default]
     Open,
-    /// A gate refused to start the function. The call saves nothing, regardless of what `or_else`
-    /// returns.
+    /// An at-most-once check prevented the function from starting. The call saves nothing,
+    /// regardless of what `or_else` returns.
     Refused,
-    /// The function has returned, but a lock attribute below this call's attribute could still
-    /// replace the output with an error. Contains the serialized result, or `None` if the function
-    /// failed.
+    /// The function has returned. Contains its serialized result, or `None` if it failed.
+    ///
+    /// The result is captured here because a function can have several lock attributes, and an
+    /// inner attribute could still replace the output with an error.
     Returned(Option<String>),
 }
 

@@ -39,7 +39,8 @@ use crate::{LockError, OnLost, events};
 pub(crate) struct Prepared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) acquisition: Acquisition,
-    /// Set if the body needs its lease or its gate.
+    /// The cell that passes the lease to the body. It is set if the function uses its lease or has
+    /// an at-most-once gate.
     pub(crate) lease: Option<LeaseCell>,
 }
 
@@ -73,8 +74,9 @@ pub(in crate::call) enum Ending {
 pin_project! {
     /// A call's state machine.
     ///
-    /// The type `S` can't be named. This struct stores a function pointer instead of putting a
-    /// trait bound on `S`, because a bound would make the user's crate compile `poll` again.
+    /// `S` is the call's state. It contains closures and futures, so its type can't be named. The
+    /// state is polled through a function pointer rather than a trait bound on `S`, because a bound
+    /// would make the user's crate compile `poll` again.
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
@@ -310,7 +312,8 @@ fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn 
     held.is_some_and(|held| held.unreadable.is_some())
 }
 
-/// If the call has a verdict, tells the guard what to save. Returns `false` if there is no verdict.
+/// Tells the guard what to save if `held` has a `Verdict` that overrides the body's output. Returns
+/// `false` if there is no such override.
 fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
     match held.map_or(Verdict::Open, Held::take_verdict) {
         Verdict::Open => return false,
@@ -373,8 +376,9 @@ fn begin_to_hold(
     spans: &mut CallSpans,
 ) -> Result<LockGuard, NoLock> {
     if let Some(cell) = cell {
-        // The attempt already exists if the mark was sent together with the lock request. It is
-        // created early in that case, so that dropping the call clears the mark.
+        // Create the at-most-once attempt if it doesn't exist yet. A call that sent its mark with
+        // the lock request created the attempt earlier, so that dropping the call would clear the
+        // mark.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
@@ -428,7 +432,8 @@ impl Drop for StopsBody<'_, '_> {
     }
 }
 
-/// Checks the lease, unless it was just `checked`, and polls the body.
+/// Checks that the lock is still held, and polls the body. Set `checked` to skip the initial check
+/// if the caller has just made it.
 fn poll_body(
     guard: &LockGuard,
     held: Option<&Held>,

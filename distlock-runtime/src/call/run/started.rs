@@ -60,8 +60,11 @@ impl Started {
         }))
     }
 
-    /// Notifies a `finish_on_drop` future that `function` has started inside it, under one of the
-    /// locks of `engine`. `active_call` returns the value that delays that engine's shutdown.
+    /// Records that `function` has started inside this `finish_on_drop` future, under a lock from
+    /// `engine`.
+    ///
+    /// To make a shutdown of `engine` wait for the future, this stores the guard that `active_call`
+    /// returns.
     #[cfg(feature = "idempotent")]
     pub(in crate::call) fn begin_inside<A: Any + Send>(
         &self,

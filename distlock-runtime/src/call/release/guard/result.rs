@@ -19,7 +19,8 @@ use crate::call::release::{NotReleased, report};
 use crate::request::{CallResult, ResultMark, SaveOutcome};
 
 impl LockGuard {
-    /// Sets the result to save with the release, and notifies the mark that the call has returned.
+    /// Sets the result to save with the release. For an at-most-once call, this also records that
+    /// the call has returned.
     pub(in crate::call) fn save(&mut self, result: Option<String>) {
         let mark = self.mark_for(result.is_some());
         let request = self.lease.request();
@@ -30,8 +31,8 @@ impl LockGuard {
         }
     }
 
-    /// Tells the attempt that the call has returned. If the call has a result, returns the mark to
-    /// close once that result is saved.
+    /// Records that an at-most-once call has returned. If the call has a result, returns the call's
+    /// mark, which has to be cleaned up once the result is saved.
     fn mark_for(&mut self, has_result: bool) -> Option<ResultMark> {
         if has_result {
             // The mark must not be deleted until the result is saved, which may be after this guard
@@ -42,8 +43,8 @@ impl LockGuard {
         if self.lease.is_saved_in_transaction() {
             self.attempt.take()?.returned_in_transaction();
         } else {
-            // Work that retains the lease may still have side effects, so the attempt doesn't end
-            // until the lock is released.
+            // Background work that delays the release might still have side effects, so the attempt
+            // doesn't end until the lock is released.
             self.attempt.as_ref()?.returned_no_result();
         }
         None
@@ -78,10 +79,12 @@ impl LockGuard {
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
             if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // The watchdog raced with this request and may have released the locks first, so
-                // don't report them as lost. The reply alone (`is_saved`) can miss the watchdog's
-                // save, because the result might since have expired or been deleted by `forget`.
-                // That is why we also check `is_saved_by_watchdog`.
+                // The watchdog raced with this request and might have released the locks first, so
+                // don't report them as lost.
+                //
+                // The condition needs `is_saved_by_watchdog` because `is_saved` only reflects the
+                // store's reply. That reply misses the watchdog's save if the result has since
+                // expired or been deleted by `forget`.
                 self.publish_result().await;
                 return Ok(());
             }
@@ -96,9 +99,9 @@ impl LockGuard {
                 }
                 Err(NotReleased::Lost(reason))
             }
-            // The lease has expired, for example because this process was paused, so another caller
-            // may have repeated the work. If the work wasn't repeated, the watchdog still saves the
-            // result.
+            // The release failed and the lease has expired, for example because this process was
+            // paused. Report the lock as lost, because another caller might have repeated the work.
+            // If nobody has, the watchdog still saves the result.
             Err(NotReleased::Failed(_)) if Time::now() >= lease_end && !self.is_result_safe() => {
                 Err(NotReleased::Lost(LostReason::Expired))
             }
@@ -126,7 +129,8 @@ impl LockGuard {
             .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
     }
 
-    /// Sends the result of an idempotent call to the local waiters, once its mark is closed.
+    /// Sends the result of an idempotent call to the local waiters. An at-most-once call first
+    /// waits for the final write to its mark.
     async fn publish_result(&self) {
         let Some(result) = &self.result else { return };
         result.mark_closed().await;
@@ -138,8 +142,8 @@ impl LockGuard {
     /// Waits until admission control has capacity for a large result, and then saves the result and
     /// releases the locks.
     ///
-    /// The lease is renewed during the wait. The wait ends early on a shutdown or an outage, or if
-    /// renewals are failing and only a third of the ttl remains.
+    /// The lease is renewed during the wait. A shutdown or an outage ends the wait early. If
+    /// renewals are failing, the wait also ends once only a third of the `ttl` remains.
     pub(super) async fn upload_and_release(&mut self, lane: Lane) -> Result<(), NotReleased> {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
@@ -192,8 +196,9 @@ impl LockGuard {
         }
     }
 
-    /// Closes the mark before the next caller can read it. Returns `false` if the mark has to be
-    /// closed when the guard is dropped instead.
+    /// Sends the final write to an at-most-once call's mark, before the next caller can read the
+    /// mark. Returns `false` if the write failed or can't be sent yet, in which case the guard's
+    /// `Drop` takes care of it.
     pub(super) async fn close_mark_before_release(&mut self) -> bool {
         let Some(attempt) = self
             .attempt
