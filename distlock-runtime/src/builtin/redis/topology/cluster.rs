@@ -38,8 +38,8 @@ use crate::builtin::wait::wakeups::Wakeups;
 use crate::store::{Answer, Boxed, Cause, Finding, Lock, Released, Renewed, StoreError};
 
 impl Cluster {
-    /// Groups the locks by node, and calls `all` once for each node. The calls run concurrently, so
-    /// that a failing node doesn't delay the replies from other nodes.
+    /// Groups the locks by node, and runs the `all` callback once for each node. The calls run
+    /// concurrently, so that a failing node doesn't delay the replies from other nodes.
     ///
     /// A lock that is redirected, or whose node is unknown, is sent individually with `one`, which
     /// follows redirects.
@@ -94,9 +94,9 @@ impl Cluster {
         join_all(parts).await;
     }
 
-    /// Pings all nodes that own slots, and returns the reply from `owner`. The other nodes are
-    /// included because several connections often die at the same time. Detecting them one by one
-    /// would take so long that leases would expire.
+    /// Pings all nodes that own slots, and returns the reply from `owner`. Several connections
+    /// often die at the same time, so the other nodes are pinged too. Finding the dead connections
+    /// one by one would take so long that leases would expire.
     async fn ping_with_other_owners(&self, owner: &Arc<Server>, lock: &Lock<'_>) -> Result<()> {
         let mut others = self.owners();
         others.retain(|node| !Arc::ptr_eq(node, owner));
@@ -173,8 +173,8 @@ impl Servers for Cluster {
         // Let slow nodes finish connecting in the background.
         tries.detach_all();
 
-        // Sort permission errors last so that `pop` finds them, because they are fatal even if
-        // other nodes work. A node that is down grants no locks, but a node where we are missing a
+        // A permission error is fatal even if other nodes work, so sort those errors last for `pop`
+        // to find. A node that is down grants no locks, but a node where we are missing a
         // permission would grant locks that we can't renew or release.
         sort_by_key(&mut failures, |error| error.is(Cause::IncompleteRights));
         match failures.pop() {
@@ -264,8 +264,8 @@ impl Servers for Cluster {
             let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
 
             // `TRYAGAIN` means that the lock and its queue are on different nodes, so release the
-            // lock without its queue. If there is a result to save, keep retrying instead until all
-            // the keys are on one node.
+            // lock without touching its queue. A release that also saves a result skips this
+            // fallback, and retries until all the keys are on one node.
             if lock.save.is_none()
                 && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
             {

@@ -15,8 +15,10 @@ use crate::store::{Lock, LockStatus, Pages, paged};
 const PIPELINE: usize = 64;
 
 /// Lists the `status` of each lock that `scan` finds, skipping keys that contain something other
-/// than a lock. A bare key is listed only if distlock holds it, because another program's lock
-/// looks like any other data.
+/// than a lock.
+///
+/// With `keys=bare`, other programs use the same key names, and their locks look like any other
+/// data. In that mode, a key is listed only if distlock holds it.
 pub(super) fn list<'a, F>(
     scan: Scan<'a>,
     status: impl Fn(String) -> F + Copy + Send + Sync + 'a,

@@ -170,9 +170,9 @@ impl Store for Redlock {
             let mut round = Round::begin(&self.nodes, |_| true, ask);
 
             let mut votes = AcquireVotes::new(self.votes());
-            // Servers that are disconnected or unresponsive haven't been sent the request yet.
-            // `round.next()` sends it to them once the others have replied. If any server refused
-            // the lock, stop before this happens.
+            // The round defers disconnected and unresponsive servers, and `round.next()` contacts
+            // them once the other servers have replied. If any server refused the lock, stop
+            // without contacting the deferred servers.
             while votes.count.verdict() == Verdict::Open
                 && (round.is_waiting() || votes.wants_more())
                 && let Some((node, answer)) = round.next().await
@@ -212,8 +212,8 @@ impl Store for Redlock {
             let is_last = outcome.as_ref().is_err_and(|error| !error.is_transient());
             self.roll_back(&requests, is_last).await;
 
-            // Call `is_settled` for every lock instead of stopping at the first `false`, because
-            // the call also removes a settled lock from `placements`.
+            // Check whether every lock is known to be gone from all servers. Don't stop at the
+            // first `false`, because `is_settled` also removes such locks from `placements`.
             let mut settled = true;
             for lock in locks {
                 settled &= self.placements.is_settled(lock);
@@ -348,8 +348,8 @@ impl Store for Redlock {
                 prefix,
                 suffix: None,
             };
-            // Don't share this scan. Sharing lets locks and saved results be listed together, but
-            // Redlock doesn't save results.
+            // Give this listing its own scan. A shared scan lets locks and saved results be listed
+            // in one pass, but Redlock doesn't save results.
             let scan = Scans::default()
                 .begin(servers, spare, pattern, timeout)
                 .await?;
@@ -410,9 +410,9 @@ impl Redlock {
         Votes::new(self.nodes.len())
     }
 
-    /// Rolls back a failed attempt by sending a release to the connected servers, where it runs
-    /// after the acquisition. Waits for the replies only if `is_last` is set, which means that the
-    /// caller won't retry.
+    /// Rolls back a failed attempt by sending a release to the connected servers. Each server runs
+    /// the release after the acquisition. Waits for the replies only if `is_last` is set, which
+    /// means that the caller won't retry.
     async fn roll_back(&self, requests: &Arc<[Request]>, is_last: bool) {
         // Block new `SET`s of these values before checking which servers may have them. Otherwise,
         // a `SET` could start after the check, and the rollback would miss it.
@@ -494,8 +494,8 @@ impl Redlock {
         {
             let decided = tally.add(node, by_lock(locks, requests, answers));
             if tally.is_over() {
-                // Record any other replies that have arrived. If every server has replied, a
-                // release is settled, and the watchdog doesn't have to repeat it.
+                // Record any other replies that have arrived. If every server has confirmed a
+                // release, the watchdog doesn't have to send the release again.
                 round.drain_ready();
             }
             for (index, held) in decided {

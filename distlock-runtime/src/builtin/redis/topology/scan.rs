@@ -11,9 +11,9 @@
 //! # Invariants
 //!
 //! - A listing only receives replies to requests that were sent after it started.
-//! - No listing depends on another. A listing with a full inbox is left behind, and later continues
-//!   from its own position. A listing that isn't polled during its turn delays the others once, by
-//!   [`MAX_WAIT`].
+//! - No listing can block another indefinitely. A listing with a full inbox stops receiving pages,
+//!   and later continues from its own position. If a listing isn't polled during its turn, the
+//!   others wait for [`MAX_WAIT`] once, and then continue without it.
 
 use std::collections::HashSet;
 use std::mem::take;
@@ -52,8 +52,7 @@ struct Group {
     turn: tokio::sync::Mutex<()>,
 }
 
-/// The state of a listing that other listings in its group can access, so that they can deliver
-/// keys to it.
+/// The shared part of a listing's state. Other listings in the group use it to deliver keys.
 struct Member {
     suffix: Option<String>,
     progress: Mutex<ScanState>,
@@ -200,7 +199,8 @@ impl Scan<'_> {
         ))
     }
 
-    /// Returns the next page to scan, unless there are unread keys.
+    /// Returns the server and position to scan next. Returns `None` if the inbox still has unread
+    /// keys, or if the scan is complete.
     fn wanted(&self) -> Option<(Arc<Pool>, Position)> {
         let ScanState { position, inbox } = &*self.member.progress.lock();
         let server = self.servers().get(position.server)?;

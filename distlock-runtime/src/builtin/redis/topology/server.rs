@@ -252,8 +252,8 @@ impl Server {
         connection.acquire(locks, kind).await
     }
 
-    /// Raises the last fencing tokens of locks to `token`. Returns `false` if the server rejects it
-    /// for being more than a day ahead of its clock.
+    /// Raises each lock's stored fencing token to `token`. Returns `false` if the server rejects
+    /// the token for being more than a day ahead of the server's clock.
     pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
         let connection = self.connected().await?;
         let answer = connection
@@ -280,8 +280,9 @@ impl Server {
         }
     }
 
-    /// Renews each lock. Waits for replicas only if a single lock has a result to save, or if the
-    /// primary may be isolated.
+    /// Renews each lock, normally without waiting for replicas. With `replica_acks`, waits only if
+    /// the request is for a single lock with a result to save, or if a network partition might have
+    /// isolated the primary.
     pub(crate) async fn renew_all(&self, locks: &[Lock<'_>]) -> Vec<Result<Renewed>> {
         if let ([lock], Some(replicas)) = (locks, &self.replicas)
             && lock.save.is_some()
@@ -308,8 +309,8 @@ impl Server {
         };
         let mut replies = connection.renew(locks, begin).await;
 
-        // Check whether a partition has cut off the primary, unless this renewal saves a result. In
-        // that case, we wait for the replicas separately, with the full timeout.
+        // Check whether a partition has cut off the primary. A renewal that saves a result skips
+        // this check, because it waits for the replicas separately, with the full timeout.
         let is_saving = matches!(locks, [lock] if lock.save.is_some());
         let is_extended = |reply: &Result<i64>| matches!(reply, Ok(it) if RenewReply::parse(*it) == RenewReply::Extended);
         if let Some(replicas) = &self.replicas
@@ -429,7 +430,7 @@ impl Server {
     }
 }
 
-/// Converts the reply of a renewal.
+/// Converts the server's reply to a `Renewed`, or to an error if the lock was revoked.
 fn renewed(answer: RenewReply) -> Result<Renewed> {
     match answer {
         RenewReply::Extended | RenewReply::OnlySaved => Ok(Renewed::Extended),

@@ -173,9 +173,9 @@ impl<S: Servers> RedisStore<S> {
         }))
     }
 
-    /// Releases the locks that a failed acquisition had already `taken`, and returns `refused`, the
-    /// acquisition's outcome. If any release can't be confirmed, returns an unsettled error
-    /// instead.
+    /// Rolls back a failed acquisition by releasing the locks in `taken`. Normally returns the
+    /// acquisition's original outcome, `refused`. If any release can't be confirmed, returns
+    /// `StoreError::unsettled` to report that some locks may still be held.
     async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
@@ -284,8 +284,8 @@ impl<S: Servers> Store for RedisStore<S> {
     fn shard(&self, key: &str) -> Option<Shard> {
         let node = self.servers.node(key);
         let stream = if self.setup.config.replica_acks > 0 {
-            // With `replica_acks`, a confirmed write survives a failover on any node, so all nodes
-            // can be treated as one replication stream.
+            // With `replica_acks`, a confirmed write survives no matter which node fails over, so
+            // all nodes can be treated as one replication stream.
             Some(0)
         } else {
             (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
@@ -331,8 +331,8 @@ impl<S: Servers> Store for RedisStore<S> {
             return None;
         }
 
-        // Bare keys have no queue. A queue hands the lock directly from waiter to waiter, so other
-        // programs that share the key would never find it free.
+        // Don't queue with `keys=bare`, where other programs use the same key. A queue hands the
+        // lock directly from waiter to waiter, so those programs would never find it free.
         if self.setup.identity.is_bare() {
             return None;
         }

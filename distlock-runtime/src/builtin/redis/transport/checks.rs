@@ -123,8 +123,8 @@ impl Connection {
 
         let errors = self.probe(&commands).await?;
 
-        // With bare keys, an ACL that was written for another program may allow the locks
-        // themselves, but not the helper keys that a release may use. Require only read access
+        // With `keys=bare`, the ACL may have been written for another program. It might then allow
+        // the lock keys, but not the helper keys that some releases need. Require only read access
         // here, so that a read-only user can still inspect locks.
         let of_read = errors.get(1).and_then(Option::as_ref);
         if self.identity().is_bare() && of_read.is_some_and(is_forbidden_key) {
@@ -172,7 +172,8 @@ impl Connection {
         }
     }
 
-    /// Logs a finding once per store, unless its check is skipped.
+    /// Logs `finding` as a warning, at most once per store. Does nothing if the store is configured
+    /// to skip `check`.
     fn warn(&self, check: ServerCheck, finding: &str) {
         let setup = &self.endpoint.setup;
         if !setup.config.skipped_checks.contains(&check)

@@ -15,17 +15,17 @@ use crate::builtin::{Credentials, StoreConfig};
 /// The configuration and state that all servers of one store share.
 pub(crate) struct Setup {
     pub(crate) config: StoreConfig,
-    /// The TLS settings, or `None` if the application's own client has certificates, which we can't
-    /// read from the client.
+    /// The TLS settings. This is `None` if the application passed its own client with certificates,
+    /// because we can't read the certificates from that client.
     pub(crate) tls: Option<Tls>,
     /// Whether the connection settings come from the application's own client.
     pub(crate) has_own_client: bool,
-    /// Whether scripts may be combined into batches.
+    /// Whether batching of scripts is enabled.
     pub(crate) has_batches: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
-    /// Whether the keys may be on several shards. If so, a command must not combine the keys of
-    /// unrelated locks.
+    /// Whether the keys might be spread across several shards. If so, a command must not combine
+    /// the keys of unrelated locks.
     ///
     /// This is set in a cluster, after a `CROSSSLOT` error, and after connecting to a server that
     /// may be a proxy. It is never cleared.

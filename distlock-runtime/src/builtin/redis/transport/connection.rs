@@ -30,14 +30,13 @@ use crate::builtin::redis::protocol::scripts::Source;
 use crate::store::{Lock, StoreError, WILL_QUEUE};
 
 /// When a renewal times out, its connection is replaced if no replies have arrived for this long.
-/// If the renewal's timeout is shorter, that timeout is used instead, because the lease is short
-/// too.
+/// The threshold is capped at the renewal's timeout, because a short timeout means a short lease.
 const MAX_RENEWAL_SILENCE: Duration = Duration::from_millis(500);
 
 /// How old a connection must be before we replace it because its server turned out to be a replica.
 const MIN_DEMOTED_AGE: Duration = Duration::from_millis(500);
 
-/// The description of one server, which its connections share.
+/// A server's address and settings, shared by the connections to that server.
 pub(crate) struct Endpoint {
     /// The server's address for messages, without user and password.
     pub(crate) address: String,
@@ -67,7 +66,7 @@ pub(crate) struct Connection {
     asking: bool,
     /// The callers that wait for replicas over this connection.
     pub(crate) acks: AckBatch,
-    /// The limit on the bytes of long results in flight.
+    /// Limits how many bytes of large saved results are being read at the same time.
     pub(crate) downloads: Downloads,
 }
 
@@ -233,8 +232,9 @@ impl Connection {
         }
     }
 
-    /// Marks the connection as broken if it has stayed silent while a renewal, or a ping sent for a
-    /// renewal, waited for `time`.
+    /// Records that a renewal, or a ping sent for a renewal, got no reply within `time`. Marks the
+    /// connection as broken if it has been silent for `time` or `MAX_RENEWAL_SILENCE`, whichever is
+    /// shorter.
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         if self.link.silence().record_timeout(time) >= MAX_RENEWAL_SILENCE.min(time) {
             self.link.broken.store(true, Ordering::Release);
@@ -259,7 +259,7 @@ pub(crate) fn timeout_of(locks: &[Lock<'_>]) -> Duration {
     locks.first().map_or(Duration::ZERO, |lock| lock.timeout)
 }
 
-/// Returns how long an acquisition may take to connect. If the caller will join the queue next,
+/// Returns the connect timeout for an acquisition. If the caller will join the lock's queue next,
 /// this is capped at the lock's timeout, because connecting can continue while the caller waits.
 pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> Duration {
     match locks.first() {
@@ -268,7 +268,7 @@ pub(crate) fn time_to_connect(locks: &[Lock<'_>], connect_timeout: Duration) -> 
     }
 }
 
-/// Returns the rest of a timeout that began at `begin`.
+/// Returns the time remaining on a timeout that started at `begin`.
 pub(crate) fn left(timeout: Duration, begin: Time) -> Duration {
     timeout.saturating_sub(begin.age())
 }

@@ -295,8 +295,8 @@ async fn subscribe(
     Ok(subscription)
 }
 
-/// Formats an address for messages. TLS is mentioned as a hint, because a server without TLS simply
-/// doesn't reply to the handshake.
+/// Formats an address for messages, adding "(TLS)" if TLS is enabled. This helps to explain a
+/// timeout, because a server without TLS simply doesn't reply to the handshake.
 fn describe(info: &ConnectionInfo) -> String {
     format!(
         "{}{}",

@@ -37,8 +37,8 @@ enum Transport {
     Tls {
         redis: MultiplexedConnection,
         silence: Arc<Silence>,
-        /// Detects when the host name moves to another address. It is harmless if this outlives the
-        /// socket: the `redis` crate resolves the name itself, so a leftover watch can't direct a
+        /// Detects when the host name moves to another address. This watch can safely outlive the
+        /// socket. The `redis` crate resolves the name itself, so a leftover watch can't direct a
         /// new connection to the old address.
         _peer: NameWatch,
     },

@@ -60,8 +60,8 @@ impl Pool {
     /// Returns the current runtime's connection, connecting within `timeout` if it has no usable
     /// connection.
     ///
-    /// If `timeout` is at least the connect timeout, waits for as long as the handshake makes
-    /// progress.
+    /// `timeout` applies only if it is shorter than the connect timeout. Otherwise, this method
+    /// waits for as long as the handshake makes progress.
     ///
     /// # Errors
     ///
@@ -126,7 +126,8 @@ impl Pool {
         }
     }
 
-    /// Calls `look` with the current runtime's latest attempt to connect.
+    /// Passes the current runtime's latest connection attempt to the closure, and returns the
+    /// closure's result.
     fn with_attempt<T>(&self, look: impl FnOnce(&Reconnect<Connection>) -> Option<T>) -> Option<T> {
         let id = Handle::try_current().ok()?.id();
         look(&self.slots.read().iter().find(|slot| slot.id == id)?.attempt)
@@ -144,7 +145,7 @@ impl Pool {
         })
     }
 
-    /// Waits for the connection of `runtime`. Returns `None` if that runtime ends first.
+    /// Waits until `runtime` has a connection. Returns `None` if the runtime shuts down first.
     async fn connect_on(
         self: &Arc<Self>,
         runtime: Handle,

@@ -89,7 +89,8 @@ enum Event {
 }
 
 impl Service {
-    /// Creates a service. `primary` has the settings for the primary, and its address is ignored.
+    /// Creates a service. `primary` supplies the settings for connecting to the primary. The
+    /// address in those settings is ignored.
     pub(crate) fn new(
         name: String,
         sentinels: Vec<ConnectionInfo>,
@@ -194,8 +195,8 @@ impl Service {
         }
     }
 
-    /// Returns the known primary's epoch, and whether that primary was found before this search
-    /// started at `begin`. A concurrent search may have found it later.
+    /// Returns the known primary's epoch, and whether that primary was found before `begin`, the
+    /// start of this search. A concurrent search may have updated the known primary since `begin`.
     fn predecessor(&self, begin: Time) -> Option<Predecessor> {
         let known = self.known.borrow();
         known.as_ref().map(|known| Predecessor {
@@ -218,8 +219,8 @@ impl Service {
         });
     }
 
-    /// Records that nothing had replaced the known primary as of `at`, as far as we know. This is
-    /// treated as a confirmation, even if no sentinel replied.
+    /// Records `at` as the time when the known primary was last confirmed. A poll that reveals no
+    /// other primary is treated as a confirmation, even if no sentinel replied.
     fn mark_fresh(&self, at: Time) {
         self.confirmed.fetch_max(at.as_nanos(), Ordering::Relaxed);
     }

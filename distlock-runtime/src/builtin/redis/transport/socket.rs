@@ -238,8 +238,8 @@ impl SocketState {
 }
 
 impl Shared {
-    /// Writes the unsent commands now (step 2), or leaves them to the reader (step 3). `is_alone`
-    /// is `true` if the connection was idle.
+    /// Writes the unsent commands now, or leaves them for the reader task to write (steps 2 and 3
+    /// in the module docs). `is_alone` is `true` if the connection was idle.
     fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
         if !state.is_full && (is_alone || state.queue.encoded_bytes() >= FLUSH_BYTES) {
             self.write(state, &mut Context::from_waker(Waker::noop()));
@@ -325,7 +325,7 @@ struct Reader {
     chunk: Box<[u8; READ_BYTES]>,
     /// The bytes that follow the last complete reply.
     received: Vec<u8>,
-    /// The scanner for the end of the next reply.
+    /// Finds where the next reply ends in `received`.
     end: End,
     /// Whether the reader has already yielded for the pending write.
     others_have_run: bool,
@@ -357,8 +357,9 @@ impl Future for Reader {
 }
 
 impl Reader {
-    /// Writes the unsent commands after yielding once (step 3). If the socket was full, retries the
-    /// write without yielding (step 4).
+    /// Yields once so that other tasks can queue their commands, and then writes all unsent
+    /// commands. If the socket was full, retries the write without yielding. See steps 3 and 4 in
+    /// the module docs.
     fn write_for_all(&mut self, cx: &mut Context<'_>) {
         let mut state = self.shared.state.lock();
         state.reader.clone_from(cx.waker());

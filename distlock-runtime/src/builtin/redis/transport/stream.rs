@@ -18,7 +18,7 @@ use crate::builtin::redis::protocol::errors::{lacks_tls, with_hint_at_start};
 /// application chooses that crate's features, and only a connection attempt reveals them.
 static CRATE_LACKS_TLS: AtomicBool = AtomicBool::new(false);
 
-/// The halves of an open connection.
+/// The read and write halves of an open connection.
 pub(super) struct Stream {
     pub(super) reader: Box<dyn AsyncRead + Send + Unpin>,
     pub(super) writer: Box<dyn AsyncWrite + Send + Unpin>,
@@ -65,8 +65,8 @@ async fn connect_once<T: Send, F: Future<Output = Result<T, RedisError>> + Send>
     trial: &Trial,
     greet: &(impl Fn(Option<Stream>, NameWatch) -> F + Sync),
 ) -> Result<T, RedisError> {
-    // If the host name moves, `trial` checks that the new address accepts both our login and
-    // writes.
+    // If the host name starts resolving to a new address, `trial` checks that the server there is
+    // usable before we switch to it (see `trial.rs`).
     let with_hint = |error| with_hint_at_start(error, info.addr());
     let (host, port) = match info.addr() {
         ConnectionAddr::TcpTls { host, port, .. } if own_tls(setup).is_none() => {
@@ -146,9 +146,9 @@ fn own_tls(setup: &Setup) -> Option<&Tls> {
 
 /// Runs the TLS handshake.
 ///
-/// Returns `None` if the `redis` crate should try with its own root certificates instead. This
-/// happens when TLS can't be set up or the issuer is unknown, but only if no certificates are
-/// configured.
+/// If TLS can't be set up or the certificate's issuer is unknown, returns `None` so that the
+/// `redis` crate can try its own root certificates. This fallback applies only if no certificates
+/// are configured, and is skipped once we know that the crate has no TLS support.
 #[cfg(feature = "tls-no-provider")]
 async fn secure(tls: &Tls, host: &str, tcp: TcpStream) -> std::io::Result<Option<Stream>> {
     use std::io::Error;

@@ -33,8 +33,8 @@ pub(crate) async fn open(
     .await
 }
 
-/// Returns the check for a Redis server's new address. The server there must accept our login and
-/// writes.
+/// Returns the check for a Redis server's new address. To pass, the server at that address must
+/// accept our credentials and be writable.
 pub(super) fn of_server(info: &ConnectionInfo, setup: &Arc<Setup>) -> Trial {
     let (info, setup) = (info.clone(), setup.clone());
     Arc::new(move |address| boxed(try_to_write(info.clone(), setup.clone(), address)))

@@ -28,7 +28,7 @@ use crate::store::{Lock, StoreError};
 /// two nodes may briefly redirect to each other.
 const MAX_INSTANT_REDIRECTS: u32 = 4;
 
-/// The most consecutive `MOVED` and `ASK` redirects that a command follows.
+/// The maximum number of consecutive `MOVED` and `ASK` redirects that a command follows.
 const MAX_REDIRECTS: u32 = 100;
 
 /// The routing state of one command.
@@ -80,8 +80,8 @@ impl Redirect {
 }
 
 impl<'a> Redirects<'a> {
-    /// Finds the owner of the first lock's slot, with `search` as the timeout. The lock's own
-    /// timeout starts once the owner is found.
+    /// Starts routing a command by looking up the owner of the first lock's slot. `search` is the
+    /// timeout for the lookup. The lock's own timeout starts once the owner is found.
     pub(super) async fn begin(
         cluster: &'a Cluster,
         locks: &[Lock<'_>],
@@ -103,7 +103,8 @@ impl<'a> Redirects<'a> {
         })
     }
 
-    /// Like [`begin`](Self::begin), but the lock's timeout includes the search.
+    /// Like [`begin`](Self::begin), but the time spent looking up the slot's owner counts toward
+    /// the lock's timeout.
     pub(super) async fn within(cluster: &'a Cluster, lock: &Lock<'_>) -> Result<Self> {
         let until = Time::after(lock.timeout);
         Ok(Redirects {
@@ -189,8 +190,9 @@ impl<'a> Redirects<'a> {
         self.cluster.knows(&address).then_some(address)
     }
 
-    /// Converts the outcome of the last attempt to the final result. Explains a redirect that was
-    /// not resolved, and marks the error as unanswered if an earlier attempt may have run.
+    /// Converts the outcome of the last attempt to the final result. An unresolved `MOVED`, `ASK`
+    /// or `TRYAGAIN` becomes a descriptive error. If an earlier attempt may have run, any error is
+    /// marked as unanswered.
     pub(super) fn end<T>(&self, answer: Result<T>) -> Result<T> {
         answer.map_err(|error| {
             let index = error.index();
@@ -204,7 +206,7 @@ impl<'a> Redirects<'a> {
             let error = match Redirect::of(&error) {
                 Some(Redirect::Ask(_) | Redirect::TryAgain) => StoreError::transient(migrating()),
                 // The last attempt timed out while the slot was migrating. Report the migration as
-                // the cause, because the retries that it forced left too little time for the reply.
+                // the cause, because the earlier retries left too little time for this attempt.
                 None if self.is_migrating
                     && error.is_unanswered()
                     && !error.is_interrupted()

@@ -11,8 +11,9 @@
 //! - A slot's owner is trusted only if the last refresh began less than [`MAX_AGE`] ago. Otherwise,
 //!   requests refresh the map first. Relying on `MOVED` isn't enough, because a former primary that
 //!   doesn't know it has been replaced may still grant locks.
-//! - A refresh uses only views that contain most of the cached node IDs, so a node that has joined
-//!   another cluster can't lead us there. Only the seeds can replace the whole cluster.
+//! - A refresh uses only views that contain most of the cached node IDs, so we don't follow a node
+//!   that has joined another cluster. Only the seeds (the nodes in the URL) can make us switch
+//!   clusters.
 //! - A node keeps its `Server`, and that server's connections, until no view has mentioned the node
 //!   for [`FORGET_AFTER`].
 
@@ -62,8 +63,8 @@ pub(crate) struct Cluster {
     state: RwLock<Topology>,
     /// Held by the caller that refreshes the topology.
     refreshing: Mutex<()>,
-    /// Held by a caller that has timed out waiting for `refreshing`, so that only one such caller
-    /// refreshes.
+    /// A fallback mutex for callers that time out waiting for `refreshing`. It lets only one of
+    /// them refresh at a time.
     takeover: Mutex<()>,
     /// Wakes the background task for an early refresh.
     wakeup: Notify,
@@ -163,8 +164,8 @@ impl Cluster {
         state.node(address, self)
     }
 
-    /// Makes the background task refresh from all nodes soon. Called after a failure, which may
-    /// mean a failover.
+    /// Tells the background task to refresh the topology from all nodes soon. Called when a request
+    /// fails, because the node may have failed over.
     pub(super) fn refresh_soon(&self) {
         self.wakeup.notify_one();
     }

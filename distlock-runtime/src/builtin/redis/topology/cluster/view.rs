@@ -6,9 +6,9 @@
 //! Each failover raises the new owner's epoch, so [`SlotMap::merge`] assigns each slot as follows:
 //!
 //! 1. The claim with the highest epoch wins, even if only one view contains it.
-//! 2. If the cached owner has a higher epoch, that claim replaces it only if a majority of the
-//!    nodes has reported. This stops a stale minority from reviving an old owner, but still accepts
-//!    a cluster that was rebuilt with lower epochs.
+//! 2. If the winning claim has a lower epoch than the cached owner, the slot changes owner only if
+//!    we have views from a majority of the nodes. This stops a stale minority from reviving an old
+//!    owner, but still accepts a cluster that was rebuilt with lower epochs.
 //! 3. A slot that no view claims keeps its owner.
 
 use std::collections::{BTreeSet, HashMap};
@@ -218,7 +218,8 @@ impl SlotMap {
         }
     }
 
-    /// Merges views from about the same time, by the rules at the top of this file.
+    /// Updates the map from views that were collected at about the same time. The module docs
+    /// explain how conflicts are resolved.
     pub(super) fn merge(&mut self, views: &[View]) {
         let mut latest: Vec<Option<Owner>> = vec![None; usize::from(SLOTS)];
         for claim in views.iter().flat_map(|view| &view.claims) {

@@ -46,8 +46,8 @@ struct Pending {
     open: usize,
     /// The time of the last reply, or of the first request if there has been none.
     last_reply: Time,
-    /// The latest deadline of the requests. If a request is still pending after this time, nothing
-    /// is polling its future, or it would have timed out.
+    /// The time by which all of the requests should have finished or timed out. A request can still
+    /// be pending after this time only if nothing is polling its future.
     until: Time,
 }
 

@@ -74,8 +74,9 @@ impl Redlock {
         })
     }
 
-    /// Returns the holder with the most copies, provided that it could have a majority. `unknown`
-    /// is the number of additional servers that may also have a copy.
+    /// Returns the holder reported by the most servers, or `None` if that holder can't have a
+    /// majority. `unknown` is the number of servers that failed or haven't replied, and so might
+    /// also store the holder's lock.
     fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
         let of = |one: &Holder| -> Vec<_> {
             copies

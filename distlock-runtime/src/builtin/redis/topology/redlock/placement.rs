@@ -15,9 +15,9 @@
 //!   reply proves that the value is absent and that no `SET` can still arrive.
 //! - No `SET` begins once a value is closed. A release closes the value before it reads
 //!   `may_exist`, so either the release sees the server or the `SET` is never sent.
-//! - A value has at most one `SET` at a time on a server, or two if the first was resent after the
-//!   connection closed. One deletion therefore proves that the value is absent, except after a
-//!   resend, when it takes a second deletion.
+//! - Normally, at most one `SET` of a value is in flight to a server, so one deletion proves that
+//!   the value is absent. If the `SET` was resent after the connection closed, both copies might
+//!   arrive, so a second deletion is needed.
 //! - A request that finds nothing proves that the value is absent only if no `SET` overlapped with
 //!   it. See [`Probe`].
 //!
@@ -51,7 +51,8 @@ pub(super) struct LockValue {
     /// The token for this attempt. The first attempt uses the lock's token, and later attempts
     /// append their number, as in `<token>.2`.
     pub(super) token: String,
-    /// The time in the value, in milliseconds since 1970.
+    /// When the attempt began, in milliseconds since 1970. This timestamp is part of the value
+    /// stored in Redis.
     pub(super) asked_at: u64,
     /// Whether any server has reported the value as revoked.
     revoked: AtomicBool,
@@ -66,7 +67,7 @@ pub(super) struct LockValue {
 /// What we know about a value on one server.
 #[derive(Clone, Default)]
 struct CopyState {
-    /// Whether the value is on the server, or may still get there.
+    /// Whether the value might be on the server now, or might still be written by a `SET`.
     may_exist: bool,
     /// Whether a `SET` is still unanswered.
     in_flight: bool,
@@ -119,8 +120,9 @@ impl Placements {
         })
     }
 
-    /// Returns all values of a lock. An unknown lock may have been acquired through another store,
-    /// so we assume that it has one granted value, which may exist on every server.
+    /// Returns all values of a lock. If we have no record of the lock, it may have been acquired
+    /// through another store. We then assume that it was acquired in one attempt, whose value may
+    /// exist on every server.
     fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         self.locks.change(lock, |placement| {
             let unknown = || {
@@ -150,9 +152,9 @@ impl Placements {
         values
     }
 
-    /// Returns the values under which we might hold a lock: those of successful attempts, and that
-    /// of the latest attempt. The latest is included because a lock that we already hold may be in
-    /// the middle of being acquired again.
+    /// Returns the values under which we might hold a lock. These come from the successful attempts
+    /// and from the latest attempt. The latest attempt is included because it might be reacquiring
+    /// a lock that we already hold.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
         let last = values.last().cloned();
@@ -248,8 +250,8 @@ impl LockValue {
         self.with(server, |copy| copy.in_flight &= copy.resent);
     }
 
-    /// Records that one `SET` has left nothing on the server: it was refused or not sent, or its
-    /// value was deleted.
+    /// Records that a `SET` was refused or never sent, or that the value it wrote has been deleted
+    /// from the server.
     pub(super) fn mark_absent(&self, server: usize) {
         self.with(server, CopyState::mark_absent);
     }

@@ -17,7 +17,8 @@ use crate::builtin::Result;
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Acquired, Refusal, StoreError};
 
-/// Whether a quorum has said yes, no longer can, or still might.
+/// The state of a vote: `Yes` once a quorum has voted yes, `No` once a quorum is impossible, and
+/// `Open` until then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Open,
@@ -69,7 +70,7 @@ impl Votes {
         nodes > self.nodes - self.quorum()
     }
 
-    /// Counts a server as failed when it was skipped for being disconnected or unresponsive.
+    /// Records a failure for a server that was skipped because it is disconnected or unresponsive.
     pub(super) fn not_asked(&mut self, node: usize) {
         self.failed.push((
             node,
@@ -103,9 +104,10 @@ impl Votes {
         }
     }
 
-    /// Returns the error for a missing quorum, with each server's reason. The error is permanent
-    /// only if a quorum is ruled out by just the servers that failed permanently or whose key holds
-    /// something other than a lock.
+    /// Returns the error for a request that didn't reach a quorum, with each server's reason.
+    ///
+    /// The error is permanent only if enough servers have a permanent problem to rule out a quorum.
+    /// A permanent problem is a permanent error, or a key that holds something other than a lock.
     pub(super) fn unanswered(&self, nodes: &[impl fmt::Debug]) -> StoreError {
         let mut reasons = Vec::new();
         if self.no > 0 {
@@ -201,8 +203,9 @@ impl AcquireVotes {
 
     /// Returns the outcome of a failed acquisition, which is normally a refusal.
     ///
-    /// Returns an error if failed servers alone rule out a quorum. A key that contains something
-    /// other than a lock is reported as the error only if the affected servers rule out a quorum.
+    /// Returns an error if no server refused the lock, or if so many servers failed that a quorum
+    /// was impossible anyway. If the key holds something other than a lock on enough servers to
+    /// rule out a quorum, returns the error from one of those servers.
     pub(super) fn refusal(mut self, nodes: &[impl fmt::Debug]) -> Result<Acquired> {
         if self.count.blocks_quorum(self.count.foreign.len())
             && let Some((_, foreign)) = self.count.foreign.pop()

@@ -8,8 +8,8 @@ use crate::base::clock::Time;
 use crate::builtin::Result;
 use crate::store::Lock;
 
-/// A request about one value of a lock. It owns its data, because a slow server may reply after the
-/// call has returned with a majority.
+/// A request that operates on the value from one attempt to acquire a lock. The request owns its
+/// data, because the call returns once a majority has replied, and a slow server may reply later.
 pub(super) struct Request {
     /// The index of the lock among the caller's locks.
     pub(super) index: usize,
@@ -61,7 +61,7 @@ impl Request {
         locks.iter().enumerate().map(of_one).collect()
     }
 
-    /// Returns a request for each value that `values` selects for each of the locks.
+    /// Calls `values` for each lock, and creates one request for each value returned.
     pub(super) fn about(
         locks: &[Lock<'_>],
         values: impl Fn(&Lock<'_>) -> Vec<Arc<LockValue>>,

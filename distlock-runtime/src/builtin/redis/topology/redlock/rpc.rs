@@ -32,7 +32,8 @@ pub(super) async fn connect(node: Arc<Node>) -> Result<()> {
     connected
 }
 
-/// Returns the time left on the lease on this server, or `None` if the lock may be free there.
+/// Returns the lock's remaining lease on this server, or `None` if the lock isn't known to be held
+/// there.
 pub(super) async fn busy_for(node: Arc<Node>, lock: OwnedLock) -> Option<Duration> {
     let lock = lock.get();
     let connection = node.server.pool.get(lock.timeout).await.ok()?;
@@ -134,8 +135,8 @@ fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
     }
 }
 
-/// Sets each held lock that the server is known to be missing, unless another caller holds the key
-/// on that server.
+/// Copies the locks that we hold to this server, if it is known to be missing them. Doesn't
+/// overwrite a key that another caller holds on the server.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
         if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
@@ -158,7 +159,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     join_all(requests.iter().map(set_one)).await;
 }
 
-/// Issues a fencing token if the server has one of the values of a lock.
+/// Issues a fencing token if the server stores the lock under any of the values in `requests`.
 pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<FencingToken>> {
     let call = node.track(timeout_of(&requests));
     for request in requests.iter() {
@@ -171,7 +172,8 @@ pub(super) async fn mint(node: Arc<Node>, requests: Requests) -> Result<Option<F
     Ok(None)
 }
 
-/// Raises the last fencing tokens of all locks. Returns `true` if the server accepts the token.
+/// Raises each lock's stored fencing token to `token`. Returns `true` if the server accepts the
+/// token.
 pub(super) async fn raise(
     node: Arc<Node>,
     requests: Requests,

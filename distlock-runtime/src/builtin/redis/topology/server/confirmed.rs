@@ -61,8 +61,8 @@ impl Server {
             };
 
             if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
-                // Don't release the locks here. The caller already acquired each of them by
-                // waiting, and will release them itself.
+                // Don't release the locks here. The caller acquired each of them earlier by waiting
+                // in its queue, and is responsible for releasing them.
                 return Err(unconfirmed.nothing_done());
             }
 

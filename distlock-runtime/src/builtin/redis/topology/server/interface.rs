@@ -62,7 +62,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
 
     fn diagnose(&self, timeout: Duration) -> impl Future<Output = Vec<Finding>> + Send;
 
-    /// Raises the last fencing tokens of locks that are in one slot.
+    /// Raises each lock's stored fencing token to `token`. The locks must be in the same slot.
     fn raise(
         &self,
         locks: &[Lock<'_>],

@@ -54,8 +54,8 @@ impl Server {
     /// Releases a lock that may have waiters.
     ///
     /// `fast_path` is the outcome of the plain compare-and-delete that is tried first. It is `Ok`
-    /// if that command was skipped or released nothing. If the command failed, the script runs as a
-    /// retry, and only if the failure was a closed connection.
+    /// if that command was skipped or released nothing. If the command failed because the
+    /// connection closed, the script serves as the retry. Any other error is returned unchanged.
     pub(super) async fn release_by_script(
         &self,
         lock: &Lock<'_>,
@@ -85,7 +85,7 @@ impl Server {
     }
 }
 
-/// Converts the reply of a release.
+/// Converts the server's reply to a `Released`.
 pub(super) fn released(freed: Freed) -> Released {
     Released {
         held: freed == Freed::Released,

@@ -13,8 +13,8 @@
 //!
 //! # Rules
 //!
-//! 1. Until the election is over, there is no winner while a vote is missing, or while a better
-//!    candidate hasn't reported its role.
+//! 1. A candidate can't win until every sentinel has voted and every higher-ranked candidate has
+//!    reported its role. This rule no longer applies once the search stops waiting for replies.
 //! 2. Candidates are ranked by epoch, then by number of votes, then by the order of the sentinels.
 //! 3. The winner is the best candidate that reports being a primary and passes rules 4 and 5.
 //! 4. If a candidate with a higher epoch was passed over, the winner needs votes from a majority of
@@ -69,8 +69,8 @@ struct Candidate<C> {
 /// The winner of the previous search.
 pub(super) struct Predecessor {
     pub(super) epoch: u64,
-    /// Whether the predecessor was found before this search began. If not, this search's votes may
-    /// predate it.
+    /// Whether this primary was found before the current search began. If not, the current search's
+    /// votes might already be out of date.
     pub(super) is_older: bool,
 }
 
@@ -231,9 +231,11 @@ impl<C: Clone> PrimaryElection<C> {
         }
     }
 
-    /// Returns `true` if retrying won't help, because every candidate failed permanently. If there
-    /// are no candidates, returns `true` if a sentinel failed permanently, or if every sentinel
-    /// replied that it doesn't know the service.
+    /// Returns `true` if retrying won't help, which is the case in three situations:
+    ///
+    /// - There are candidates, and all of them failed permanently.
+    /// - There are no candidates, and a sentinel failed permanently.
+    /// - Every sentinel replied that it doesn't know the service.
     fn is_permanent(&self) -> bool {
         let servers = self
             .servers

@@ -4,9 +4,9 @@
 //! seconds. This lasts until `SENTINEL FAILOVER` turns it into a replica or, if it was frozen,
 //! until the sentinels notice that it is back. All of these writes are lost, including locks.
 //!
-//! To detect this, a watcher polls the sentinels every [`PERIOD`], and runs a search if any of them
-//! names another server. A connection is usable only while it leads to the known primary, and a
-//! poll or search has upheld that primary within the last [`MAX_AGE`].
+//! To detect this, a watcher polls the sentinels every [`PERIOD`], and searches for the primary
+//! again if any of them names another server. A connection is usable only while its server is the
+//! known primary, and a poll or search has confirmed that primary within the last [`MAX_AGE`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -76,8 +76,8 @@ impl Service {
     /// another runtime's watcher has just polled.
     async fn keep_polling(self: &Arc<Self>) {
         let mut connections = vec![None; self.sentinels.len()];
-        // If the last search confirmed our primary although some sentinels reported a different
-        // one, this holds their reports and the time of that search.
+        // Reports of a different primary that the last search overruled, and the time of that
+        // search. The same reports don't trigger another search until `COOLDOWN` has passed.
         let mut settled: Option<(Vec<Nomination>, Instant)> = None;
         let mut next = Instant::now() + PERIOD;
 

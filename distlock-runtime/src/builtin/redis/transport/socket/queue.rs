@@ -1,5 +1,5 @@
-//! Queues a socket's commands until their replies arrive, and implements group commit, in which
-//! scripts that are ready at the same time share one command.
+//! Queues a socket's commands until their replies arrive. Script calls that are ready at the same
+//! time are batched into one command, a technique known as group commit.
 //!
 //! # Data
 //!
@@ -101,7 +101,7 @@ pub(super) struct BatchedCommand {
 #[derive(Default)]
 pub(super) struct Retries {
     pub(super) members: Vec<BatchedCommand>,
-    /// The reply, if the batch has failed as a whole.
+    /// The server's reply to the batch. Set only if the whole batch failed.
     refusal: Option<Value>,
     are_releases: bool,
 }

@@ -13,9 +13,9 @@
 //!    describes another cluster, adopt that cluster.
 //! 4. Merge the views into the topology.
 //!
-//! The nodes know each other by address, so a seed's host name could move to another cluster
-//! unnoticed. To catch this, the seeds that are host names are also queried by the background task,
-//! and whenever a stale map is refreshed.
+//! The nodes know each other by address, so their views don't reveal when a seed's host name starts
+//! pointing to another cluster. If any seed has a host name, we therefore also query the seeds in
+//! the background, and whenever a stale map is refreshed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,8 +40,8 @@ use crate::store::StoreError;
 /// The interval between background refreshes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The background refresh pauses after this many intervals without a request. The total is longer
-/// than the time between renewals at the default ttl.
+/// The background refresh pauses after this many intervals without a request. At the default ttl,
+/// renewals are frequent enough to keep the refresh running.
 const MAX_IDLE_PERIODS: u32 = 12;
 
 /// How often to query the seed nodes that the URL specifies by host name.
@@ -130,8 +130,8 @@ impl Cluster {
         .await;
     }
 
-    /// Polls the seeds, and switches to another cluster if every seed that replies belongs to it. A
-    /// newly started process would connect to that cluster too.
+    /// Polls the seeds. If none of the seeds that reply is still in our cluster, switches to their
+    /// cluster, which is the one that a newly started process would connect to.
     async fn follow_seeds(&self) {
         while self.has_named_seeds() {
             tokio::time::sleep(SEED_PERIOD).await;
@@ -147,8 +147,8 @@ impl Cluster {
         }
     }
 
-    /// Switches to the cluster that the seeds' views describe, unless any view describes our
-    /// current cluster. Returns `true` if it switched.
+    /// Switches to the cluster described by `all`, the views from the seeds. Does nothing if any of
+    /// the views describes our current cluster. Returns `true` if it switched.
     fn adopt_if_other(&self, all: Vec<View>, begin: Time) -> bool {
         let ids = self.state.read().ids.clone();
         if !of_one_cluster(all.clone(), &ids).is_empty() {
@@ -212,8 +212,8 @@ impl Cluster {
         }
     }
 
-    /// Refreshes from all nodes within the timeout `within`, unless the last refresh is younger
-    /// than `age`.
+    /// Refreshes the topology from all nodes, unless the last refresh began at most `age` ago.
+    /// `within` is the timeout for the whole refresh.
     pub(crate) async fn refresh_all(&self, age: Duration, within: Duration) -> Result<()> {
         let late =
             |_| StoreError::transient(format!("timed out discovering the nodes in {self:?}"));
@@ -297,8 +297,8 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the error for a refresh that found no slots. It is permanent only if no view was
-    /// usable and all failures are permanent.
+    /// Returns the error for a refresh that found no slots. The error is permanent only if no node
+    /// returned a usable view and all of the `failures` are permanent.
     fn explain(&self, views: &[View], failures: &[StoreError]) -> StoreError {
         let mut reasons: Vec<_> = failures.iter().map(StoreError::to_string).collect();
         if !views.is_empty() {
