@@ -49,8 +49,8 @@ pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 /// `take_triggers`).
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// The time within which a standby is certain to notice that a lock is free. A run that can't
-/// afford this delay waits in the store's queue instead.
+/// The longest that a standby can take to notice that a lock is free. A run that can't afford this
+/// delay waits in the store's queue instead.
 const STANDBY_DELAY: Duration = Duration::from_secs(2);
 
 /// The outcome of a run, and how this replica found out about it.
@@ -64,8 +64,8 @@ pub(super) struct Ended {
 pub(super) enum Source {
     /// This replica ran the job's function and recorded the outcome in the state.
     OwnRun,
-    /// The outcome is already in the job's state. This replica read it, inferred it, or decided it
-    /// without running the job's function.
+    /// The outcome is already in the job's state. This replica either read or inferred that state,
+    /// or recorded the outcome itself without running the job's function.
     State,
     /// This replica found the saved result of another replica's call, and hasn't read the state
     /// since.
@@ -167,8 +167,8 @@ impl RunCall<'_> {
     ) -> Result<Ended, NoOutcome> {
         let RunCall { job, id, .. } = self;
 
-        // Set if this replica produces the outcome, rather than finding a saved one. It holds a
-        // guard that delays a shutdown until the job's state is written.
+        // `decided` is set if this replica produces the outcome instead of finding a saved result.
+        // Its value is a guard that delays a shutdown until the job's state is written.
         let mut decided = None;
         let decide = async {
             *self.stage.lock() = Stage::Waiting;
@@ -195,8 +195,8 @@ impl RunCall<'_> {
         let run = match saved {
             Ok(saved) => Run::parse_outcome(id, &saved),
             Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
-            // The store rejected the outcome, so the key holds only a tombstone, which doesn't say
-            // how the run ended.
+            // The store refused to save the outcome, so a placeholder (a tombstone) was saved
+            // instead. The placeholder doesn't say how the run ended.
             Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
                 Run::skipped(id, SkipReason::NotSaved, Seconds::now())
             }
@@ -223,8 +223,8 @@ impl RunCall<'_> {
         Ok(Ended { run, source })
     }
 
-    /// Completes when the job is stopped, unless the call has acquired the outer lock by then. This
-    /// is used to cancel the wait for that lock, which could last as long as another replica's run.
+    /// Completes if the job is stopped while the call is still waiting for the outer lock. The
+    /// caller then cancels the wait, which could otherwise last as long as another replica's run.
     async fn stopped_while_acquiring(&self) {
         self.job.stop.stopped().await;
 
@@ -302,9 +302,9 @@ impl RunCall<'_> {
             LockError::Lost { reason, .. }
                 if *reason == LostReason::Revoked && job.is_stale(id, Seconds::now()) =>
             {
-                // Older versions of `revoke` don't mark the run in the state, so handle the
-                // revocation here too. Record the skip right away, because saving the outcome may
-                // fail if the outer lock was revoked.
+                // Older versions of `revoke` don't set `is_revoked` in the job's state, so handle
+                // the revocation here too. Record the skip right away, because saving the outcome
+                // may fail if the outer lock was revoked.
                 let skip = Run::skipped(id, SkipReason::Revoked, Seconds::now());
                 let _ = job.record_outcome(&skip).await;
                 Ok(skip)
@@ -321,9 +321,11 @@ impl RunCall<'_> {
         boxed(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
     }
 
-    /// Completes when the call for the job's lock should be cancelled. While the call is waiting,
-    /// that is when the job is stopped or `outer` is stopping. After that, only losing `outer` can
-    /// cancel it.
+    /// Completes when the wait for the job's lock, or the run that follows, should be cancelled.
+    /// `outer` is the lease on the outer lock.
+    ///
+    /// The wait is cancelled when the job is stopped or `outer` signals that work should stop. Once
+    /// the job's lock is acquired, only the loss of the outer lock can complete this future.
     async fn stopped(&self, outer: &Lease) {
         // A shutdown doesn't cancel the waits of a call that already holds a lock. This call holds
         // the outer lock, so it has to watch for the shutdown and cancel its wait for the job's
@@ -345,9 +347,10 @@ impl RunCall<'_> {
         outer.lost().await;
     }
 
-    /// Marks each trigger as taken while the call is waiting for the job's lock, so that the
-    /// process that sent the trigger knows that a replica has seen it. Also updates the gauges to
-    /// reflect the wait. Never returns.
+    /// Acknowledges queued triggers while the call is waiting for the job's lock. Setting
+    /// `is_taken` tells the sender that a replica has seen its trigger.
+    ///
+    /// Also updates the gauges to reflect the wait. Never returns.
     async fn take_triggers(&self) {
         let job = self.job;
         let take = |state: &mut State| {
@@ -406,7 +409,8 @@ impl RunCall<'_> {
             select(pin!(warning), pin!(held_too_long(lease))).await;
         };
         let ended = match select(pin!(self.call(lease, work)), pin!(limits)).await {
-            // An `Err` while the lease is stopping is an interruption, and not a failed attempt.
+            // If the function returns an `Err` after the lease has told it to stop, treat the run
+            // as interrupted rather than failed.
             Either::Left((result, _)) if result.is_ok() || !lease.is_stopping() => {
                 self.ended(result)
             }
@@ -543,8 +547,8 @@ impl Job {
             return true;
         };
 
-        // If the attempt fails, this replica should retry before the replica on which it failed.
-        // With a short backoff, a standby would notice the failure too late.
+        // After a failed attempt, the other replicas should be the first to retry. If the backoff
+        // is short, the replica that failed could retry before a standby notices the failure.
         let pause = self
             .schedule
             .pause_after(due, attempt, FailedOn::ThisReplica);

@@ -54,8 +54,7 @@ pub(super) struct Job {
     pub(super) triggers: Subscription,
     pub(super) stop: Arc<StopSignal>,
     pub(super) limiter: Arc<StepLimiter>,
-    /// The last due time for which the step limiter granted this job a permit before it was too
-    /// late to start.
+    /// The last due time for which this job received a permit from the limiter in time to start.
     pub(super) last_turn: Mutex<Seconds>,
     /// When this replica last checked the job's entry in the list of jobs.
     pub(super) listed: Mutex<Time>,
@@ -179,8 +178,8 @@ impl Job {
             self.limiter.observe(begin.age());
         }
 
-        // Leave out finished runs. The replica that ran them reports them, even if it fails to
-        // record them in the state.
+        // Don't report finished runs here. Each is reported by the replica that ran it, even if
+        // that replica can't update the state.
         for run in changed.added.iter().filter(|run| !run.has_finished()) {
             self.report(run);
         }

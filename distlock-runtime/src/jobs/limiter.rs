@@ -6,15 +6,15 @@
 //!
 //! Thousands of jobs may be due in the same second. If they all started at once, each of a job's
 //! requests would queue behind the corresponding request of every other job, and under overload
-//! every run would be too late. To avoid this, each step first waits here, where waiting costs
-//! nothing. If it becomes too late, the step gives up while it is still waiting.
+//! every run would be too late. To avoid this, each step first waits for a permit, which puts no
+//! load on the store. A step whose deadline passes during the wait gives up.
 //!
 //! # The limit
 //!
-//! The limit stays below the number of requests that admission control allows, so that the lock
-//! manager's other locks never queue behind jobs. On a low-bandwidth link, sending even that many
-//! states would delay every request. The limit therefore shrinks while state writes take much
-//! longer than the fastest write so far, and grows again otherwise.
+//! The limit stays below the number of concurrent store requests that admission control allows, so
+//! that the lock manager's other locks never queue behind jobs. On a low-bandwidth link, even that
+//! many concurrent state writes would delay every request. The limit therefore shrinks while state
+//! writes take much longer than the fastest write so far, and grows again otherwise.
 //!
 //! # Invariants
 //!
@@ -66,12 +66,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) enum Priority {
     /// The start of a triggered run, or any step whose priority was raised after a long wait.
     Urgent,
-    /// A step of a job that was woken by an announcement.
+    /// A step of a job that was woken to read its state, for example after an operator's trigger.
     Woken,
     /// The start of a scheduled run.
     Due {
-        /// The last due time for which the job received a permit before it was too late to start.
-        /// The job that has gone longest without one goes first, so no job starves.
+        /// The last due time for which the job received a permit in time to start. The job with the
+        /// oldest `last_turn` goes first, so no job starves.
         last_turn: Seconds,
         /// Whether the job last ran on another replica. Each replica first starts the jobs that it
         /// ran last time, because it has their states cached. As a result, replicas rarely compete
@@ -95,10 +95,10 @@ pub(super) struct StepLimiter {
 }
 
 struct Steps {
-    /// The counter used to number waiters and permits.
+    /// The counter that generates IDs for waiters and permits.
     next: u64,
     waiting: BTreeMap<(Priority, u64), oneshot::Sender<Permit>>,
-    /// The permits that count against the limit. Maps each permit's number to when it was granted.
+    /// The permits that count against the limit. Maps each permit's ID to when it was issued.
     in_progress: HashMap<u64, Time>,
     limit: Limit,
     has_expiry_task: bool,

@@ -21,8 +21,8 @@ use crate::types::options::{Options, TRIGGER_POLL};
 use crate::types::reserved::job_of;
 use crate::{LockError, LockManager};
 
-/// How long the process that sent a trigger waits for a replica to start the run, if no other run
-/// is in progress. This is extended if the replicas poll less often than the default.
+/// How long the sender of a trigger waits for a replica to start the run while the job is idle. The
+/// timeout is extended if the replicas poll less often than the default.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum interval at which the process that sent a trigger polls the job's state.
@@ -255,7 +255,8 @@ impl LockManager {
                 let operation = format!("forget the result of `{key}`");
                 Err(self.engine.store_error(operation, 1, error))
             }
-            // A job couldn't read this value either, so don't treat it as a job's record.
+            // The error is permanent, so a job couldn't read this key either. Assume that the key
+            // doesn't belong to a job.
             Err(_) => Ok(false),
         }
     }
@@ -474,8 +475,8 @@ pub(crate) async fn note_revocation(locks: &LockManager, key: &str, holders: &[H
         .into_iter()
         .flatten()
     {
-        // Ignore errors, which usually just mean that the key isn't a job. Even if it is one, the
-        // replica that is running it also checks for the revocation itself.
+        // Ignore errors, which usually just mean that the key doesn't belong to a job. If the write
+        // fails for a real job, the replica running the job still checks for the revocation itself.
         if locks.change_job(job, mark).await.is_ok() {
             return;
         }

@@ -40,8 +40,8 @@ const TAKEOVER_MARGIN: Duration = Duration::from_secs(5);
 impl Job {
     /// Returns the outcome of the run `id`. Retries after store errors.
     ///
-    /// Returns `None` if there is no outcome once `time_left` is zero. The replica that runs next
-    /// then repeats the run, or reports it as skipped.
+    /// Returns `None` if `time_left` reaches zero before there is an outcome. The next replica to
+    /// run the job then repeats this run, or reports it as skipped.
     pub(super) async fn outcome<F: Work>(
         &self,
         id: RunId,
@@ -87,9 +87,9 @@ impl Job {
             }
 
             if time_left().is_zero() {
-                // If another replica is handling this run, make sure that our cached state includes
-                // it. The next run needs to know whether it is still in progress, in order to wait
-                // for it as a standby.
+                // If another replica is handling this run, make sure that the run appears in our
+                // cached state. The next run needs to know whether this run is still in progress,
+                // so that it can wait as a standby.
                 let knows_run = self.state.with_latest(|state| state.find(id).is_some());
                 if is_elsewhere && knows_run != Some(true) {
                     let _ = boxed(self.refresh_state()).await;
@@ -187,9 +187,9 @@ impl Job {
         Ok(permit)
     }
 
-    /// Returns how long a low-priority step lets other steps go first. This delay is acceptable,
-    /// because taking over from a crashed replica means waiting about as long for its lease to
-    /// expire.
+    /// Returns how long a low-priority step, such as checking on another replica's run, lets other
+    /// steps go first. The delay is acceptable even if that replica has crashed, because its lease
+    /// takes about as long to expire.
     pub(super) fn look_patience(&self) -> Duration {
         self.ttl.max(MAX_LOOK_DELAY)
     }

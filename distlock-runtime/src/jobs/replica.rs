@@ -71,8 +71,8 @@ impl Job {
         }
     }
 
-    /// Removes the job again if it was removed with `forget`, but then restored by a replica that
-    /// was still scheduling it.
+    /// Finishes removing a job on which `forget` was called. A replica that was still scheduling
+    /// the job may have restored its state since that call.
     async fn remove_if_forgotten(&self) -> Result<(), LockError> {
         let has_registered = self.state.with_latest(|_| ()).is_some();
         if !has_registered {
@@ -106,8 +106,9 @@ impl Job {
 
     /// Adds this replica's schedule to the state, retrying after store errors.
     ///
-    /// The replica should run the due times after the returned time. This is normally the replica's
-    /// start time, or just before a missed due time if there is one to catch up on.
+    /// Returns the time from which to search for the first due time. This is normally the replica's
+    /// start time. If there is a missed run to catch up on, it is one second before that run was
+    /// due.
     async fn register(&self) -> Result<Seconds, LockError> {
         let start = Seconds::now();
         let mut has_failed = false;
@@ -167,8 +168,8 @@ impl Job {
             Ok((missed, state.started, state.next_in_line().is_some()))
         };
         let list = async {
-            // Adding the job to the list takes only one or two requests, so report its duration as
-            // if it were a state write. The limiter needs these measurements to raise its limit.
+            // The limiter needs timings of state writes before it can raise its limit. Adding the
+            // job to the list takes only one or two requests, so report it as a state write.
             let begin = Time::now();
             self.list().await?;
             self.limiter.observe(begin.age());
@@ -235,7 +236,10 @@ impl Job {
     }
 
     /// Sleeps until the first due time after `after`, and returns it. If several due times have
-    /// passed, returns the latest. `registered` is the era of the last registration.
+    /// passed, returns the latest.
+    ///
+    /// `registered` is the 100-day period (see `era`) in which this replica last registered the
+    /// job.
     async fn wait_for_due_time<F: Work>(
         &self,
         mut after: Seconds,
@@ -271,8 +275,8 @@ impl Job {
         }
     }
 
-    /// Sleeps for up to `time`. If an announcement interrupts the sleep, handles the run that is
-    /// next in line, waiting no longer than `time` for another replica's outcome.
+    /// Sleeps for up to `time`. If the job is woken early, for example by a trigger, this handles
+    /// any unfinished or triggered run. `time` also limits the wait for another replica's outcome.
     async fn idle<F: Work>(
         &self,
         time: Duration,
@@ -315,8 +319,8 @@ impl Job {
         };
 
         let ended = self.outcome(id, || deadline.remaining(), work).await?;
-        // Record the outcome, in case the replica that decided it crashed before updating the
-        // state.
+        // Record the outcome in the job's state, in case the other replica saved the outcome but
+        // crashed before updating the state.
         if let Some(ended) = ended.filter(|ended| ended.source == Source::Result) {
             return self.record_outcome(&ended.run).await;
         }
@@ -399,8 +403,8 @@ impl Job {
         }
     }
 
-    /// Sleeps before a retry if `error` is transient, or can be fixed in the store. Returns any
-    /// other error.
+    /// Sleeps before a retry after a transient error, a lost lock or a request that the store
+    /// rejected. Any other `error` is returned to the caller.
     pub(super) async fn back_off(&self, error: LockError) -> Result<(), LockError> {
         let pause = if error.is_transient() || error.is_lost() {
             Duration::from_millis(fastrand::u64(500..1_000))

@@ -28,10 +28,12 @@ impl LockRequest {
     /// distlock logs and saves the error message, and the schedule continues. An `Err` that is
     /// returned during a shutdown is treated as an interruption instead.
     ///
-    /// If a run is interrupted by a crash, a lost lock or a shutdown, it is repeated before any
-    /// later run starts. It is skipped and reported instead if it is too late to start (see
-    /// [`start_within`](Schedule::start_within)), if the job is paused, or if the run was revoked
-    /// after the next due time.
+    /// If a run is interrupted by a crash, a lost lock or a shutdown, it is normally repeated
+    /// before any later run starts. In these cases, it is reported as skipped instead:
+    ///
+    /// - It is too late to start the run (see [`start_within`](Schedule::start_within)).
+    /// - The job is paused.
+    /// - The run's lock was revoked after the next due time.
     ///
     /// A run that blocks its thread can't be stopped, but it still loses its lock when it reaches
     /// `max_hold`. If the blocked process is still alive, another replica waits for twice the `ttl`
@@ -76,7 +78,7 @@ impl LockRequest {
     /// - [`LockError::InvalidKey`] if a key is invalid.
     /// - [`LockError::InvalidOption`] if an option is invalid. Jobs don't support `wait`, `retry`,
     ///   `min_hold`, `watchdog(false)`, shared locks or Redlock.
-    /// - Any error that shows that something else is using the job's keys.
+    /// - Any error caused by something else using the job's keys.
     ///
     /// These errors are also logged. Store failures are logged but not returned.
     ///

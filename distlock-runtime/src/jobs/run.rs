@@ -112,10 +112,10 @@ pub(super) enum RunId {
     Due { due: Seconds, attempt: u32 },
     /// The run that an operator has triggered.
     ///
-    /// `at` is normally the time of the trigger. If the run redoes a period, `at` is instead that
-    /// period's due time plus a random fraction of a second, and `asked` is the time of the
-    /// trigger. This ensures that an older version, which ignores `asked`, never runs the wrong
-    /// period.
+    /// `at` is normally the time of the trigger. If the run redoes a past due time, `at` is that
+    /// due time plus a random fraction of a second, and `asked` is the time of the trigger. Older
+    /// versions of distlock ignore `asked`, so the due time has to be in `at` for them to process
+    /// the right period.
     Trigger { at: Millis, asked: Option<Millis> },
 }
 
@@ -188,7 +188,7 @@ pub(super) struct Run {
     pub(super) outcome: JobOutcome,
     /// The replica that started the run. For a queued run, this is the process that triggered it.
     pub(super) owner: Option<Arc<str>>,
-    /// The token of the outer lock of a run in progress.
+    /// While the run is in progress, the lock token for its outer lock (`<job>@<due>`).
     pub(super) token: Option<String>,
     pub(super) start: Option<Millis>,
     /// The time after which the run is considered to be hanging, if it is still in progress.
@@ -314,8 +314,8 @@ impl Run {
         Run { id, outcome, ..run }
     }
 
-    /// Returns a serializable form of the run. A triggered run is saved with the given `due` in its
-    /// `due` field.
+    /// Returns a serializable form of the run. A triggered run has no scheduled due time, so the
+    /// `due` argument is saved in its place.
     pub(super) fn with_due_if_triggered(&self, due: Seconds) -> impl Serialize {
         Saved(self, self.id.due_time().unwrap_or(due))
     }

@@ -1,8 +1,7 @@
 //! The registry of the jobs in this process.
 //!
-//! `stop_job` looks up jobs here, and each job that starts is checked against the others. The
-//! registry can't show that another program uses the same key. That is detected from the job's
-//! state instead.
+//! `stop_job` looks up jobs here, and each new job checks here whether its key is already in use. A
+//! conflict with another program's job is detected from the job's state instead.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -163,8 +162,8 @@ impl Job {
     /// this lock manager has never scheduled. Each such function causes only one warning, even if
     /// it appears in the states of several jobs.
     ///
-    /// Every start overwrites the function's name in the state, so the old name of a function that
-    /// was moved soon disappears.
+    /// If the function was only moved or renamed, its old name soon disappears, because each run
+    /// overwrites the name in the state when it starts.
     pub(super) fn warn_of_other_program(&self, state: &State) {
         let Some(other) = &state.function else {
             return;

@@ -106,9 +106,9 @@ impl Schedule {
     ///
     /// Regardless of this setting, a new attempt never starts after the next due time.
     ///
-    /// An interrupted run can be repeated later than that. If you don't set `start_within`, it can
-    /// be repeated until 30 minutes after the next due time. If twice the `ttl` is longer than 30
-    /// minutes, that is used instead.
+    /// An interrupted run, however, can be repeated after the next due time. If you don't set
+    /// `start_within`, the limit is the next due time plus 30 minutes or twice the `ttl`, whichever
+    /// is longer.
     pub fn start_within(self, start_within: Duration) -> Schedule {
         Schedule {
             start_within: Some(start_within),
@@ -244,8 +244,8 @@ impl Schedule {
         latest
     }
 
-    /// Returns how many due times lie after `after` and up to `until`, and the last of those due
-    /// times.
+    /// Counts the due times between `after` (exclusive) and `until` (inclusive). Returns the count
+    /// and the last due time in that range.
     ///
     /// Counts above [`MAX_COUNTED`] are estimates, because the due times of a cron expression can
     /// only be counted one by one.
@@ -268,8 +268,8 @@ impl Schedule {
         Some((u64::try_from(all + 1).unwrap_or(u64::MAX), last))
     }
 
-    /// Returns how long a run's outcome is retained. This is the longer of three periods and
-    /// `start_within`, plus `MAX_SKEW` for the replica whose clock is furthest behind.
+    /// Returns how long a run's outcome is retained: three periods or `start_within`, whichever is
+    /// longer. `MAX_SKEW` is added so that a replica whose clock is behind still finds the outcome.
     pub(super) fn keep(&self, due: Seconds) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due).since(due);
         periods
@@ -309,8 +309,8 @@ pub(super) fn max_pause_after(attempt: u32) -> Duration {
     FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(attempt - 1))
 }
 
-/// Describes the due times. The text is saved in the state, so that a replica can tell whether the
-/// schedule has changed.
+/// Formats the schedule, for example as `every 3600s`. This string is saved in the job's state, so
+/// that a replica can tell whether the schedule has changed.
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.times {

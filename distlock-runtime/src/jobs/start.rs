@@ -2,9 +2,12 @@
 //! so that every rule in a decision sees the same time.
 //!
 //! 1. A run that has ended doesn't start again.
-//! 2. A run is skipped if it is too late, if it was revoked and is stale, if the job is paused, or
-//!    if a run for a later due time has started (see `job::order`). For a triggered run, a pause
-//!    prevents only a repeat, and only if the job was paused after the trigger.
+//! 2. A run is skipped in any of these cases:
+//!    - It is too late to start the run.
+//!    - An operator revoked the run's lock, and `stays_revoked` rules out a repeat.
+//!    - A run for a later due time has started (see `job::order`).
+//!    - The job is paused. Triggered runs still start during a pause, but an interrupted one isn't
+//!      repeated if the pause began after the trigger.
 //! 3. An unfinished run takes priority. An interrupted run is therefore repeated, or skipped under
 //!    rule 2, before any other run starts.
 //! 4. If a scheduled run and a triggered run are both waiting, the earlier one goes first, so that
@@ -21,8 +24,8 @@ use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::state::{State, TRIGGER_WINDOW};
 use super::time::{Millis, Seconds};
 
-/// How long after the next due time an interrupted run can still be repeated. If twice the `ttl` is
-/// longer, that is used instead. `start_within` overrides both.
+/// How long after the next due time an interrupted run can still be repeated. The window is
+/// extended to at least twice the `ttl`. It doesn't apply to a job that sets `start_within`.
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(30 * 60);
 
 /// What the holder of the job's lock does with a run.
@@ -124,8 +127,8 @@ impl Job {
                     return Some(SkipReason::Paused);
                 }
 
-                // If the run was due before the pause and is too late anyway, report it as too late
-                // rather than as paused.
+                // Also skip a run that was due before the current pause began. If the run has
+                // missed its deadline anyway, don't report the pause as the reason.
                 if pause.is_some() && !is_too_late {
                     return Some(SkipReason::Paused);
                 }

@@ -35,9 +35,11 @@ const HISTORY: usize = 20;
 /// The length to which errors in the history are truncated. `last` stores a longer version.
 const HISTORY_ERROR_CHARS: usize = 160;
 
-/// How long a trigger waits for a replica while no run is in progress, in addition to the replicas'
-/// poll interval. The process that sent the trigger normally withdraws it much sooner. This limit
-/// is generous because the trigger's time comes from that process's clock, which may be wrong.
+/// How long a trigger stays queued while the job is idle and no replica picks it up. The replicas'
+/// poll interval is added to this limit.
+///
+/// The sender normally withdraws the trigger much sooner. The limit is generous because the
+/// trigger's timestamp comes from the sender's clock, which may be wrong.
 const TRIGGER_PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long after a trigger its run may still start or be repeated.
@@ -78,14 +80,15 @@ pub(super) struct State {
     /// The latest pause, which may be over.
     pub(super) pause: Option<Pause>,
     /// The last finished run and the last successful run. A triggered run is stored here only if it
-    /// [clears an alarm](State::ends_alarm).
+    /// [makes up for any failed or missed runs](State::ends_alarm).
     pub(super) last: Option<Run>,
     pub(super) success: Option<Run>,
     /// The most recent runs and skips, oldest first.
     pub(super) history: Vec<Run>,
     /// The entries that the current change has added to the history. They aren't saved.
     added: Vec<Run>,
-    /// How many of the latest runs a replica has [inferred](State::after_success). It isn't saved.
+    /// How many runs this replica has [applied to its cached state](State::after_success) without
+    /// reading the state from the store. This field isn't saved.
     inferred: usize,
     /// JSON fields that a newer version wrote and this version doesn't recognize.
     unknown: serde_json::Map<String, serde_json::Value>,
@@ -135,8 +138,8 @@ impl State {
 
     /// Begins a pause, or replaces the end of the current one.
     pub(super) fn begin_pause(&mut self, owner: &str, now: Millis, until: Option<Millis>) {
-        // The last due time may have fallen within an earlier pause. If no replica has reached that
-        // due time yet, keep the earlier pause's start so that the run is still skipped.
+        // The last due time may have fallen within an earlier pause. If no replica has recorded the
+        // skip yet, keep the earlier pause's start time so that the run is still skipped.
         let schedule = Schedule::parse(&self.schedule);
         let unreached = schedule.and_then(|it| self.unreached_due_time(&it, now.seconds()));
         let earlier = if unreached.is_some_and(|due| self.was_paused_at(due)) {
@@ -243,8 +246,8 @@ impl State {
         // corrected, so ignore them if they are later than `credible_until`.
         //
         // Another replica's clock may still be ahead, so we normally trust times up to `MAX_SKEW`
-        // in the future. If this run finished, we trust no future time. `job::order` would have
-        // blocked the run from starting if it had trusted a run with a later due time.
+        // in the future. For a finished run, we trust only times up to `now`. `job::order` allowed
+        // that run to start, so it must already have attributed any later run to a wrong clock.
         let credible_until = if run.has_finished() {
             now
         } else {
@@ -258,8 +261,9 @@ impl State {
         }
     }
 
-    /// Returns whether `run` is a skip for a due time that the history already lists as missed. If
-    /// the job has only one schedule, the history covers every due time up to `reached`.
+    /// Returns `true` if `run` is a skip that the history already includes, so that it isn't
+    /// recorded twice. If the job has only one schedule, the history accounts for every due time up
+    /// to `reached`.
     fn has_counted_as_missed(&self, run: &Run, credible_until: Seconds) -> bool {
         let RunId::Due { due, attempt: 1 } = run.id else {
             return false;
@@ -294,8 +298,9 @@ impl State {
         let own_start = self
             .running
             .take_if(|running| running.id == run.id && running.start == run.start);
-        // If the run is still in `running`, this outcome is a skip or belongs to a different start
-        // of the same run. Either way, the recorded start was interrupted.
+        // If `running` still has this ID, its start time didn't match, so `run` is either a skip or
+        // another execution of the same run. Either way, the execution in `running` was
+        // interrupted.
         if self.running.as_ref().is_some_and(|own| own.id == run.id) {
             self.interrupt();
         }
@@ -327,9 +332,11 @@ impl State {
         }
     }
 
-    /// Returns whether a triggered run makes up for earlier due times that failed or were missed.
-    /// The run must have succeeded. If it redoes a period, that period must be no older than the
-    /// latest one that was meant to run.
+    /// Returns whether a triggered run makes up for earlier scheduled runs that failed or were
+    /// missed. The run must have succeeded.
+    ///
+    /// Redoing an older due time doesn't make up for a newer one. Due times that were skipped
+    /// during a pause are ignored in this comparison.
     fn ends_alarm(&self, run: &Run) -> bool {
         let history = self.history.iter();
         let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));
@@ -409,8 +416,9 @@ impl State {
             .drain(..self.history.len().saturating_sub(HISTORY));
     }
 
-    /// Returns whether `next` skips the due times right after those of `earlier`, for the same reason.
-    /// Replicas may record their skips late, so neighbours in the history aren't always consecutive.
+    /// Returns whether `earlier` and `next` can share one history entry, because they skip
+    /// consecutive due times for the same reason. Replicas sometimes record skips late, so adjacent
+    /// entries don't always have consecutive due times.
     fn continues(&self, earlier: &Run, next: &Run) -> bool {
         let (Some(after), Some(due)) = (earlier.id.due_time(), next.id.due_time()) else {
             return false;

@@ -148,8 +148,8 @@ impl LockManager {
         Ok(Some(JobStatus::new(key, &state, wait)))
     }
 
-    /// Checks whether a job only looks overdue because a replica is waiting for the job's lock.
-    /// Such a replica holds the outer lock of the run that is due.
+    /// Checks whether a job that appears overdue is actually waiting for its lock. A waiting
+    /// replica can be detected because it holds the run's outer lock (`<job>@<due>`).
     async fn find_wait(&self, job: &str, state: &State) -> Result<Wait, LockError> {
         let health = state.health(None, Wait::None, Millis::now());
         if health.problem() == Some(JobProblem::Overdue)

@@ -36,8 +36,8 @@ const KEY: &str = "jobs%distlock.triggers";
 /// The minimum poll interval while the store is rejecting the polls.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The poll interval in virtual time. It is long because a test may skip ahead by a year. An
-/// announcement on the test's thread causes an immediate poll.
+/// The poll interval in tests that use virtual time. It is long because a test might skip ahead by
+/// a year. An announcement on the test's thread causes an immediate poll.
 const VIRTUAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 thread_local! {
@@ -48,11 +48,11 @@ thread_local! {
 /// Sends and receives the announcements for all jobs of one lock manager.
 pub(super) struct Announcements {
     locks: LockManager,
-    /// The subscribed jobs, by the hash of the key and a unique number.
+    /// The subscribed jobs, indexed by the hash of the job's key and a random subscription ID.
     jobs: Mutex<BTreeMap<(u32, u64), Arc<Notify>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
-    /// The announcements that have yet to be written, keyed by a unique number.
+    /// The announcements that have yet to be written, keyed by a random ID.
     unwritten: Mutex<BTreeMap<u64, Announcement>>,
     /// Held while writing the list. The next writer sends all pending entries in one batch.
     writer: tokio::sync::Mutex<()>,

@@ -5,9 +5,9 @@
 //! lock while they replace the value, and a compare-and-swap fails while that lock is held. As a
 //! result, neither version can overwrite the other's change.
 //!
-//! Each process caches the last text that it saw, along with the parsed value. A change starts from
-//! the cached value, so it takes one request and no parsing unless another process has written in
-//! the meantime.
+//! Each process caches the last JSON string that it saw, along with the parsed value. A change
+//! starts from the cached value, so it takes one request and no parsing unless another process has
+//! written in the meantime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,8 +140,8 @@ impl<T: Format> SharedValue<T> {
         text.map_err(|source| self.failed("read", source))
     }
 
-    /// Parses and caches the text that the store returned. Falls back to the backup if there is no
-    /// text.
+    /// Parses and caches `text`, the JSON that the store returned. Reads the backup key if `text`
+    /// is `None`.
     async fn adopt(&self, mut text: Option<String>) -> Result<Arc<Seen<T>>, LockError> {
         if let Some(seen) = self
             .seen()
@@ -314,8 +314,8 @@ impl<T: Format> SharedValue<T> {
 fn request(locks: &LockManager, key: &str) -> Result<Arc<Request>, LockError> {
     let lock = || locks.lock(key).with(Options::own_record);
     lock().idempotent(Options::MIN_KEEP).check()?;
-    // Leave out `idempotent`, because the default implementation of `Store::replace_result` has to
-    // acquire the lock even though the key has a result.
+    // Build a plain lock request. An idempotent request would return the key's saved result, but
+    // the default implementation of `Store::replace_result` needs to acquire the lock.
     let prepared = lock().prepare(Identity::default())?;
     Ok(prepared.acquisition.request)
 }

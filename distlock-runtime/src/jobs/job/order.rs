@@ -16,9 +16,11 @@
 //!   times must run, or the job would be stuck until the saved time.
 //!
 //! To distinguish these cases, a future due time blocks runs for only one period plus `MARGIN`,
-//! measured from when this process first sees it. Because a restart resets this timer, a due time
-//! that is more than `MAX_SKEW` ahead blocks runs only after this process has seen the saved time
-//! change.
+//! measured from when this process first sees it.
+//!
+//! Each restart resets that timer, so a due time far in the future could block the job again and
+//! again. A due time that is more than `MAX_SKEW` ahead therefore blocks runs only after this
+//! process has seen the saved time change.
 
 use std::time::Duration;
 
@@ -30,7 +32,7 @@ use crate::jobs::time::{Millis, Seconds};
 /// Extra time, beyond one period, for a replica whose clock is ahead to start its next run.
 const MARGIN: Duration = Duration::from_secs(5);
 
-/// The last run whose due time was in the future when this replica learned of it.
+/// The last run that this replica saw with a due time in the future.
 #[derive(Default)]
 pub(super) struct FutureRun {
     /// The run's due time, or 0 if there has been no such run.
@@ -53,8 +55,8 @@ impl Job {
                 .is_some_and(|until| Time::now() < until)
     }
 
-    /// Starts the period in which the run for `due` blocks earlier due times, if `due` is in the
-    /// future and new to this process.
+    /// Remembers `due` if it is a future due time that is new to this process, and decides how long
+    /// it blocks runs with earlier due times.
     pub(in crate::jobs) fn track_run(&self, due: Seconds, now: Seconds) {
         let mut run = self.future_run.lock();
         if due > now && run.due != due {

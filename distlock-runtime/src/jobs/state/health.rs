@@ -1,13 +1,13 @@
 //! Decides whether a job needs attention. `JobStatus::problem` and the gauges that drive the alerts
 //! both use this one rule.
 //!
-//! The rule looks at the first due time that isn't covered by the last success or excused by a
-//! pause. The [`Standing`] of that due time is derived from the job's state, and [`Health::alarm`]
-//! calculates when it becomes a problem. As a result, only a success or a new schedule clears an
-//! alarm.
+//! The rule finds the first due time that still needs a successful run, ignoring due times during a
+//! pause. [`Standing`] describes what has happened to that run so far, and [`Health::alarm`]
+//! calculates when to report it as a problem. As a result, only a success or a new schedule clears
+//! an alarm.
 //!
-//! During a rolling deployment, a job has several schedules. It has a problem only if it has one
-//! under every schedule that may be in use.
+//! During a rolling deployment, a job has several schedules. The rule is applied to each schedule
+//! that might be in use, and a problem is reported only if all of them show a problem.
 
 use std::time::Duration;
 
@@ -17,8 +17,7 @@ use crate::jobs::run::{JobOutcome, Run, RunId, SkipReason};
 use crate::jobs::schedule::max_pause_after;
 use crate::jobs::time::{Millis, Seconds};
 
-/// How long a run that is ready to start can wait, while no other run is in progress, before the
-/// job is overdue.
+/// An idle job becomes overdue once a run has been ready to start for this long.
 const GRACE: Duration = Duration::from_secs(5 * 60);
 
 /// After this many consecutive interruptions, repeating a run is no longer treated as progress. A
@@ -81,7 +80,8 @@ pub(in crate::jobs) struct Health<'a> {
     wait: Wait,
 }
 
-/// Whether a replica has reached a due time and is waiting. This isn't recorded in the state.
+/// Whether a replica is waiting for a lock to start a run that is due. The job's state doesn't
+/// record this.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::jobs) enum Wait {
     None,
@@ -172,9 +172,9 @@ impl Health<'_> {
         Some(RunId::Due { due, attempt })
     }
 
-    /// Returns the schedule that is in use, which is normally the last run's schedule. If the
-    /// replicas have missed that schedule's next due time, a schedule with no missed due time is
-    /// preferred.
+    /// Returns the schedule that is in use, which is normally the last run's schedule. If that
+    /// schedule has since missed a run, it may have been replaced, so a schedule that hasn't missed
+    /// a run is preferred.
     pub(in crate::jobs) fn schedule(&self) -> Option<(&str, &Schedule)> {
         let state = self.state;
         let rank = |(text, schedule, since): &&(&str, Schedule, Seconds)| {
@@ -207,7 +207,7 @@ impl Health<'_> {
         waiting.map_or(end, Seconds::before)
     }
 
-    /// Returns the time from which scheduled runs had to wait for `run`.
+    /// Returns the time at which `run` began to hold up scheduled runs.
     fn begin_of(&self, run: &Run) -> Seconds {
         if let Some(due) = run.id.due_time() {
             return due;
@@ -218,9 +218,9 @@ impl Health<'_> {
         let asked = run.id.time();
         let begin = run.start.map_or(asked, |start| start.min(asked)).seconds();
 
-        // If the operator's clock is behind, `begin` may be too early. A scheduled run that
-        // finished before the triggered run didn't have to wait for it, so return a time no earlier
-        // than that scheduled run's due time.
+        // If the operator's clock is behind, `begin` may be too early. The triggered run can't have
+        // held up scheduled runs that finished before it, so raise `begin` to at least the latest
+        // of their due times.
         let history = self.state.history.iter().rev();
         let earlier = history.skip_while(|later| later.id != run.id);
         earlier

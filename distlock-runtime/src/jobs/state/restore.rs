@@ -42,7 +42,8 @@ impl State {
             return Some(Repair::LostWrites);
         }
 
-        // Keep the job marked as forgotten, so that it is removed when the last replica stops it.
+        // Clear `deployed` so that `is_forgotten` stays true. The job is then removed again when
+        // the last replica stops scheduling it.
         self.deployed.clear();
         Some(Repair::Removal)
     }

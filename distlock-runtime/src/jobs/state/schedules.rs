@@ -1,11 +1,12 @@
 //! The schedules in a job's state, and the rule for catching up on a missed run.
 //!
 //! A job can have several schedules during a rolling deployment, or while a canary is running. A
-//! schedule is added when a replica starts with it. It is removed when another schedule reaches a
-//! due time, if one of its own due times has passed without any replica reaching it.
+//! schedule is added when a replica starts with it. If no replica starts or skips one of its runs,
+//! the schedule is assumed to be unused. It is removed when a replica with another schedule handles
+//! a later due time.
 //!
-//! When a replica starts, it runs the job for its latest past due time, and no earlier ones, if
-//! both of these conditions hold:
+//! A starting replica catches up on at most one run, for the latest past due time of its schedule.
+//! It does so if both of these conditions hold:
 //!
 //! 1. The due time is after `done`.
 //! 2. The same time was due under an active schedule, after that schedule was added.
@@ -39,9 +40,9 @@ impl State {
         self.trigger_poll = trigger_poll;
     }
 
-    /// Treats `schedule` as new if it returns after being replaced by another schedule. For
-    /// example, a job may change from nightly to weekly, and back again before any weekly run. The
-    /// nights in between aren't missed runs.
+    /// Treats `schedule` as new if the job is switching back to it from another schedule. For
+    /// example, a job might change from nightly to weekly, and back again before any weekly run.
+    /// The nights in between aren't missed runs.
     ///
     /// Only call this on a replica that changes schedules at run time. The state looks the same
     /// after a canary with another schedule was deployed and removed. In that case, the original
@@ -111,8 +112,8 @@ impl State {
         }
     }
 
-    /// Makes `schedule` the current schedule. If it is new, it takes effect after `start`. The time
-    /// is capped at `now`, because a later time must have come from an incorrect clock.
+    /// Makes `schedule` the current schedule. A new schedule takes effect after `start`. The
+    /// effective time is capped at `now`, because a future time must have come from a wrong clock.
     fn adopt(&mut self, schedule: &Schedule, start: Seconds, now: Seconds) {
         self.schedule = schedule.to_string();
         self.start_within = schedule.start_within;
@@ -167,8 +168,8 @@ impl State {
         (first <= time).then(|| schedule.latest(first, time))
     }
 
-    /// Returns the time after which the due times of `schedule` haven't been reached by any
-    /// replica. Returns `None` for a new schedule, which can't have missed any.
+    /// Returns the time from which to search for runs of `schedule` that no replica has started or
+    /// skipped. Returns `None` for a new schedule, which can't have missed any runs.
     pub(super) fn unreached_after(&self, schedule: &Schedule) -> Option<Seconds> {
         let since = self.schedules.get(&schedule.to_string())?;
         Some(self.reached.max(*since))

@@ -98,7 +98,8 @@ impl StateRecord {
             Ok(Changed {
                 output,
                 added: std::mem::take(&mut state.added),
-                // Don't report a repair that a stopped job undid by removing the job again.
+                // If the job has been stopped, `change` may have removed it again right after the
+                // repair. In that case, there is no repair to report.
                 repair: if state.is_job() { repair } else { None },
             })
         };
