@@ -6,19 +6,20 @@
 //! identifies one attempt, and records whether that attempt is running or has ended. A key is *in
 //! doubt* if it has a mark but no result, and no lock holder is running the mark's attempt.
 //!
-//! Each write of a running mark includes a *horizon*: the longest that the attempt may keep running
-//! after that write. The first horizon is much longer than a lease, so most attempts write their
-//! mark only once.
+//! While an attempt is running, its mark includes a *horizon*: the deadline by which the attempt
+//! must have stopped. The deadline is stored as a duration from the time of the write, which is the
+//! horizon's *length*. The first horizon is much longer than a lease, so most attempts never need
+//! to extend it.
 //!
 //! `recover` is the application's function for finding out whether an interrupted attempt had an
 //! effect. Such an effect can take up to `settle` to become visible, so a negative answer can only
 //! be trusted after that time. A *definite* error is an error that the application has declared to
 //! be proof that the attempt had no effect.
 //!
-//! A mark is *checked* once `LockManager::recover` has found no effect (`recovery.rs`). The key is
-//! then no longer in doubt, but a call that has its own `recover` still runs it once before
-//! starting the function. The call may only return a result found this way if its request matches
-//! the request recorded in the mark (`comparison.rs`).
+//! If `LockManager::recover` finds no effect, it sets the mark's `is_checked` flag (`recovery.rs`).
+//! The key is then no longer in doubt, but a call that has its own `recover` still runs that lookup
+//! once before starting the function. If the lookup finds a result, the call can return the result
+//! only if its request matches the request recorded in the mark (`comparison.rs`).
 //!
 //! # Steps
 //!
@@ -57,14 +58,15 @@
 //!
 //! # Invariants
 //!
-//! - A mark is only ever changed by compare-and-swap, and no two writes have the same text, so a
-//!   late request can't erase a successor's mark. Tombstones are all identical, though, so a late
-//!   first write may replace a different tombstone from the one that its call saw. This wrongly
-//!   puts the key in doubt, but never repeats any work.
-//! - A mark is deleted only while its key has a result, and only if no failover could preserve the
-//!   deletion but lose the result. If a failover could do that, the mark is set to expire just
-//!   before the result instead. (`forget` also falls back to deleting a mark if the store neither
-//!   grants it the lock nor accepts a tombstone.)
+//! - A mark is only ever changed by compare-and-swap, and every write stores a unique value, so a
+//!   late request can't erase a successor's mark. The exception is the *tombstone* that replaces a
+//!   cleared mark. All tombstones are identical, so an attempt's delayed first write might replace
+//!   a newer tombstone than the one it expected. This wrongly puts the key in doubt, but never
+//!   repeats any work.
+//! - A mark is deleted only while its key has a result. Where a failover could preserve the
+//!   deletion but lose the result, the mark is set to expire just before the result instead of
+//!   being deleted. `forget` is an exception: it deletes the mark as a last resort if it can
+//!   neither acquire the lock nor write a tombstone.
 //! - If the key has no result, the mark is *cleared* rather than deleted. This replaces it with a
 //!   short-lived tombstone, which prevents a late first write from recreating it.
 //! - Until the work is done, a lease is never extended beyond the last horizon that the store has
@@ -74,9 +76,9 @@
 //!
 //! # Edge cases
 //!
-//! A function that keeps running after losing its lock rewrites its mark three times per lease,
-//! with a horizon of one lease. The same happens for a call that has lost its lock and is neither
-//! polled nor dropped.
+//! If a function keeps running after losing its lock, its mark is rewritten three times per `ttl`,
+//! each time with a horizon that is one `ttl` away. The same happens for a call that has lost its
+//! lock and is neither polled nor dropped.
 //!
 //! If the store loses a mark while a call is waiting for `settle` to pass, that call restores the
 //! mark.

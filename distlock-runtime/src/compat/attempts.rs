@@ -7,7 +7,8 @@
 //! 1. `begin` counts a request as unanswered before it is sent.
 //! 2. Dropping `InFlight` decrements the count if the request received a reply. The record is
 //!    removed if the lock wasn't granted and no requests are unanswered.
-//! 3. A release uses the count to decide whether it is settled. If it is, the record is removed.
+//! 3. A release uses the count to decide whether any request can still acquire the lock. If none
+//!    can, the record is removed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -51,7 +52,7 @@ pub(super) struct InFlight<'a> {
 
 impl Attempts {
     /// Records that a request for `locks` is about to be sent, and chooses the value for each lock.
-    /// If `reuses_values` is false and a lock was refused before, its value contains a fresh token.
+    /// If `reuses_values` is false, a retry after a refusal uses values with a fresh token.
     pub(super) fn begin<'a>(&'a self, locks: &'a [Lock<'a>], reuses_values: bool) -> InFlight<'a> {
         let mut records = self.0.lock();
         if records.len() + locks.len() > records.capacity() {

@@ -8,8 +8,9 @@
 //!   `LockManager::backend`, call `migrate` on that lock manager instead.
 //! - A single lock is always released with `release`, never with `release_all`. `passed_on` is
 //!   never called.
-//! - An `interrupted` attempt is retried immediately only if its values can be reused. Otherwise,
-//!   it counts against `retry`.
+//! - An acquisition that fails with an `interrupted` error is retried immediately only if the
+//!   backend allows the same `Entry::value` to be sent again. Otherwise, the failure counts against
+//!   `retry`.
 //! - The built-in backends ignore the fields of `Fencing`, and always reserve 16 tokens.
 //! - The backend returned by `LockManager::backend` reports a holder's name but not its token. Its
 //!   `listen` method reports only the releases that are made through that backend.
@@ -128,7 +129,7 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns whether `acquire_all` is atomic.
     ///
-    /// If it isn't, each attempt needs new values.
+    /// If it isn't, each attempt needs a new `Entry::value` for every lock.
     fn acquires_all_at_once(&self) -> bool {
         false
     }

@@ -30,9 +30,9 @@ const HEARTBEAT: Duration = Duration::from_millis(300);
 /// expire.
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 
-/// Extra time that is added when a caller reserves a shared lock until its retry, in case the retry
-/// is late. We have to add this margin because a backend holds the reservation for exactly the
-/// requested time.
+/// The margin added to `Entry::returning`, which tells a backend how soon a rejected caller will
+/// retry. A backend reserves a shared lock for exactly that long, so without a margin, a late retry
+/// would miss its reservation.
 const RETRY_MARGIN: Duration = Duration::from_millis(250);
 
 /// Adapts a [`Backend`] to the [`Store`] trait.
@@ -85,9 +85,9 @@ impl Store for BackendStore {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         boxed(async move {
             match self.ask(locks, false).await {
-                // This backend doesn't allow a retry with the same lock values. Report the error as
-                // unsettled, which makes the lock manager release the locks and continue with a new
-                // token.
+                // This backend doesn't allow a retry with the same `Entry::value`. Flag the error
+                // as `unsettled`, so that the lock manager releases the locks and continues with a
+                // new token.
                 Err(error) if error.is_transient() && !self.reuses_values(locks) => {
                     Err(error.into_unsettled())
                 }
@@ -281,8 +281,8 @@ impl BackendStore {
         })
     }
 
-    /// Converts the backend's release reply into a `Released`. To fill in `settled`, it checks
-    /// whether an unanswered request can still set the lock.
+    /// Converts the backend's release reply into a `Released`. The `settled` field is true if no
+    /// unanswered request can still acquire the lock.
     async fn settle(
         &self,
         lock: &Lock<'_>,
@@ -290,8 +290,8 @@ impl BackendStore {
     ) -> Result<Released, StoreError> {
         let mut held = released? == backend::Released::Freed;
         let record = self.attempts.get(lock);
-        // If the lock was held although no reply granted it, one of the unanswered requests must
-        // have arrived.
+        // If we held the lock without ever receiving a successful reply, one of the unanswered
+        // requests must have reached the server.
         let mut one_arrived = held && !record.granted;
         // Repeat the release on the connection that carried the last unanswered request, so that
         // the release is sure to arrive after that request.
@@ -331,7 +331,7 @@ impl BackendStore {
         .await;
     }
 
-    /// Returns whether a request for `locks` may be retried with the same values.
+    /// Returns whether a retry is allowed to use the same `Entry::value` for each of `locks`.
     fn reuses_values(&self, locks: &[Lock<'_>]) -> bool {
         self.backend.reuses_values() && (locks.len() == 1 || self.backend.acquires_all_at_once())
     }

@@ -9,8 +9,9 @@ use super::{Backend, BackendStore};
 pub async fn check_backend(backend: Arc<dyn Backend>) {
     let store = backend.__store().unwrap_or_else(|| {
         let mut store = BackendStore::new(backend.clone());
-        // A backend has no way to report whether it supports fencing tokens. Support is required
-        // only if `reuses_values` returns `true`, so skip the fencing tests otherwise.
+        // A backend has no way to report whether it supports fencing tokens. Only backends whose
+        // `reuses_values` returns `true` have to support them, so skip the fencing tests for all
+        // other backends.
         store.fences = backend.reuses_values();
         Arc::new(store)
     });

@@ -223,8 +223,9 @@ impl<S: Store> StoreBackend<S> {
     /// Makes one attempt to acquire `locks`.
     async fn ask(&self, locks: &[Lock<'_>]) -> Result<Result<Grant, Refusal>, StoreError> {
         let answer = granted(self.store.acquire(locks).await?)?;
-        // An unsettled refusal may have left a lock in the store. If `reuses_values` is false, the
-        // backend is responsible for cleaning up, so release the locks here.
+        // `unsettled` means that the store might hold one of our locks despite the refusal. A
+        // backend whose `reuses_values` is false has to clean up such locks itself, so release them
+        // here.
         if answer.as_ref().is_err_and(|refusal| refusal.unsettled) && !self.reuses_values() {
             self.store.release(locks, &|_, _| ()).await;
         }

@@ -24,7 +24,7 @@ use crate::request::Mark;
 use crate::store::{MarkChange, StoreError, key_is_busy};
 use crate::types::options::Options;
 
-/// An at-most-once call, from the time its lock is granted until its mark is closed.
+/// An at-most-once call, from the time it acquires its lock until the last write of its mark.
 #[derive(Debug)]
 pub(crate) struct MarkedAttempt {
     pub(super) lease: Lease,
@@ -84,14 +84,14 @@ impl MarkedAttempt {
         Some(attempt)
     }
 
-    /// Returns the lease that holds the mark's key. In a nested call, this is an outer call's
-    /// lease.
+    /// Returns the lease that holds the lock on this attempt's key. If an outer call had already
+    /// locked the key, this is the outer call's lease.
     pub(super) fn root(&self) -> &Lease {
         self.lease.root_of(self.lease.request().keys.given_first())
     }
 
-    /// Locks the state for one event or query. Don't log while holding the guard, because logging
-    /// runs application code.
+    /// Locks the attempt's state. Hold the guard for only one method call, and don't log while
+    /// holding it, because logging runs application code.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
@@ -101,8 +101,9 @@ impl MarkedAttempt {
     ///
     /// An earlier mark is overwritten instead of being returned in two cases:
     ///
-    /// - The mark is checked, and this call has no `recover`.
-    /// - The mark's text equals `replaceable`. The gate passes this argument if `recover` found no
+    /// - `LockManager::recover` found that the earlier attempt had no effect (`is_checked`), and
+    ///   this call has no `recover` of its own.
+    /// - The stored mark equals `replaceable`. The gate passes this argument if `recover` found no
     ///   effect after `settle` had passed, by which time any effect would have been visible.
     pub(super) async fn write_mark(
         &self,
@@ -148,7 +149,7 @@ impl MarkedAttempt {
         Err(key_is_busy())
     }
 
-    /// Replaces the text `old` with this attempt's mark.
+    /// Writes this attempt's mark by compare-and-swap. `old` is the expected value in the store.
     async fn write_first(&self, old: Option<&str>) -> Result<Swap, StoreError> {
         let key = self.slot.key();
         let horizon = Horizon {
@@ -185,8 +186,9 @@ impl MarkedAttempt {
              mark again",
         );
 
-        // The restored mark may be stored for longer than the `keep` that it records. This is safe,
-        // because it only makes callers underestimate the mark's age.
+        // The restored mark might expire later than its own `keep` field says. Callers compute a
+        // mark's age as `keep` minus its remaining time, so they would underestimate the age. This
+        // is safe, because they would only wait longer.
         let write = Write {
             text: earlier.text.clone(),
             keep: earlier.keep.max(self.mark.keep).min(Options::MAX_KEEP),
@@ -248,8 +250,8 @@ impl MarkedAttempt {
     }
 }
 
-/// Returns the initial state for an acquisition whose first request carried the mark. `attempts` is
-/// the number of tries that the acquisition took.
+/// Returns the initial state of an attempt whose mark was sent with its first lock request.
+/// `attempts` is the number of tries that it took to acquire the lock.
 fn state_after(first: &FirstWrite, attempts: u32) -> State {
     let mut state = State::default();
     state.mark_sent();

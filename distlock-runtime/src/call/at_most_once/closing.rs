@@ -33,8 +33,8 @@ use crate::{LostReason, events};
 const MAX_COMMIT_TIME: Duration = Duration::from_secs(600);
 
 impl MarkedAttempt {
-    /// Records that the call has returned a result, and returns the data that the save needs in
-    /// order to close the mark.
+    /// Records that the call has returned a result. The code that saves the result uses the
+    /// returned `ResultMark` to clean up the mark.
     pub(crate) fn returned_result(self: &Arc<Self>) -> ResultMark {
         let result_end = Time::after(self.result_retention());
         let report = self.state().returned_result(Some(result_end));
@@ -114,9 +114,9 @@ impl MarkedAttempt {
         self.log(report);
     }
 
-    /// Logs that the call was dropped while its function was running, even though an enclosing
-    /// finisher should have run it to completion. If there is no finisher, the gate has already
-    /// logged a warning.
+    /// Logs that the call was dropped while its function was running, even though it was inside a
+    /// future such as `finish_on_drop` that should have run it to completion. Without such a
+    /// future, this logs nothing, because the gate has already logged a warning.
     pub(crate) fn report_drop(&self) {
         let is_in_body = self.is_running();
         let is_in_finisher = finishers::around_caller(|finishers| !finishers.is_empty());
@@ -149,7 +149,8 @@ impl MarkedAttempt {
         self.state().blocks_release()
     }
 
-    /// Records that neither the function nor any work that has retained its lease is running.
+    /// Records that the function has stopped, along with any background work that retained its
+    /// lease.
     pub(crate) fn work_ended(&self) {
         let interruption = match self.lease.check() {
             Ok(()) | Err(LostReason::Released) => {
@@ -215,8 +216,8 @@ impl MarkedAttempt {
             return Ok(());
         }
 
-        // Match any version of the earlier mark, because a late request from another process may
-        // have shortened its horizon.
+        // Match any version of the earlier attempt's mark, because a late request from another
+        // process may have rewritten that mark with an earlier horizon.
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
         let mut stored = needless;
 
@@ -245,8 +246,9 @@ impl MarkedAttempt {
         Err(key_is_busy())
     }
 
-    /// Reads the mark to delete, for an attempt that has neither read nor written one. This happens
-    /// when another lock attribute on the function supplies the result before our gate runs.
+    /// Fetches the mark to delete when this attempt hasn't read or written the key's mark yet. This
+    /// happens when another lock attribute on the function supplies the result before our gate
+    /// runs.
     async fn unseen_mark(&self, slot: &MarkSlot) -> Result<Option<String>, StoreError> {
         let Some(text) = slot.read().await? else {
             return Ok(None);
@@ -259,8 +261,8 @@ impl MarkedAttempt {
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.
     pub(crate) fn close_in_background(self: Arc<Self>, guard: impl Send + 'static) {
-        // Retain the outer leases, so that outer calls don't release the key before the mark is
-        // closed. Tuple fields are dropped in order, so `guard` is dropped before these retentions.
+        // Retain the outer leases, so that outer calls don't release the key before the mark's last
+        // write. Tuple fields are dropped in order, so `guard` is dropped before `outer`.
         let outer: Vec<_> = self
             .lease
             .roots()
@@ -272,8 +274,9 @@ impl MarkedAttempt {
         self.spawn_last_write(time, (guard, outer));
     }
 
-    /// Spawns the task that closes the mark. The task holds `locks` and delays a shutdown only
-    /// during its first round of retries, which lasts at most `time`.
+    /// Spawns a task that makes the last write of the mark. For up to `time`, the task retries
+    /// while holding `locks`, and a shutdown waits for it. Any later retries neither hold `locks`
+    /// nor delay a shutdown.
     fn spawn_last_write(self: Arc<Self>, time: Duration, locks: impl Send + 'static) {
         let locks = (locks, self.slot.engine.watchdog.expect_release());
         self.spawn(|attempt| async move {
@@ -286,9 +289,9 @@ impl MarkedAttempt {
             drop(locks);
 
             // If we failed to remove the mark, keep trying without the lock, because a leftover
-            // mark would needlessly put the key in doubt. If we only failed to record that the
-            // attempt has ended, give up. The key is in doubt either way, and a mark that still
-            // says "running" only delays recovery.
+            // mark would needlessly put the key in doubt. A write that only records the end of the
+            // attempt isn't worth more retries: the key is in doubt with or without that write, and
+            // a mark that still says "running" only delays recovery.
             let is_in_doubt = attempt.state().is_in_doubt();
             if closed.as_ref().is_err_and(StoreError::is_transient) && !is_in_doubt {
                 closed = close_for(attempt.mark.keep).await;
@@ -315,7 +318,8 @@ impl Mark for MarkedAttempt {
     }
 
     fn awaits_result(&self) -> Reply<'_, bool> {
-        // The caller already holds a permit, so these reads must not wait for another one.
+        // The caller already holds a permit from admission control, so these reads must not wait
+        // for a second permit.
         boxed(async {
             let (engine, key) = (&self.slot.engine, self.slot.key());
             let timeout = engine.defaults.command_timeout;

@@ -33,7 +33,7 @@ impl MarkedAttempt {
 
     /// Puts the key back in doubt after the call's `recover` has found an effect that
     /// `LockManager::recover` missed. Operators can then see the key again, and a call without
-    /// `recover` can't repeat the work. Does nothing unless `mark` is checked.
+    /// `recover` can't repeat the work. Does nothing if `mark.is_checked` is false.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
         let Some(unchecked) = mark.unchecked() else {
             return;
@@ -44,7 +44,8 @@ impl MarkedAttempt {
              missed; check that the lookup you pass to `LockManager::recover` uses the right ID",
         );
 
-        // If this fails, the mark stays checked, and the next call runs its own `recover` again.
+        // If this write fails, `is_checked` stays set, and the next call runs its own `recover`
+        // again.
         let swap = self.slot.swap(Some(&mark.text), &unchecked, Purpose::Start);
         if let Err(error) = swap.await {
             self.lease.reporter().failed(&error);

@@ -1,8 +1,8 @@
 //! The first write of a mark, which a store may perform as part of acquiring the lock.
 //!
-//! Only the first request of a single-key call carries the mark. Later requests can't, because a
-//! queue may grant the lock to a waiter that has already left, and a retry may happen so late that
-//! the horizon has run out.
+//! The mark is only sent with the first lock request of a single-key call. Later requests can't
+//! include it, for two reasons: a queue might hand the lock to a waiter that has already left, and
+//! a retry might be sent after the mark's horizon has passed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::call::engine::Engine;
 use crate::request::Acquisition;
 use crate::store::MarkChange;
 
-/// The minimum length of the first horizon. This is long enough for a payment to finish well before
-/// its mark needs to be rewritten.
+/// The minimum time from a mark's first write to its horizon. This is long enough for a payment to
+/// finish well before its mark needs to be rewritten.
 const MIN_HORIZON: Duration = Duration::from_secs(60);
 
-/// The minimum length of the first horizon if the mark and its lock are on different shards. It is
-/// long because an outage of the mark's shard could prevent us from extending the horizon, even
-/// though the lock can still be renewed.
+/// Replaces `MIN_HORIZON` if the mark and its lock are on different shards. The time is longer
+/// because an outage of the mark's shard could prevent us from extending the horizon, even though
+/// the lock can still be renewed.
 const MIN_REMOTE_HORIZON: Duration = Duration::from_secs(3_600);
 
 /// A mark that an acquisition may have created.
@@ -92,7 +92,8 @@ impl FirstWrite {
     }
 }
 
-/// Returns the horizon for the first write of `key`'s mark. `lease` is the `ttl` of the key's lock.
+/// Returns the time from the first write of `key`'s mark to its horizon. `lease` is the `ttl` of
+/// the key's lock.
 pub(super) fn first_horizon(
     engine: &Engine,
     key: &str,

@@ -1,4 +1,4 @@
-//! The format of a mark's key and text. Both are documented in `docs/reference/formats.md`.
+//! The format of a mark's key and value. Both are documented in `docs/reference/formats.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -57,7 +57,7 @@ fn truncated(text: &str, max_bytes: usize) -> &str {
 #[derive(Debug)]
 pub(super) struct Write {
     pub(super) text: String,
-    /// How long the store retains the text. Zero deletes the mark.
+    /// How long the store retains the value. Zero deletes the mark.
     pub(super) keep: Duration,
 }
 
@@ -88,7 +88,8 @@ impl Write {
         Write::of(text, keep)
     }
 
-    /// Returns a write that turns the mark `text` into an ended mark that expires after `keep`.
+    /// Returns a write that records that the attempt has ended, and makes its mark expire after
+    /// `keep`. `text` is the mark's current value.
     pub(super) fn expiring(text: &str, keep: Duration) -> Write {
         let Some((head, _)) = text.rsplit_once(TAIL) else {
             return Write {
@@ -208,9 +209,9 @@ impl OwnMark {
 
 /// Returns how long a mark is stored after its attempt has ended.
 ///
-/// This is `keep_doubt` if it is set, and otherwise the `idempotent` duration. A short duration is
-/// extended by one lease plus `settle`, because the mark has to survive until a crashed call's lock
-/// has expired and `settle` has passed.
+/// This is `keep_doubt` if it is set, and otherwise the `idempotent` duration. The mark has to
+/// survive until a crashed call's lock has expired and `settle` has passed, so a margin of
+/// `lease + settle` is added to any duration shorter than ten times that margin.
 fn keep(request: &Request, lease: Duration) -> Duration {
     let settings = &request.settings;
     let keep = settings
@@ -226,8 +227,8 @@ fn keep(request: &Request, lease: Duration) -> Duration {
     }
 }
 
-/// A mark that was read from the store. If a member is unreadable, it defaults to the value that
-/// keeps the key in doubt the longest.
+/// A mark that was read from the store. Unreadable JSON fields fall back to defaults. The defaults
+/// for `horizon`, `keep` and `is_checked` are the values that leave the key in doubt the longest.
 #[derive(Clone, Debug)]
 pub(super) struct StoredMark {
     pub(super) text: String,
@@ -297,8 +298,8 @@ impl StoredMark {
         })
     }
 
-    /// Returns whether this mark still corresponds to `doubt`, meaning that it belongs to the same
-    /// attempt and isn't checked.
+    /// Returns whether this mark belongs to the attempt that `doubt` describes. Always returns
+    /// `false` once `LockManager::recover` has found that the attempt had no effect.
     pub(super) fn is_of(&self, doubt: &Doubt) -> bool {
         self.token == doubt.token && self.since == doubt.since && !self.is_checked
     }
@@ -381,8 +382,9 @@ impl StoredMark {
         ))
     }
 
-    /// Uses the wall clock to estimate the time left until the attempt has been over for `settle`.
-    /// `expires` is the time at which the store deletes the mark.
+    /// Uses the wall clock to estimate how much longer the attempt's effect could take to become
+    /// visible, which is until `settle` after the attempt ends. `expires` is the time at which the
+    /// store deletes the mark.
     pub(super) fn until_settled(&self, expires: Option<SystemTime>) -> Duration {
         let written = expires.and_then(|expires| expires.checked_sub(self.keep));
         let age = wall_time().duration_since(self.ended.or(written).unwrap_or(self.since));

@@ -51,7 +51,7 @@ pub struct Gate {
     is_borrowing: bool,
     /// The mark for which `recover` was last called.
     asked: Option<Box<Question>>,
-    /// Whether `recover` has already been run to stand in for an unreadable result.
+    /// Whether this call has already run `recover` because the saved result is unreadable.
     has_asked_for_unreadable: bool,
 }
 
@@ -166,9 +166,9 @@ impl Gate {
             }
 
             // If `recover` ran before `settle` had passed, it may have missed an effect that wasn't
-            // visible yet. It would have to run again, so stop here if the caller has dropped the
-            // call. An answer from after `settle` is conclusive, so in that case continue even
-            // without a caller in order to clear the mark.
+            // visible yet, and has to run again. Don't start that run if the caller has dropped the
+            // call. If `recover` ran after `settle`, its answer is conclusive, so even a dropped
+            // call continues in order to clear the mark.
             if answered.as_ref().is_some_and(|it| !it.left.is_zero()) {
                 self.set_recovering(false);
                 self.ensure_awaited(attempt)?;
@@ -217,8 +217,8 @@ impl Gate {
             return true;
         };
 
-        // Make sure that the earlier attempt was for the same request as this call. `question` has
-        // already verified this, unless the mark has the `is_checked` flag.
+        // Make sure that the earlier attempt was for the same request as this call. The `question`
+        // function normally verifies this, but skips marks that have `is_checked` set.
         if question.earlier.mark.is_checked {
             question.refusal = settle_for(attempt, &question.earlier).err();
         }
@@ -357,7 +357,7 @@ impl Gate {
         }
     }
 
-    /// Fails if the caller has dropped the call, because no new work may start after that.
+    /// Fails if the caller has dropped the call, because a dropped call must not start new work.
     fn ensure_awaited(&self, attempt: &MarkedAttempt) -> Result<(), LockError> {
         if self.started.as_ref().is_some_and(Started::is_detached) {
             return Err(attempt.lease.lost_error(LostReason::Released));
@@ -381,8 +381,8 @@ fn outside_of_call() -> LockError {
 /// Restarts `max_hold` before the function runs again, because `recover` has used up part of that
 /// time.
 ///
-/// Two limits can't be restarted: an outer call's limit, and a `ttl` that isn't renewed. This
-/// function fails if such a limit leaves less time than the call has already spent under the lock.
+/// An outer call's `max_hold` can't be restarted, and neither can a `ttl` that isn't renewed.
+/// Returns an error if either leaves less time than this call has already spent holding the lock.
 fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     let lease = &attempt.lease;
     if !lease.is_nested() && lease.settings().watchdog {
@@ -453,8 +453,8 @@ async fn decide(
 
 /// Prepares to run `recover` for the earlier attempt that wrote `mark`.
 ///
-/// Fails if the call has no `recover`, or if the mark belongs to a different request. Neither rule
-/// applies if `LockManager::recover` has already looked for the attempt's effect and found nothing
+/// Fails if the call has no `recover`, or if the mark belongs to a different request. Both checks
+/// are skipped if `LockManager::recover` has already found that the attempt had no effect
 /// (`is_checked`).
 async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
     let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
@@ -462,7 +462,7 @@ async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Quest
     attempt.state().found_earlier(earlier.mark.clone());
 
     let left = if earlier.mark.is_checked {
-        // A mark only becomes checked after `settle` has passed, so there is no need to wait. The
+        // `is_checked` is only set after `settle` has passed, so there is no need to wait. The
         // earlier attempt is believed to have had no effect, so even a call with different
         // parameters is allowed to continue. If `recover` finds an effect after all, `accept_found`
         // rejects such a call.
@@ -562,8 +562,8 @@ fn deadline(attempt: &MarkedAttempt) -> Time {
 
 /// Sends a request, and retries it with the call's backoff after transient errors.
 ///
-/// Retries continue until the call's `wait` runs out, and for at least one command timeout. After
-/// that, a call without `wait` makes as many additional retries as its `retry` option allows.
+/// Retries continue until the gate's `deadline` or for one command timeout, whichever is longer. A
+/// call without `wait` then makes as many additional retries as its `retry` option allows.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,

@@ -19,7 +19,7 @@ use crate::types::options::Options;
 
 impl MarkedAttempt {
     /// Implements [`Mark::check_horizon`](crate::request::Mark::check_horizon). The horizon is
-    /// extended once a third of it has passed.
+    /// extended once a third of the time from the mark's latest write to the horizon has passed.
     pub(super) fn keep_horizon_ahead(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         let Some(horizon) = self.state().horizon() else {
             // There is no horizon to limit this renewal. The mark could still be written later, so
@@ -42,8 +42,8 @@ impl MarkedAttempt {
         may_renew.then(|| next_move.min(last_renewal))
     }
 
-    /// Extends the mark's horizon to twice `last.length` from now. If the write fails, retries
-    /// until the previous horizon, `last`, has passed.
+    /// Moves the mark's horizon to `2 * last.length` from now, where `last` is the current horizon.
+    /// A failed write is retried until the current horizon has passed.
     async fn move_horizon(&self, last: Horizon) {
         let length = (2 * last.length).min(Options::MAX_TTL).max(last.length);
         let until = last.from.saturating_add(last.length);
@@ -73,8 +73,8 @@ impl MarkedAttempt {
         // need rewriting.
         tokio::time::sleep(Duration::from_millis(10)).await;
 
-        // These writes use the call's own timeout, because a lost write has to be retried within
-        // one lease.
+        // Use the call's own timeout rather than the lock manager's, because a write that receives
+        // no reply has to be retried within one `ttl`.
         while self.is_running() && !matches!(self.rewrite(&self.slot, lease).await, Ok(false)) {
             tokio::time::sleep(lease / 3).await;
         }

@@ -83,7 +83,8 @@ impl Engine {
     }
 
     /// Returns the `Doubt` for the mark at `mark_key`. Returns `None` if the key has a result, if
-    /// the mark is checked, or if its attempt is still running and holds the lock.
+    /// `LockManager::recover` found that the attempt had no effect, or if the attempt is still
+    /// running and holds the lock.
     async fn doubt_at(
         &self,
         mark_key: &str,
@@ -142,8 +143,8 @@ impl Engine {
         }
     }
 
-    /// Clears the mark of `key` and deletes its result. `lease` is the key's lock, if the store
-    /// granted it.
+    /// Clears the mark of `key` and deletes the key's result. `lease` is `None` if the caller
+    /// couldn't acquire the key's lock.
     ///
     /// Returns `false` if the key has neither a mark nor a result. Also returns `false` if `what`
     /// specifies an attempt that no longer puts the key in doubt.
@@ -185,9 +186,9 @@ impl Engine {
                 return Ok(false);
             }
 
-            // Don't wait for the attempt if its result is saved, because the attempt is then over.
-            // Don't wait for an unreadable mark either, as long as we hold the key's lock, because
-            // waiting wouldn't reveal anything more.
+            // We normally wait for the attempt to stop, with two exceptions. If its result is
+            // saved, the attempt is already over. If the mark is unreadable and we hold the key's
+            // lock, waiting wouldn't reveal anything more.
             let is_over = has_result || mark.is_unreadable() && lease.is_some();
             if !is_over {
                 if slot.is_held_by(&mark).await.map_err(failed)? {
@@ -235,8 +236,8 @@ impl Engine {
     /// Saves `result` for the key that `lease` holds, just as the attempt would have done, and
     /// deletes the mark.
     ///
-    /// Returns `false` if there is neither an attempt to resolve nor an operator's earlier result
-    /// to correct.
+    /// This can also correct a result that an operator saved earlier. Returns `false` if there is
+    /// nothing to resolve or correct.
     pub(crate) async fn resolve(
         self: Arc<Self>,
         lease: &Lease,
@@ -326,8 +327,8 @@ async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Resul
     Err(key_is_busy())
 }
 
-/// Returns how long `forget` has to wait until a mark's attempt is certain to be over. `watched` is
-/// the text that the mark had when it was last read.
+/// Returns how long `forget` has to wait to be certain that a mark's attempt is over. `watched` is
+/// the mark's value from the previous read.
 ///
 /// # Errors
 ///
@@ -384,7 +385,8 @@ pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -
     }
 }
 
-/// Returns the key's mark if the key is in doubt or the mark is checked.
+/// Returns the mark of the attempt that `resolve` should save a result for, if there is one. This
+/// includes an attempt for which `LockManager::recover` found no effect.
 ///
 /// If an operator has already resolved the key, this deletes the operator's result and puts the key
 /// back in doubt. A result that the function saved is never replaced.

@@ -1,12 +1,12 @@
-//! Applies the rules of `recover` to one in-doubt key, outside of a call. The locked function can
-//! never run here.
+//! Implements `LockManager::recover`, which recovers one in-doubt key outside of a call. The locked
+//! function never runs here.
 //!
 //! 1. [`PendingRecovery::begin`] reads the attempt's mark while holding the key's lock, and
 //!    measures how much of `settle` is left.
 //! 2. The application looks for the attempt's effect.
-//! 3. If it finds the effect, [`PendingRecovery::found`] saves the result. Otherwise,
-//!    [`PendingRecovery::found_nothing`] records that the mark is checked, but only if `settle` had
-//!    already passed in step 1.
+//! 3. If the application finds the effect, [`PendingRecovery::found`] saves the result. Otherwise,
+//!    [`PendingRecovery::found_nothing`] records in the mark that there was no effect
+//!    (`is_checked`), but only if `settle` had already passed in step 1.
 //!
 //! The mark isn't cleared, because the application derived the lookup's parameters from the key and
 //! may have searched for the wrong thing. Only a retry of the call has the real parameters.

@@ -124,7 +124,8 @@ impl MarkSlot {
             .await
     }
 
-    /// Deletes the saved result of the key that the mark belongs to, if it is still `seen`.
+    /// Deletes the saved result of the key that the mark belongs to, if the result still equals
+    /// `seen`.
     pub(super) async fn delete_result(&self, seen: &str) -> Result<bool, StoreError> {
         let lock = key_only(self.key(), self.timeout());
         self.engine.delete_result(lock, seen).await
@@ -138,9 +139,9 @@ impl MarkSlot {
             .await
     }
 
-    /// Returns a write that makes the mark `text` expire with the key's result, or `None` if the
-    /// mark can be deleted instead. If `result_end` is set, the result is stored at least until
-    /// then.
+    /// Returns a write that makes the mark expire with the key's result, or `None` if the mark can
+    /// be deleted instead. `text` is the mark's current value. `result_end` is the earliest time at
+    /// which the result can expire, if known.
     ///
     /// If the mark and the result are on different shards, a failover could preserve the deletion
     /// but lose the result. In that case, the mark stays in place and expires just before the
@@ -171,7 +172,7 @@ impl MarkSlot {
             .map(|keep| Write::expiring(text, keep)))
     }
 
-    /// Replaces the mark if its text is `old`.
+    /// Replaces the mark if its current value equals `old`.
     pub(super) async fn swap(
         &self,
         old: Option<&str>,
@@ -199,12 +200,12 @@ impl MarkSlot {
 
     /// Replaces an attempt's own mark with the write that `next` returns.
     ///
-    /// Returns the new text. Returns `None` without changing anything if the mark now belongs to
+    /// Returns the new value. Returns `None` without changing anything if the mark now belongs to
     /// another attempt, or if `next` returns `None`.
     ///
-    /// `stored` is the text that the mark is believed to have. `None` means that the key is
-    /// believed to have no mark, usually because the store hasn't confirmed any write by this
-    /// attempt. A wrong guess is harmless, because the failed swap returns the actual text.
+    /// `stored` is the mark's expected value. `None` means that no mark is expected, usually
+    /// because the store hasn't confirmed any write by this attempt. A wrong guess is harmless,
+    /// because the failed swap returns the actual value.
     ///
     /// If the mark is missing, the store may have lost it, so this method writes it again unless
     /// the key has a result.
@@ -322,7 +323,8 @@ impl MarkSlot {
 
     /// Returns the `Purpose` that admission control uses for this slot's reads.
     fn read_purpose(&self) -> Purpose {
-        // Only at-most-once calls and operators access marks.
+        // If the read isn't for an at-most-once call, it must be for an operator, because nothing
+        // else accesses marks.
         if self.call.settings.at_most_once {
             Purpose::Progress
         } else {

@@ -72,11 +72,11 @@ use crate::base::clock::Time;
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     phase: Phase,
-    /// The most recent text of this attempt's mark that the store has confirmed.
+    /// The most recent value of this attempt's mark that the store has confirmed.
     own_text: Option<String>,
     /// The mark of an earlier attempt, if this call has found one.
     earlier: Option<StoredMark>,
-    /// Whether a request to create this attempt's mark received no reply, and could therefore still
+    /// Set if a request to create this attempt's mark received no reply. Such a request could still
     /// reach the store.
     has_unanswered_write: bool,
 }
@@ -215,8 +215,8 @@ impl State {
         self.has_unanswered_write = true;
     }
 
-    /// Records an earlier attempt's mark. A key has only one mark, so this attempt's own mark can't
-    /// have been written.
+    /// Records that the store contains an earlier attempt's mark. A key has only one mark, so this
+    /// also means that this attempt's own mark isn't stored.
     pub(super) fn found_earlier(&mut self, earlier: StoredMark) {
         if let Phase::Unmarked | Phase::Marking = self.phase {
             self.phase = Phase::Unmarked;
@@ -415,9 +415,9 @@ impl State {
         }
     }
 
-    /// Returns whether the lock must stay held until the mark has been cleared or records the end
-    /// of the attempt. If the lock were released earlier, the next caller would find a running
-    /// mark.
+    /// Returns whether releasing the lock has to wait for the last write, which clears the mark or
+    /// records that the attempt has ended. If the lock were released first, the next caller would
+    /// find a mark that still says "running".
     pub(super) fn blocks_release(&self) -> bool {
         self.horizon().is_some()
             || matches!(
@@ -436,7 +436,8 @@ impl State {
         matches!(self.phase, Phase::Ended { .. })
     }
 
-    /// Returns the mark's text, if the request that saves the result may also delete the mark.
+    /// Returns the mark's last known value, if it is safe to delete the mark in the same request
+    /// that saves the result.
     pub(super) fn deletable_text(&self) -> Option<String> {
         // An unanswered write could still arrive and recreate a deleted mark. In that case, the
         // mark has to be replaced with a tombstone instead.

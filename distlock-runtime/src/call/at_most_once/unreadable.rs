@@ -65,8 +65,8 @@ impl UnreadableResult {
         let keep = settings.idempotent.unwrap_or_default();
         let saved = expires.unwrap_or_else(wall_time).checked_sub(keep);
         // The record doesn't say when its call started, so estimate the start as `keep / 2` before
-        // the save. This excludes work from any earlier use of the key, which must have finished at
-        // least `keep` before the save.
+        // the save. Any earlier call with this key must have finished at least `keep` before the
+        // save, so a `recover` that searches from `since` won't find that earlier call's work.
         let since = saved.and_then(|saved| saved.checked_sub(keep / 2));
 
         lease.set_doubt(Doubt {

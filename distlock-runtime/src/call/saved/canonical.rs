@@ -137,8 +137,9 @@ impl Encoder {
     }
 }
 
-/// Returns the length of a quoted decimal up to its trailing zeros. For `"12.50"`, this is the
-/// length of `"12.5`. Returns `None` if `json` isn't a quoted decimal fraction.
+/// Returns the length of a quoted decimal without its trailing zeros and closing quote. For
+/// `"12.50"`, this is the length of `"12.5`. Returns `None` if `json` isn't a quoted decimal
+/// fraction.
 fn without_trailing_zeros(json: &[u8]) -> Option<usize> {
     let text = str::from_utf8(json).ok()?.strip_suffix('"')?;
     let (_, fraction) = text.split_once('.')?;

@@ -29,8 +29,9 @@ use crate::{LockError, events};
 /// The format version that this release writes, which is also the newest that it can read.
 const FORMAT: u32 = 2;
 
-/// The size above which a record stores a hash instead of a call's full list of keys. This only
-/// applies if duplicates make the list longer than [`Keys::MAX`].
+/// The total key size, in bytes, above which a record stores a hash instead of a call's full list
+/// of keys. Only lists with more than [`Keys::MAX`] entries are hashed. A list can be that long
+/// because duplicate keys don't count toward the limit.
 const MAX_REPEATED_BYTES: usize = 16 * 1_024;
 
 /// Builds the record to save for `value`.
@@ -206,8 +207,8 @@ pub(super) fn read<T: Serialize + DeserializeOwned>(
     Ok(value)
 }
 
-/// Returns the reason why the record can't be replayed, if it belongs to `request` and its result
-/// is unreadable.
+/// Returns the reason why the result in `saved` can't be read. Returns `None` if the result is
+/// readable, or if the record isn't known to belong to `request`.
 pub(crate) fn why_unreadable(saved: &str, request: &Request) -> Option<String> {
     let record = SavedCall::parse(saved).ok()?;
     if saved == TOMBSTONE || record.difference(request) != Ok(None) {
@@ -346,8 +347,9 @@ impl SavedCall<'_> {
         }))
     }
 
-    /// Logs a warning if a different function with the same `name` saved this record. If the name
-    /// is that function's path, the function was simply moved, so there is no warning.
+    /// Logs a warning if a different function with the same `name` saved this record. There is no
+    /// warning if `name` equals the function path in the record, because a function that has moved
+    /// can use its old path as its name.
     fn warn_of_other_function(&self, request: &Request) {
         let identity = &request.identity;
         if let (Some(name), Some(ours)) = (identity.name.as_deref(), identity.function)

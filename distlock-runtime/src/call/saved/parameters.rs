@@ -112,8 +112,8 @@ impl Argument {
 }
 
 impl Identity {
-    /// Sets the default fingerprint. Unless `is_tuple` is set, a single parameter is hashed on its
-    /// own rather than as a tuple.
+    /// Sets the default fingerprint, which is computed from `arguments`. Multiple parameters are
+    /// hashed as a tuple. A single parameter is wrapped in a tuple only if `is_tuple` is set.
     pub(crate) fn with_parameters(
         self,
         arguments: &mut [Argument],
@@ -292,8 +292,9 @@ impl Parameters {
         Ok(unmatched)
     }
 
-    /// Finds a parameter that is part of the key, and seems to have both a new name and a new
-    /// value: its value matches none of the record's `unmatched` hashes.
+    /// Finds a parameter that is part of the key and seems to have been both renamed and given a
+    /// different value. Such a parameter's name isn't in the record, and its value matches none of
+    /// the record's `unmatched` hashes.
     ///
     /// Comparing the `fingerprint` field wouldn't detect this change, because it omits the
     /// parameters that are part of the key.
