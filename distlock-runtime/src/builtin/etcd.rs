@@ -53,12 +53,12 @@ pub(super) const SYNTAX: Syntax = Syntax {
     own_setting: |_| Role::Unknown,
 };
 
-/// The side of the store that runs on the callers' tasks.
+/// The etcd implementation of `Service`. Its methods run on the callers' tasks.
 struct Etcd {
     client: Arc<Client>,
     layout: Layout,
-    /// The queue of plain renewals. It has its own sender task, so that no other request delays
-    /// them.
+    /// The queue of renewals that don't save a result. It has its own sender task, so that other
+    /// requests can't delay these renewals.
     renewals: mpsc::UnboundedSender<Queued<TxnPart>>,
     /// The queue of all other batched requests.
     others: mpsc::UnboundedSender<Queued<TxnPart>>,
@@ -66,7 +66,7 @@ struct Etcd {
     sweeping: Sweeping,
     /// Whether the etcd user is known to have permission to save a result for any key.
     may_save: AtomicBool,
-    /// The thread that drives the connection, the sender tasks and the lease grants.
+    /// The thread that drives the connection, the sender tasks and the requests for new leases.
     _thread: IoThread,
 }
 

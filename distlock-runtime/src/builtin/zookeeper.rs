@@ -45,7 +45,8 @@ pub(super) const SYNTAX: Syntax = Syntax {
     own_setting: |name| Role::of(name, PARAMETERS, &[]),
 };
 
-/// The default session timeout in seconds, which is the most that a server grants by default.
+/// The default session timeout in seconds. This is the maximum that a server with default settings
+/// allows.
 const SESSION_TIMEOUT: u64 = 40;
 
 /// Creates the store. Nothing is sent before the store is used.
@@ -101,7 +102,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         }
     };
 
-    // An unreadable value becomes 0, and is refused below.
+    // A value that can't be parsed becomes 0, which the range check below rejects.
     let seconds = parsed
         .parameters
         .get("session_timeout")

@@ -1,8 +1,8 @@
 //! Acquires either all of a call's keys or none of them.
 //!
-//! The attempts for all keys run concurrently. If any key isn't granted, the keys that were granted
-//! are released again. A saved result takes precedence over refusals and errors. If there is no
-//! saved result, the caller receives the refusal or error of the first key that has one.
+//! The attempts for all keys run concurrently. If any key can't be acquired, the keys that were
+//! acquired are released again. A saved result takes precedence over refusals and errors. If there
+//! is no saved result, the caller receives the first refusal or error, in the order of the keys.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
 const REQUEST_TIME: Duration = Duration::from_millis(500);
 
 impl<S: Service> CoordinatedStore<S> {
-    /// Implements `Store::acquire`. A refusal or error also reports whether a node may have been
-    /// left behind, in which case the caller must release it.
+    /// Implements `Store::acquire`. A refusal or error also reports whether a node might remain on
+    /// the server. If so, the caller must send a release to remove that node.
     pub(super) async fn acquire_all(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         let mut acquired = self.acquire_or_undo(locks).await;
 
@@ -55,7 +55,7 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Attempts all keys, and releases the granted ones unless the whole call is granted.
+    /// Tries to acquire every key. If only some of the keys are acquired, releases them again.
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
         self.observations.align_cooldowns(locks);
         let decisions = join_all(
@@ -85,9 +85,9 @@ impl<S: Service> CoordinatedStore<S> {
         let answer = match others.into_iter().next() {
             Some(answer) => answer,
             None => match self.granted(locks.first(), contended).await {
-                // The fencing token couldn't be issued, so release the granted keys below. If a
-                // node remained, `acquire_all` would report this permanent error as transient, and
-                // the node would block other callers while the call retries.
+                // Issuing the fencing token failed permanently, so release the acquired keys below.
+                // `acquire_all` treats any error that leaves a node behind as transient, so without
+                // the release, the call would retry while its node blocked other callers.
                 Err(error) if !error.is_transient() => Err(error),
                 answer => return answer,
             },
@@ -117,8 +117,9 @@ impl<S: Service> CoordinatedStore<S> {
         }
     }
 
-    /// Builds the grant, with a fencing token if the lock requests one. All keys share one
-    /// increasing sequence of fencing tokens, so a call with several keys needs only one token.
+    /// Builds the reply to a successful acquisition, with a fencing token if the lock requests one.
+    /// All keys share one increasing sequence of fencing tokens, so a call with several keys needs
+    /// only one token.
     pub(super) async fn granted(
         &self,
         lock: Option<&Lock<'_>>,

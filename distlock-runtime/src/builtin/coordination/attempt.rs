@@ -48,8 +48,9 @@ pub(super) const MAX_ROUNDS: usize = 12;
 pub(super) enum OnRefusal {
     /// No node.
     Leave,
-    /// A [reservation](Entry::reserves), but only if the lock is held in a shared mode that differs
-    /// from the caller's. A reservation is never renewed, and remains even if its call is dropped.
+    /// A [reservation](Entry::reserves), which stops overlapping holders from starving a caller
+    /// that retries. It is created only if the holders use a shared mode that differs from the
+    /// caller's mode. A reservation is never renewed, and remains even if its call is dropped.
     Reserve(Entry),
     /// A waiter's node, which later attempts keep alive.
     Wait(Entry),
@@ -97,10 +98,11 @@ impl<S: Service> CoordinatedStore<S> {
         decision
     }
 
-    /// Fetches the key's state, and calls `step` until it reaches a decision.
+    /// Fetches the key's state, and repeats `step` until the attempt has an outcome.
     ///
-    /// If `is_new` is set, this first tries the fast path, `Service::create_first`. A caller is new
-    /// if it isn't a waiter, has no node, and has no unanswered request that may have created one.
+    /// `is_new` means that the caller isn't a waiter, has no node, and has no unanswered request
+    /// that might have created a node. Such a caller first tries the fast path,
+    /// `Service::create_first`.
     async fn decide(
         &self,
         lock: &Lock<'_>,
@@ -176,8 +178,9 @@ impl<S: Service> CoordinatedStore<S> {
             .collect();
 
         let Some(refusal) = rules::refusal(&entries, lock.mode) else {
-            // A delayed request may have created a second node with this token. In that case, `own`
-            // may be the older node, whose ttl started earlier, so rewrite it to restart the ttl.
+            // A node that we just created normally needs no second write. However, a delayed
+            // request can leave two nodes with our token. `own` might then be the older node, whose
+            // ttl started earlier, so have `take` rewrite it to restart the ttl.
             let is_fresh = is_fresh && view.nodes.iter().filter(is_ours).count() == 1;
             return self.take(lock, own, &view, is_fresh).await;
         };
@@ -222,8 +225,8 @@ impl<S: Service> CoordinatedStore<S> {
     /// Finds a reservation that the caller can adopt as its own node, which moves the caller ahead
     /// of any waiters behind that reservation.
     ///
-    /// The reservation must be admitted, and must have been made by another caller of this store
-    /// for the same kind of mode.
+    /// The reservation must have been made by another caller of this store for the same kind of
+    /// mode, and must be close enough to the front of the queue to acquire the lock.
     fn usable_reservation<'a>(
         &self,
         lock: &Lock<'_>,
@@ -320,7 +323,7 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(Step::End(end))
     }
 
-    /// Appends a node with `entry`. The next round decides from the new view.
+    /// Appends a node containing `entry`, and starts another round with the updated queue.
     async fn append(&self, lock: &Lock<'_>, entry: &Entry, seen: &View) -> Result<Step> {
         let (is_created, view) = self
             .create(lock, self.service.append(lock, entry, seen))

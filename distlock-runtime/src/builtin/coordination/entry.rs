@@ -13,7 +13,8 @@ use crate::store::{Lock, LockMode};
 /// The data that a caller writes into its node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// The caller's token, without the suffix [`REVOKED`]. Empty in the node of another client.
+    /// The caller's token, without the [`REVOKED`] suffix. Empty if distlock didn't create the
+    /// node.
     pub(crate) token: String,
     pub(crate) owner: String,
     pub(crate) mode: LockMode,
@@ -27,8 +28,8 @@ pub(crate) struct Entry {
     pub(crate) is_revoked: bool,
 }
 
-/// The suffix added to a revoked holder's stored token. Because the token has changed, no version
-/// of distlock renews the node, but every version still treats it as a holder.
+/// The suffix added to a revoked holder's stored token. The token then no longer matches the
+/// holder's, so no version of distlock renews the node. All versions still treat the lock as held.
 const REVOKED: &str = ".revoked";
 
 /// Whether a node belongs to a holder, to a waiter or to another client.
@@ -138,7 +139,8 @@ impl Entry {
         self.token.clone() + if self.is_revoked { REVOKED } else { "" }
     }
 
-    /// Parses a node's data. Returns `None` for the data of another client, or of a later format.
+    /// Parses a node's data. Returns `None` if distlock didn't write the data, or if the data is in
+    /// a newer format.
     pub(crate) fn decode(data: &[u8]) -> Option<Entry> {
         let json: Value = serde_json::from_slice(data).ok()?;
         let text = |name| json.get(name)?.as_str();

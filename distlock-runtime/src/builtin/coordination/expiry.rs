@@ -42,8 +42,8 @@ pub(super) struct Observations {
 
 /// The observations of one key.
 struct Observed {
-    /// The observations, indexed by a node's name, creation and version. A renewal changes the
-    /// version, so it starts a new observation.
+    /// The observations, indexed by each node's `name`, `created` and `version` fields. A renewal
+    /// changes the version, so it starts a new observation.
     nodes: HashMap<(String, i64, String), Observation>,
     /// When the key may be forgotten.
     until: Time,

@@ -49,7 +49,7 @@ pub(crate) struct Base {
     pub(crate) last: Option<i64>,
 }
 
-/// A base as it was read, with the version for its compare-and-swap.
+/// A `Base` that was read from the server, and the version needed to update it by compare-and-swap.
 pub(crate) struct StoredBase {
     pub(crate) base: Base,
     pub(crate) version: String,

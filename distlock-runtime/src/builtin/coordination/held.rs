@@ -49,9 +49,9 @@ impl<S: Service> CoordinatedStore<S> {
             return Err(StoreError::revoked());
         }
 
-        // A renewal that carries a result succeeds if that result gets saved, even if the node is
-        // gone. An earlier request whose reply was lost may have saved the result already.
-        // Otherwise, `save_late` may still be able to save it.
+        // A renewal that carries a result succeeds as long as the result is saved. If the node is
+        // gone, that can still happen in two ways: an earlier request saved the result but its
+        // reply was lost, or `save_late` saves the result now.
         let is_extended = renewed.is_some()
             || self.is_saved(lock).await?
             || is_late && boxed(self.save_late(lock)).await?;
@@ -62,10 +62,10 @@ impl<S: Service> CoordinatedStore<S> {
         })
     }
 
-    /// Writes the granted node again, which restarts its ttl. Returns `None` if that node is gone,
-    /// even if another node has the same token.
+    /// Rewrites the node with which the caller acquired the lock, to restart its ttl. Returns
+    /// `None` if that node is gone, even if another node has the same token.
     ///
-    /// A revoked node stays revoked. `on_revoked` says whether it is written.
+    /// `on_revoked` determines whether a revoked node is rewritten. Either way, it stays revoked.
     pub(super) async fn rewrite(
         &self,
         lock: &Lock<'_>,
@@ -157,8 +157,8 @@ impl<S: Service> CoordinatedStore<S> {
     /// Removes a caller's nodes when some of its requests to create a node have had no reply.
     /// `since` is when the first of those requests was sent.
     ///
-    /// Returns whether the caller held the lock, and whether the release is settled, meaning that
-    /// no delayed request can still create a node.
+    /// Returns `(held, settled)`. `held` means that the caller held the lock, and `settled` means
+    /// that no delayed request can still create a node.
     async fn remove_unanswered(
         &self,
         lock: &Lock<'_>,
@@ -197,8 +197,9 @@ impl<S: Service> CoordinatedStore<S> {
         for _ in 0..MAX_ROUNDS {
             let mut is_complete = true;
             for node in self.nodes_of(lock).await? {
-                // Without a queue, finding the node proves that the caller's request created it.
-                // With a queue, the node could instead be a reservation that the caller adopted.
+                // On a service without queues, this node proves that the server applied the
+                // caller's create request, so record that. On other services, the node proves
+                // nothing, because it could be a reservation adopted from another caller.
                 if !S::HAS_QUEUE {
                     self.registry
                         .change(lock, |caller| caller.found_created(&node));
@@ -217,7 +218,8 @@ impl<S: Service> CoordinatedStore<S> {
         Err(lost_races())
     }
 
-    /// Removes one of the caller's nodes. Saves the result only if this is the granted node.
+    /// Removes one of the caller's nodes. Saves the result only if the caller holds the lock
+    /// through this node.
     async fn remove_own(&self, lock: &Lock<'_>, node: &Node, caller: &CallerState) -> Result<bool> {
         let save = if lock.save.is_some() && self.holds_by(node, caller) {
             lock.save
@@ -227,7 +229,8 @@ impl<S: Service> CoordinatedStore<S> {
         self.service.remove(&Lock { save, ..*lock }, node).await
     }
 
-    /// Returns `true` if `node` is the granted node, and its session hasn't ended.
+    /// Returns `true` if the caller acquired the lock with `node`, and the node's session hasn't
+    /// ended.
     fn holds_by(&self, node: &Node, caller: &CallerState) -> bool {
         caller
             .granted()

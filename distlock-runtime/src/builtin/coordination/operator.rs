@@ -15,8 +15,8 @@ use crate::store::{Holder, Lock, LockStatus, Pages, SavedResult, Waiter, paged};
 /// The maximum number of locks in one page.
 const MAX_PAGE_LEN: usize = 1_000;
 
-/// The maximum number of concurrent reads or revocations. This limits how many of them a renewal
-/// from this process can be queued behind.
+/// The maximum number of concurrent reads or revocations. The limit keeps this process's renewals
+/// from waiting behind a long queue of operator requests.
 const MAX_CONCURRENT: usize = 64;
 
 impl<S: Service> CoordinatedStore<S> {
@@ -88,10 +88,10 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(holders.into_iter().flatten().collect())
     }
 
-    /// Marks a holder's node as revoked. Returns `None` if the node is gone. The node of another
-    /// client is returned unchanged.
+    /// Marks a holder's node as revoked, and returns the holder, or `None` if the node is gone. If
+    /// distlock didn't create the node, returns its holder without revoking it.
     ///
-    /// The write restarts the node's ttl, which only delays the next holder.
+    /// The write restarts the node's ttl. This is safe, because it only delays the next holder.
     async fn revoke_node(&self, lock: &Lock<'_>, mut node: Node) -> Result<Option<Holder>> {
         for _ in 0..MAX_ROUNDS {
             if node.entry.is_revoked || node.entry.token.is_empty() {

@@ -101,8 +101,8 @@ impl CallerState {
         self.written = Time::now();
     }
 
-    /// Records the caller's node as found by a read. The grant is cleared unless this is the node
-    /// that was already known.
+    /// Records the caller's node as found by a read. Clears `is_granted` if the previously known
+    /// node is gone or was replaced.
     pub(super) fn found(&mut self, node: Option<&Node>) {
         self.is_granted &= self
             .node
@@ -134,8 +134,8 @@ impl CallerState {
         }
     }
 
-    /// Records that the nodes of this expired caller were removed. If the caller stays in the
-    /// registry because an attempt is still running, the caller expires again after one ttl.
+    /// Records that this expired caller's nodes were removed, and postpones its next cleanup by one
+    /// ttl. The delay matters when a running attempt keeps the caller in the registry.
     pub(super) fn cleaned(&mut self, now: Time) {
         self.keep_until = now.saturating_add(self.ttl);
     }
@@ -153,8 +153,8 @@ impl Registry {
 
     /// Begins an attempt. Returns its guard and a copy of the caller's state.
     ///
-    /// The background task won't remove the caller's node for one ttl, which is longer than any
-    /// lease that starts now.
+    /// The background task won't remove the caller's node for one ttl. Any lease that starts now
+    /// will have expired by then.
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
         let mut registry = self.0.lock();
         let caller = registry.callers.entry(id(lock)).or_default();
@@ -234,7 +234,8 @@ impl Registry {
         }
     }
 
-    /// Returns the key and token of each matching caller, as a lock with this `timeout`.
+    /// Returns an `OwnedLock` for each caller that matches `is_wanted`. Each lock contains the
+    /// caller's key and token, and the given `timeout`.
     pub(super) fn select(
         &self,
         timeout: Duration,

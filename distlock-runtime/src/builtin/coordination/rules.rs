@@ -67,8 +67,9 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
         ));
     }
 
-    // A caller in the same mode as the holders only has to wait for the first permit to expire. A
-    // caller in another mode has to wait for all holders to leave.
+    // Report the holder that determines how long the caller must wait. A caller in the same mode as
+    // the holders waits only for the first permit to expire. A caller in another mode waits for the
+    // last holder to leave.
     let by_end = |holder: &&(&Entry, Duration)| holder.1;
     let is_alike = holders.iter().all(|(entry, _)| entry.mode.is_like(mode));
     let (holder, remaining) = if is_alike {
@@ -80,8 +81,9 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
     Some(refusal.revoked_if(holder.is_revoked))
 }
 
-/// Returns `true` if the entry is a reservation that a caller in `mode` may evict. A reservation
-/// blocks only callers whose mode is shared and differs from the reservation's own.
+/// Returns `true` if the entry is a reservation that a caller in `mode` is allowed to evict. An
+/// exclusive caller can evict any reservation. A caller in a shared mode can evict only
+/// reservations for the same kind of mode.
 pub(super) fn may_pass(entry: &Entry, mode: LockMode) -> bool {
     entry.reserves() && (!mode.is_shared() || entry.mode.is_like(mode))
 }

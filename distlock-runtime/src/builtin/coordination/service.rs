@@ -40,7 +40,8 @@ pub(crate) trait Service: Send + Sync + 'static {
 
     fn connect(&self) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends the service's session, if it has one and `is_idle` says that the store has no node.
+    /// Closes the session, on services that use sessions. Does nothing if `is_idle` returns
+    /// `false`, which means that the store may still have nodes.
     fn disconnect(&self, _is_idle: impl Fn() -> bool + Send) -> impl Future<Output = ()> + Send {
         async {}
     }
@@ -68,10 +69,11 @@ pub(crate) trait Service: Send + Sync + 'static {
         entry: &Entry,
     ) -> impl Future<Output = Result<First>> + Send;
 
-    /// Creates a node at the end of the queue, and then reads the key. `seen` is the caller's last
-    /// view.
+    /// Creates a node at the end of the queue, and then reads the key. `seen` is the state of the
+    /// key when the caller last read it.
     ///
-    /// Returns whether the node was created, and the new view. The creation may lose a race.
+    /// Returns whether the node was created, and the key's new state. The node might not be created
+    /// if another caller writes first.
     fn append(
         &self,
         lock: &Lock<'_>,
@@ -115,7 +117,8 @@ pub(crate) trait Service: Send + Sync + 'static {
         timeout: Duration,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Deletes the key's result if [`Lock::may_forget`] allows it. Returns whether it did.
+    /// Deletes the key's result if [`Lock::may_forget`] allows it. Returns `true` if a result was
+    /// deleted.
     fn forget(&self, lock: &Lock<'_>) -> impl Future<Output = Result<bool>> + Send;
 
     /// Replaces or deletes the key's result in one write, provided that the stored result matches
@@ -129,8 +132,8 @@ pub(crate) trait Service: Send + Sync + 'static {
     /// Returns when the key's result expires, or `None` if the key has no result.
     fn saved(&self, lock: &Lock<'_>) -> impl Future<Output = Result<Option<SavedResult>>> + Send;
 
-    /// Lists one page of the keys that may have nodes, each key once. The first cursor is empty.
-    /// The page may include keys without `prefix`.
+    /// Lists one page of the keys that might have nodes, without duplicates. Pass an empty `cursor`
+    /// for the first page. The page can include keys that don't start with `prefix`.
     fn keys(
         &self,
         prefix: &str,
@@ -203,7 +206,8 @@ pub(crate) fn bare_lock<'a>(key: &'a str, token: &'a str, timeout: Duration) -> 
 pub(crate) enum First {
     /// The key was free. The caller holds the lock through this node.
     Created(Node),
-    /// The key may be taken or have a result, so the caller has to decide from this view.
+    /// The key might be locked or have a saved result. The caller must inspect this view to find
+    /// out.
     Found(View),
 }
 
@@ -261,7 +265,7 @@ pub(crate) struct Node {
     pub(crate) session: i64,
     /// A lower bound on the time since the last write. Only Kubernetes reports one.
     pub(crate) age: Duration,
-    /// Whether distlock has created the key's container, and may delete it.
+    /// Whether distlock created the key's parent znode or Lease, and is allowed to delete it.
     pub(crate) owns_container: bool,
     /// Whether the node was the only one in its container.
     pub(crate) is_alone: bool,
@@ -282,8 +286,8 @@ impl Node {
         }
     }
 
-    /// Returns `true` if writing `entry` to this node only extends a held lock. That requires that
-    /// `lock` has no result to save, and that neither the old nor the new entry is a waiter's.
+    /// Returns `true` if writing `entry` to this node does nothing but extend a held lock: `lock`
+    /// has no result to save, and neither the old nor the new entry belongs to a waiter.
     pub(crate) fn is_renewed_by(&self, lock: &Lock<'_>, entry: &Entry) -> bool {
         lock.save.is_none() && !self.entry.waits() && !entry.waits()
     }

@@ -35,7 +35,7 @@ const PROBE: Duration = Duration::from_secs(1);
 
 /// A store on a coordination service. The parent module describes its algorithm.
 pub(crate) struct CoordinatedStore<S> {
-    /// The service and its servers, for messages.
+    /// The names of the service and its servers, as shown to users.
     name: String,
     pub(super) service: S,
     /// The lock manager's command timeout, for the requests of the background task.
@@ -174,8 +174,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
         boxed(self.service.connect())
     }
 
-    /// Removes this store's reservations, and ends its session. A reservation outlives its call,
-    /// but must not outlive its process.
+    /// Removes this store's reservations, and closes the session. Reservations stay in the queue
+    /// after their calls return, so they must be removed before the process exits.
     fn disconnect(&self) -> Boxed<'_, ()> {
         let reserves = |caller: &CallerState| {
             caller

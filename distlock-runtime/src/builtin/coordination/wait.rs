@@ -96,8 +96,9 @@ impl<S: Service> CoordinatedStore<S> {
 
         let (mut acquired, recheck) = self.attempt(lock, &on_refusal).await?;
         if let Acquired::Granted(grant) = acquired {
-            // Without a queue, we can't tell whether other callers are waiting, so assume that they
-            // are.
+            // On a service without queues, we can't tell whether other callers are waiting. Report
+            // the lock as contended, so that this process releases it soon instead of continuing to
+            // pass it between local callers.
             acquired = self
                 .granted(Some(lock), grant.contended || !S::HAS_QUEUE)
                 .await?;

@@ -46,8 +46,9 @@ pub(super) struct Scope {
 /// The class of a request, which decides its queue and its priority.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// A plain renewal. Renewals have their own queue, so they never wait for other requests. They
-    /// may also overtake each other, which is safe because each checks its node's revision.
+    /// A renewal that doesn't save a result. These renewals have their own queue, so they never
+    /// wait for other requests. They can also overtake each other, which is safe because each
+    /// checks its node's revision.
     Renewal,
     /// A request that creates a node.
     Creation,
@@ -105,7 +106,8 @@ fn hash(text: &str) -> u64 {
     hasher.finish()
 }
 
-/// The scopes that no additional request in the next batch may use.
+/// The keys and nodes that earlier requests have claimed. A request that conflicts with any of them
+/// can't join the next batch.
 #[derive(Default)]
 struct BusyScopes {
     /// The keys of all `scopes`.

@@ -41,7 +41,7 @@ const MAX_RETRIES: usize = 3;
 /// A connection to one member of the cluster.
 pub(super) struct MemberConnection {
     http: Http2,
-    /// The member, for messages.
+    /// The member's name, as shown in error messages.
     name: String,
     /// The auth token from the last login.
     token: Mutex<Option<String>>,
@@ -68,8 +68,8 @@ impl Client {
         self.call(TXN, txn, time).await
     }
 
-    /// Sends a unary request. Retries after a new login if the auth token has expired, and on a new
-    /// connection if the server hasn't processed the request.
+    /// Sends a unary request. If the auth token has expired, logs in again and retries. If the
+    /// connection fails before the server has processed the request, retries on a new connection.
     pub(super) async fn call<A: Message + Default>(
         &self,
         path: &str,

@@ -161,7 +161,7 @@ impl Client {
         Ok((found.granted > 0).then_some(found))
     }
 
-    /// Returns whether a lease has no keys besides its listing and its state key.
+    /// Returns `true` if a lease has no keys other than the bookkeeping keys under `%leases/`.
     fn is_empty(&self, found: &TimeToLive) -> bool {
         let folder = self.layout.leases_folder();
         found
@@ -192,7 +192,8 @@ impl Client {
     }
 }
 
-/// Logs a failure to revoke a lease, and returns whether the remaining revocations would fail too.
+/// Logs a failure to revoke a lease. Returns `true` for a transient error, which suggests an outage
+/// that would make the remaining revocations fail too.
 fn is_outage(error: &StoreError) -> bool {
     debug!(target: "distlock", %error, "failed to revoke an empty etcd lease");
     error.is_transient()

@@ -19,8 +19,8 @@ impl Layout {
         Range::between(format!("{name}/"), format!("{name}0"))
     }
 
-    /// Returns the prefix and the escaped key. Without escaping, the nodes of `a/b` would be in the
-    /// range of `a`.
+    /// Escapes `key` and prepends the prefix. Without escaping, a range read of the nodes of `a`
+    /// would also return the nodes of `a/b`.
     fn name(&self, key: &str) -> String {
         [&self.prefix, &*key.replace('%', "%25").replace('/', "%2F")].concat()
     }
@@ -55,7 +55,7 @@ impl Layout {
         (!key.is_empty() && node.starts_with(&self.nodes(&key).key)).then_some(key)
     }
 
-    /// Returns the first name after all nodes of `node`'s key.
+    /// Returns the first etcd key that sorts after `node` and all other nodes of the same lock.
     pub(super) fn after(&self, node: &str) -> String {
         self.key_of(node)
             .map_or_else(|| format!("{node}\0"), |key| self.nodes(&key).end)

@@ -61,16 +61,16 @@ const SLOW_GRANT: Duration = Duration::from_secs(2);
 /// [`seconds`].
 const MAX_EXACT_SHARING: Duration = Duration::from_secs(10);
 
-/// The length of the longest lease that is left to expire, rather than revoked, once its keys are
-/// gone.
+/// Leases of up to this many seconds aren't revoked when their keys are gone. They are left to
+/// expire.
 const MAX_UNREVOKED_SECS: i64 = 300;
 
-/// The value of the key that schedules a lease for revocation (its *listing*). The value must not
-/// be empty, because some earlier versions of distlock would then revoke the lease without first
-/// closing it to new keys.
+/// The value stored in a *listing*, the key that schedules a lease for revocation. If the value
+/// were empty, some earlier versions of distlock would revoke the lease while new keys could still
+/// be attached to it.
 pub(super) const LISTED: &str = "2";
 
-/// How closely a lease fits the ttl of its keys.
+/// How much longer a lease can last than the ttl of its keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LeaseFit {
     /// The lease may exceed a long ttl by 1%, so that many keys can share the lease.
@@ -117,7 +117,7 @@ pub(super) enum Terms {
 /// The newest lease of a class, to which more keys can be attached.
 pub(super) struct SharedLease {
     grant: LeaseGrant,
-    /// When the grant was requested. The lease can't have started before this time.
+    /// When we requested the lease from etcd. The lease can't have started before this time.
     asked: Time,
     /// The number of keys that have reserved room on the lease.
     keys: u32,
@@ -181,8 +181,8 @@ impl Client {
             return shared.grant.clone();
         }
 
-        // Raise the timeout, because other callers can join this pending grant for up to
-        // `SLOW_GRANT`, and their timeouts may be longer than this caller's.
+        // Raise the timeout, because callers that arrive within `SLOW_GRANT` can share this lease
+        // request, and their timeouts might be longer than this caller's.
         let time = time.max(self.target.command_timeout).max(SLOW_GRANT);
         let grant = self.ask_for_lease(class, time);
 
@@ -201,7 +201,7 @@ impl Client {
         grant
     }
 
-    /// Starts the grant of a lease on the store's thread.
+    /// Spawns a task on the store's thread to request a new lease from etcd.
     fn ask_for_lease(self: &Arc<Self>, class: Class, time: Duration) -> LeaseGrant {
         let (sender, receiver) = watch::channel(None);
         let client = self.clone();
@@ -225,8 +225,8 @@ impl Client {
             sender.send_replace(Some(terms.map(|terms| Lease { id, terms })));
 
             if !is_usable {
-                // Revoke the lease now. No caller has received it, and it may have no listing, so a
-                // sweep might never find it.
+                // Revoke the lease now, since no caller has received it. We might have failed to
+                // record it under `%leases/`, in which case a sweep would never find it.
                 let _ = client.revoke(id, time).await;
             } else if class.is_revocable {
                 client.revoke_when_empty(id).await;
@@ -311,7 +311,7 @@ impl Client {
                 Op::put(self.layout.hours().key, String::new(), 0),
             ];
             let next = Txn::when(self.layout.timer().has_revision(revision), success);
-            // The comparison fails if another process has begun the hour first.
+            // The comparison fails if another process has already advanced the hour counter.
             hour += i64::from(self.txn(&next, time).await?.succeeded);
         }
 

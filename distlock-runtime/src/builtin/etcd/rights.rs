@@ -1,8 +1,8 @@
 //! Checks that the etcd user is allowed to save a result, before an idempotent function starts.
 //!
-//! A role may grant access to a key's nodes but not to its result. Without this check, the function
-//! would then run on every call. `connect` can't reject such a role, because it is sufficient for
-//! plain locks and for replays.
+//! A role might allow writing a key's nodes but not its result. Without this check, the result
+//! would never be saved, so the function would run on every call. `connect` can't reject such a
+//! role, because the role is sufficient for plain locks and for replays.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;

@@ -45,8 +45,8 @@ use crate::store::{Cause, StoreError};
 /// the other waits for the disks.
 const MAX_IN_FLIGHT: usize = 2;
 
-/// The delay after the last send before another transaction can start, if [`MAX_IN_FLIGHT`]
-/// transactions are already in flight.
+/// Once this much time has passed since the last send, another transaction can start even if
+/// [`MAX_IN_FLIGHT`] transactions are already in flight.
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The shortest timeout of a transaction, however short the lock manager's command timeout is.
@@ -123,7 +123,7 @@ impl Etcd {
             ))
         };
 
-        // Reserve all leases before awaiting one, so that their grants run concurrently.
+        // Reserve all leases before awaiting any, so that new leases are requested concurrently.
         let mut reserved = Vec::new();
         for put in operations
             .iter_mut()
@@ -187,7 +187,7 @@ impl Client {
     ) {
         let mut queue = Queue::new();
         let mut in_flight = FuturesUnordered::new();
-        // The scopes of the requests in flight, each with the number of its transaction.
+        // The scope of each request in flight, paired with the ID of its batch.
         let mut scopes = Vec::<(u64, Scope)>::new();
         let mut overdue = Instant::now();
 
@@ -241,7 +241,7 @@ impl Client {
         }
 
         let connected = self.link.get().await.map(drop);
-        // Callers may have given up during the connect.
+        // Drop the requests of callers that gave up while we were connecting.
         batch.retain(|request| !request.answer.is_closed());
         let answer = match connected {
             Ok(()) if batch.is_empty() => return number,
@@ -296,8 +296,9 @@ impl Client {
     /// Sends the operations of `batch` as one transaction, together with the extra puts and
     /// comparisons that their leases require (see `Terms`).
     async fn send(&self, batch: &[TxnPart]) -> Result<TxnAnswer> {
-        // Use the longest timeout, even though a caller may give up sooner. If a transaction times
-        // out, every caller that is left without a reply has to repeat its release.
+        // Use the longest timeout in the batch, even though some callers might give up sooner. A
+        // transaction that times out is costly: etcd could still apply it later, so every caller
+        // left without a reply has to repeat its release.
         let time = batch
             .iter()
             .map(|request| request.timeout)

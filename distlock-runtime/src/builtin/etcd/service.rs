@@ -30,7 +30,7 @@ use crate::store::{
     Cause, Finding, Lock, Replacement, SHORT_RESULT, Save, SavedResult, StoreError, Unsupported,
 };
 
-/// The maximum number of names that one request lists.
+/// The maximum number of etcd keys that one list request returns.
 const MAX_PAGE_LEN: i64 = 2_000;
 
 /// The shortest interval at which overdue and empty leases are revoked.
@@ -66,7 +66,7 @@ impl Etcd {
 
         let mut found = answer.take_nested(first + 1);
         let result = match found.take_range(0).pop() {
-            // The result is flagged as long, so the reply contains only its name.
+            // The result is flagged as long, so the reply omits its value. Download it separately.
             Some(_) if !found.succeeded => boxed(self.download(lock)).await?,
             short => short,
         };
@@ -159,8 +159,8 @@ impl Service for Etcd {
             .await?;
         let view = self.view(lock, answer, 0).await?;
 
-        // With no saved result, the caller may run its function, so check that it can save a
-        // result.
+        // There is no result to replay, so the caller might run its function. Check first that the
+        // etcd user has permission to save the function's result.
         if view.result.is_none() && self.must_check_rights(lock) {
             boxed(self.check_rights(lock)).await?;
         }
@@ -462,11 +462,12 @@ impl Service for Etcd {
         self.client.watch(&watches, wakeup).await;
     }
 
-    /// Returns `true` unless a transaction has ended without a reply after `since`.
+    /// Returns `false` if any transaction has ended without a reply after `since`, because etcd
+    /// could still apply that transaction and create a node.
     ///
-    /// Only such a transaction could still create a node. The caller has already read the key, and
-    /// that read waited for any request in flight that creates one of the key's nodes. A request
-    /// that is still queued is dropped along with its caller.
+    /// No other request can still create the caller's node. The caller has already read the key,
+    /// and a read waits for all in-flight requests that create a node for that key. A request that
+    /// is still queued is dropped along with its caller.
     fn is_settled(&self, since: Time) -> bool {
         *self.client.last_unanswered.lock() < since
     }

@@ -65,7 +65,8 @@ const PRECHECK_TIME: Duration = Duration::from_secs(1);
 /// operations.
 pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
-/// One operation of a multi: the path, the data if any, and the options or the expected version.
+/// One operation of a multi. The first field is the path, and a `Vec<u8>` is the data to write. An
+/// `Option<i32>` is the version that the znode must have.
 pub(super) enum Operation {
     Create(String, Vec<u8>, CreateOptions<'static>),
     SetData(String, Vec<u8>, Option<i32>),
@@ -224,8 +225,9 @@ impl Batches {
                 }
 
                 let sent = {
-                    // Hold the mutex so that a caller can't cancel after `send_writes` has checked
-                    // for it but before its write is sent. See `ReplyGuard`.
+                    // `send_writes` checks that each caller is still waiting, and then sends its
+                    // write. Hold the mutex so that a caller can't cancel between those two steps.
+                    // See `ReplyGuard`.
                     let _unsent = self.unsent.lock();
                     self.send_writes(writes, size)
                 };
@@ -236,8 +238,8 @@ impl Batches {
         join(lookups, writing).await;
     }
 
-    /// Fails each member whose first operation would create a znode that exists. Returns the other
-    /// members.
+    /// Rejects each write whose first operation would create a znode that already exists. Returns
+    /// the remaining writes.
     async fn refuse_existing(&self, members: Vec<PendingWrite>) -> Vec<PendingWrite> {
         let mut creators = Vec::new();
         let mut others = Vec::new();
@@ -259,8 +261,9 @@ impl Batches {
         others
     }
 
-    /// Tells a member that its operation at `index` failed. If the first operation found that its
-    /// znode already exists, this also enables the precheck for `PRECHECK_TIME`.
+    /// Tells a write's caller that the operation at `index` failed. If the first operation failed
+    /// with `NodeExists`, batches check for existing znodes before writing for the next
+    /// `PRECHECK_TIME`.
     fn fail(&self, member: PendingWrite, index: usize, source: Error) {
         if index == 0 && source == Error::NodeExists {
             *self.precheck_until.lock() = Time::after(PRECHECK_TIME);

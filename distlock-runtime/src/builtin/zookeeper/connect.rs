@@ -33,8 +33,8 @@ use crate::builtin::net::target::Target;
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
 
-/// How often a connection checks for requests in flight, once its host name has moved to another
-/// address. New requests wait in the meantime.
+/// How often we check whether a connection's requests have finished, before replacing the
+/// connection after a DNS change. New requests wait in the meantime.
 const DRAIN_CHECK: Duration = Duration::from_millis(20);
 
 /// The servers, the settings and the session: the state that outlives a connection.
@@ -76,10 +76,11 @@ impl Ensemble {
             .map_or(0, |(session, _)| session.id().0)
     }
 
-    /// Takes the session out of use, unless `is_idle` returns `false`.
+    /// Removes and returns the current session if `is_idle` returns `true`.
     ///
-    /// `is_idle` is called after the session has been taken. A concurrent acquisition is therefore
-    /// either seen by `is_idle`, or finds that its session is no longer the current one.
+    /// The session is removed before `is_idle` is called, and restored if the store is busy. This
+    /// order ensures that either `is_idle` sees a concurrent acquisition, or the acquisition finds
+    /// that its session is no longer current.
     pub(super) fn give_up_session(&self, is_idle: impl Fn() -> bool) -> Option<SessionInfo> {
         let taken = self.session.lock().take()?;
         if is_idle() {
@@ -163,8 +164,8 @@ impl Ensemble {
         }
     }
 
-    /// Returns when a connection must make way for the next one. The next connection takes over the
-    /// session, so requests on the old connection can't finish after that.
+    /// Waits until it is time to replace `connection`. The new connection takes over the session,
+    /// which aborts any requests that remain on the old connection.
     async fn until_replaced(&self, connection: &Connection<Session>, peer: &NameWatch) {
         // Let the requests in flight finish only if we are reconnecting because the host name has a
         // new address. If the connection was retired instead, it has already failed.
@@ -242,8 +243,8 @@ impl Ensemble {
         Err(self.target.unreachable(errors))
     }
 
-    /// Watches for `host`'s name to move away from `address`, which comes from
-    /// [`addresses`](Self::addresses).
+    /// Watches DNS to detect when `host` no longer resolves to `address`, which is one of the
+    /// values returned by [`addresses`](Self::addresses).
     async fn watch(self: &Arc<Self>, host: &Host, address: &Host) -> NameWatch {
         let names = &self.target.names;
         let (ensemble, own_host) = (self.clone(), host.clone());

@@ -103,9 +103,11 @@ impl Layout {
     }
 }
 
-/// Returns the data that distlock stores in a parent znode that it creates. This is the key if the
-/// znode's name is truncated, and a fixed marker otherwise. The data is a client's only way to tell
-/// our container znode from another application's persistent znode.
+/// Returns the data that distlock stores when it creates a key's parent znode. The data is normally
+/// a fixed marker. If the znode's name is truncated, the data is the full key instead.
+///
+/// This data is a client's only way to tell our container znode from another application's
+/// persistent znode.
 pub(super) fn parent_data(key: &str) -> &[u8] {
     // Escaping at most triples the length, so there is no need to build the name of a short key.
     if 3 * key.len() > MAX_NAME_BYTES && name(key).contains(CUT) {
@@ -115,7 +117,7 @@ pub(super) fn parent_data(key: &str) -> &[u8] {
     }
 }
 
-/// Returns the key of a znode's name, or `None` if the name is truncated.
+/// Decodes a znode's name into its lock key. Returns `None` if the name is truncated.
 pub(super) fn key_of(name: &str) -> Option<String> {
     (!name.contains(CUT)).then(|| percent_decode_str(name).decode_utf8_lossy().into_owned())
 }

@@ -37,8 +37,9 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    /// Starts from when the connect request was sent. That request reaches the leader directly, so
-    /// it needs no confirmation.
+    /// Starts tracking a session whose connect request was sent at `connect_sent`. Unlike a
+    /// heartbeat, that request reaches the leader directly, so it immediately proves that the
+    /// session was alive.
     pub(super) fn new(connect_sent: Time, timeout: Duration) -> Liveness {
         Liveness {
             timeout,

@@ -189,8 +189,9 @@ impl Session {
         }
     }
 
-    /// Creates a node at the end of a key's queue. `has_parent` is the first guess: other callers
-    /// may create or delete the parent at any time.
+    /// Creates a node at the end of a key's queue. `has_parent` says whether the parent znode is
+    /// expected to exist. It is only a hint, because other callers can create or delete the parent
+    /// at any time.
     pub(super) async fn append(
         &self,
         key: &str,
@@ -268,7 +269,8 @@ impl Session {
                         .mkdir(&folder, &self.options(CreateMode::Persistent))
                         .await?;
                 }
-                // The parent has another child by now, or isn't ours to delete.
+                // The parent now has another child or isn't ours to delete, so retry without
+                // deleting it.
                 Error::NotEmpty | Error::NoAuth | Error::BadVersion if deletes_parent => {
                     deletes_parent = false;
                 }
@@ -338,8 +340,9 @@ impl Session {
             operations.push(Delete(self.layout.parent(key), Some(0)));
         }
 
-        // Batch only deletions that save a short result or none. An update needs its own zxid,
-        // which may become a fencing token, and a long result could make a shared multi too large.
+        // Batch only deletions, because an update needs its own zxid, which might become a fencing
+        // token. A deletion that saves a long result is also sent alone, because it could make a
+        // shared multi too large.
         if entry.is_none()
             && lock
                 .save

@@ -24,7 +24,7 @@ use crate::base::erased::join_all;
 use crate::builtin::coordination::Replaced;
 use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
 
-/// The shortest interval at which a folder is swept, by whichever process comes first.
+/// The minimum time between a completed sweep of a folder and its next sweep by any process.
 const SWEEP: Duration = Duration::from_secs(3_600);
 
 /// How long an unfinished sweep prevents other processes from sweeping the same folder.
@@ -102,12 +102,13 @@ impl Session {
         }
     }
 
-    /// Replaces or deletes a key's result, if it is the expected one and the key has no parent
-    /// znode. A key's first result takes one request. Any other write must be preceded by a read.
+    /// Replaces or deletes a key's result, provided that the result matches `replacement.old` and
+    /// the key has no parent znode. Saving a key's first result takes one request. Any other write
+    /// must first read the result and its version.
     ///
-    /// A recreated znode reuses its version numbers, so an old version could match a different
-    /// result. We therefore use the version that we read only until `deadline`, which doesn't leave
-    /// enough time for the result to be deleted, recreated and written.
+    /// A recreated znode reuses its version numbers, so a stale version could match a different
+    /// result. To avoid this, the write is skipped if `deadline` has passed after the read. The
+    /// time until `deadline` is too short for the result to be deleted, recreated and written.
     pub(super) async fn replace_result(
         &self,
         key: &str,
@@ -164,7 +165,8 @@ impl Session {
             operations.extend(match (replacement.new_result(), version) {
                 (Some(save), None) => Some(Create(path, encode(&save), persistent())),
                 (Some(save), Some(_)) => Some(SetData(path, encode(&save), version)),
-                // An expired result is left to the sweep.
+                // Delete the znode only if the caller expects an old result. Otherwise, any stored
+                // result has expired, and the sweep will delete it.
                 (None, _) => replacement.old.map(|_| Delete(path, version)),
             });
 
@@ -212,9 +214,11 @@ impl Session {
         }
     }
 
-    /// Sweeps the first of these folders that is due. Returns `true` if there is probably more to
-    /// sweep, either because a result was deleted or because a folder is claimed by a process that
-    /// may have died.
+    /// Checks the folders identified by `numbers`, and sweeps the first one that is due for a
+    /// sweep.
+    ///
+    /// Returns `true` if there is probably more to sweep: either this sweep deleted a result, or a
+    /// folder's last sweep is unfinished and its process might have died.
     pub(super) async fn sweep(&self, numbers: &[u8]) -> Result<bool, Error> {
         let folders: Vec<_> = numbers.iter().map(|&it| self.layout.folder(it)).collect();
         let stats = join_all(folders.iter().map(|it| self.client.check_stat(it))).await;
@@ -307,8 +311,9 @@ impl Session {
             return Ok(false);
         }
 
-        // Delete only while our claim is the latest. If this process stalls, a later sweep may
-        // delete the result, and a new result may then have the same version.
+        // Delete the result only if no other sweep has claimed the folder since we did. Checking
+        // the result's version isn't enough: if this process stalls, another sweep could delete the
+        // result, and a new result could be created with the same version.
         let mut writer = self.client.new_multi_writer();
         writer.add_check_version(folder, claim)?;
         writer.add_delete(&path, Some(stat.version))?;

@@ -112,8 +112,8 @@ impl ZooKeeper {
         }
     }
 
-    /// Sweeps random folders for as long as they contain expired results, and starts again once
-    /// later writes make another sweep due. Never returns.
+    /// Deletes expired results from randomly chosen folders. When a sweep finds nothing more to do,
+    /// waits until the store has made enough writes to justify another sweep. Never returns.
     async fn sweep(&self) {
         loop {
             let numbers = (0..=u8::MAX).cycle().skip(fastrand::usize(..256));
@@ -496,8 +496,8 @@ impl Call<'_> {
         boxed(self.downloads.run(bytes, self.time, read)).await
     }
 
-    /// Sends a write. If `entry` is a holder's, this fails unless the session is certain to outlast
-    /// the entry's ttl.
+    /// Sends a write. Writing a holder's `entry` returns `Ok` only if the session is guaranteed to
+    /// last for the entry's whole ttl.
     async fn write<T>(
         &self,
         entry: Option<&Entry>,

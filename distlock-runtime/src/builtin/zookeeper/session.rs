@@ -45,10 +45,11 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Prepares a new connection with a first write, and creates the root if it is missing.
+    /// Prepares a new connection by sending an initial write, and creates the root if it is
+    /// missing.
     ///
-    /// The write checks the login, and samples the leader's clock. It is also ordered after all
-    /// requests of an earlier connection.
+    /// The write verifies the login and samples the leader's clock. The server also orders this
+    /// write after all requests from the session's earlier connections.
     pub(super) async fn open(
         client: Client,
         connect_sent: Time,
@@ -142,7 +143,8 @@ impl Session {
         self.client.mkdir(&layout.results(), &options).await
     }
 
-    /// Returns the options for a new znode. With a login, the ACL admits only that identity.
+    /// Returns the options for a new znode. If the client is logged in, the ACL restricts access to
+    /// the logged-in user.
     pub(super) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
         mode.with_acls(if self.has_login {
             Acls::creator_all()
