@@ -119,7 +119,7 @@ async fn doctor_finds_what_was_created_before_the_folder_was_shared() {
     let Ended { code, stdout, .. } = machine.run(BEN, &store, "doctor").await;
     assert!(
         code == Some(1)
-            && stdout.contains("this user can't use")
+            && stdout.contains("the current user can't use")
             && stdout.contains("chmod -R g+rwX"),
         "{stdout}"
     );

@@ -395,7 +395,7 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
             former.label
         ),
         Outcome::Undecided(one, other) => format!(
-            "both {} and {} accept writes, so two processes could hold the same lock; distlock \
+            "both {} and {} accept writes, so two processes can hold the same lock; distlock \
              can't tell which server was promoted last, and won't use either until you stop one \
              or make it read-only",
             one.label, other.label
