@@ -115,8 +115,9 @@ impl StoreConfig {
         self.prefix.as_ref().filter(|prefix| *prefix != PREFIX)
     }
 
-    /// Returns the prefix for a store that saves it separately from the keys. The prefix is empty
-    /// if none is set, and is limited to 64 bytes.
+    /// Returns the key prefix, for stores that save the prefix separately from the keys. Returns an
+    /// empty string if the prefix is unset or is the default, `lock:`. Fails if the prefix is
+    /// longer than 64 bytes.
     #[cfg(any(feature = "mysql", feature = "file"))]
     pub(super) fn short_prefix(&self) -> Result<&str, LockError> {
         let prefix = self
@@ -363,7 +364,8 @@ pub enum ServerCheck {
     Persistence,
     /// Checks whether a Valkey server is running without its Lua module.
     ///
-    /// Only plain locks work on such a server.
+    /// Such a server supports only exclusive locks, without fencing tokens or `idempotent`. A call
+    /// with `wait` fails if the lock is busy, so use `retry` instead.
     Scripts,
 }
 

@@ -85,8 +85,8 @@ pub(super) fn acquire(
     }
 }
 
-/// Handles a call with `recover` that received a saved result that it can't read. Returns `None`
-/// for any other call.
+/// Starts recovery if the store returned an unreadable result and the call has `recover`.
+/// Otherwise, returns `None`.
 ///
 /// The returned future acquires the same locks with `idempotent` turned off, so that the call can
 /// run `recover` while holding them.

@@ -107,8 +107,8 @@ impl Schedule {
     /// Regardless of this setting, a new attempt never starts after the next due time.
     ///
     /// An interrupted run, however, can be repeated after the next due time. If you don't set
-    /// `start_within`, the limit is the next due time plus 30 minutes or twice the `ttl`, whichever
-    /// is longer.
+    /// `start_within`, the extra time after the next due time is 30 minutes or twice the `ttl`,
+    /// whichever is longer.
     pub fn start_within(self, start_within: Duration) -> Schedule {
         Schedule {
             start_within: Some(start_within),
@@ -270,6 +270,7 @@ impl Schedule {
 
     /// Returns how long a run's outcome is retained: three periods or `start_within`, whichever is
     /// longer. `MAX_SKEW` is added so that a replica whose clock is behind still finds the outcome.
+    /// The total is capped at `Options::MAX_KEEP`.
     pub(super) fn keep(&self, due: Seconds) -> Duration {
         let periods = self.after(due).take(3).last().unwrap_or(due).since(due);
         periods

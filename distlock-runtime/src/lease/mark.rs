@@ -44,8 +44,9 @@ impl Lease {
     /// Ignore any work from before [`Doubt::since`](crate::Doubt::since). For example, an older
     /// charge doesn't belong to this attempt, and may have been refunded.
     ///
-    /// If `recover` is running because a saved result can't be read, `since` is the time at which
-    /// the result was saved, minus half of the `idempotent` duration.
+    /// `recover` also runs if a saved result can't be read. A result doesn't record when its
+    /// attempt started, so `since` is then an estimate: the time at which the result was saved,
+    /// minus half of the `idempotent` duration.
     ///
     /// # Examples
     ///

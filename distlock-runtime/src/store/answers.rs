@@ -26,13 +26,14 @@ pub struct Grant {
     /// released or expires. Each successful `acquire` must increase the counter by at least
     /// [`FencingToken::STEP`], even if it is a retry with the same lock token.
     pub fencing_token: Option<FencingToken>,
-    /// Whether callers from other processes may be waiting in the store's queue.
+    /// Whether callers from other processes may be waiting for the lock.
     ///
     /// If this is `true`, the process releases the lock soon, so that those callers can acquire it.
     /// Otherwise, the process keeps handing the lock over to its own callers for longer.
     ///
-    /// This field only matters for [`Store::wait`](super::Store::wait), so a store without a queue
-    /// sets it to `false`.
+    /// This field only matters for [`Store::wait`](super::Store::wait). If your `wait` can't tell
+    /// whether other callers are waiting, set the field to `true`. A store that doesn't implement
+    /// `wait` can leave the field `false`.
     pub contended: bool,
 }
 

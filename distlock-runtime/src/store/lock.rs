@@ -41,12 +41,13 @@ pub struct Lock<'a> {
     /// Whether this call has requested the lock before. The response to that request may have been
     /// lost.
     pub asked_before: bool,
-    /// How long the caller will wait before retrying if this attempt is refused. `None` means that
-    /// this is the last attempt.
+    /// The longest that the caller will back off before retrying if this attempt is refused. `None`
+    /// means that no reservation is needed, for example because this is the last attempt.
     ///
-    /// If readers or permit holders currently share the lock, the store stops admitting more of
-    /// them until this caller retries. Otherwise, new holders could keep arriving and starve this
-    /// caller.
+    /// If readers or permit holders share the lock and this caller needs another kind of lock, the
+    /// store stops admitting more of those holders until the retry. Without this reservation, new
+    /// holders could keep arriving and starve this caller. A store can limit how long it reserves
+    /// the lock.
     ///
     /// Zero means that the caller will join the store's queue if it is refused. In that case, the
     /// store doesn't need to name the holder or wait for a connection.

@@ -80,8 +80,11 @@ pub enum Recovery<T> {
     Found(T),
     /// The lookup found nothing, so the key is no longer in doubt.
     ///
-    /// The next call runs the function, unless its own `recover` finds a result. If `recover` does
-    /// find a result but the call has different parameters, the call fails with
+    /// The next call normally runs the function. If that call has a `recover` option, it first
+    /// looks for the work once more, and skips the function if it finds a result.
+    ///
+    /// If that second lookup finds a result, but the call's parameters differ from those of the
+    /// interrupted attempt, the call fails with
     /// [`LockError::DifferentRequest`](crate::LockError::DifferentRequest), and the key is in doubt
     /// again.
     NotDone,

@@ -178,8 +178,8 @@ pub enum LockError {
         /// After this time, a call runs the function again, even though nobody has resolved the
         /// key. Use `keep_doubt` to set how long a key stays in doubt.
         expires: Option<SystemTime>,
-        /// The remaining `settle` time, if `recover` hasn't found anything yet. If this is set, the
-        /// error is transient.
+        /// The remaining `settle` time, if it is still too early to conclude that the work wasn't
+        /// done. If this is set, the error is transient, and you can retry after this delay.
         retry_after: Option<Duration>,
     },
     /// The store was unreachable, didn't respond, or rejected the request.

@@ -246,7 +246,8 @@ impl Program {
         }
     }
 
-    /// Sends SIGTERM to all descendants, and SIGCONT, so that paused ones can handle it.
+    /// Sends SIGTERM to all descendants. Then sends SIGCONT, so that any paused process resumes and
+    /// can handle the SIGTERM.
     pub(super) fn stop(&self) {
         self.terminated_at.set(Some(Instant::now()));
         for signal in [Signal::TERM, Signal::CONT] {

@@ -33,7 +33,8 @@ use crate::store::{
 /// The maximum number of etcd keys that one list request returns.
 const MAX_PAGE_LEN: i64 = 2_000;
 
-/// The shortest interval at which overdue and empty leases are revoked.
+/// The minimum time between maintenance passes. Each pass revokes the etcd leases that should
+/// already have expired, and those that have no keys attached.
 const MAINTENANCE: Duration = Duration::from_secs(600);
 
 impl Etcd {

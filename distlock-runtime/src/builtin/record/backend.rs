@@ -38,8 +38,9 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// Whether a release that saves a result also deletes the call's mark. For built-in backends
     /// only.
     ///
-    /// Deleting the mark takes a second write, which is worthwhile if writes don't need a round
-    /// trip. The default assumes that a backend that may block is on the local machine.
+    /// Deleting the mark takes a second write, which is only worthwhile if writes don't need a
+    /// network round trip. The default is `MAY_BLOCK`, because a blocking backend is assumed to be
+    /// on the local machine.
     #[doc(hidden)]
     const DELETES_MARKS: bool = Self::MAY_BLOCK;
 

@@ -178,7 +178,7 @@ impl Session {
         };
 
         let mut written = send().await;
-        // The folders of results are created on first use.
+        // A result's folder is created on first use, so create it and retry if it is missing.
         if version.is_none()
             && matches!(
                 written,

@@ -35,7 +35,7 @@ const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
 const HEARTBEAT: Duration = Duration::from_millis(500);
 
 /// The step size for [`stretched`]. A wake-up interval doubles at twice this many callers, triples
-/// at three times as many, and so on.
+/// at three times as many, and so on, up to a factor of 20.
 const CROWD: usize = 256;
 
 /// A call that is acquiring its locks.

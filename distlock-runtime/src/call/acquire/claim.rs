@@ -139,8 +139,8 @@ impl Claim {
         next_try: Option<Duration>,
     ) -> Result<(), Refused> {
         let engine = &self.engine;
-        // A call with `wait` has a deadline, so it waits at most `timeout` for the connection. The
-        // stores limit their own wait for a connection in the same way.
+        // A call that will join the queue has a deadline, so it waits at most `timeout` for the
+        // connection. The stores limit their own wait for a connection in the same way.
         let until = match next_try {
             WILL_QUEUE => Time::after(timeout),
             _ => Time::FAR_FUTURE,

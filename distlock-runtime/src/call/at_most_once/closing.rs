@@ -114,9 +114,10 @@ impl MarkedAttempt {
         self.log(report);
     }
 
-    /// Logs that the call was dropped while its function was running, even though it was inside a
-    /// future such as `finish_on_drop` that should have run it to completion. Without such a
-    /// future, this logs nothing, because the gate has already logged a warning.
+    /// Logs that the call was dropped while its function was running, despite a wrapper such as
+    /// `finish_on_drop` that should have let the function finish.
+    ///
+    /// Logs nothing if the call has no such wrapper, because the gate has already logged a warning.
     pub(crate) fn report_drop(&self) {
         let is_in_body = self.is_running();
         let is_in_finisher = finishers::around_caller(|finishers| !finishers.is_empty());

@@ -1,9 +1,9 @@
 //! The schedules in a job's state, and the rule for catching up on a missed run.
 //!
 //! A job can have several schedules during a rolling deployment, or while a canary is running. A
-//! schedule is added when a replica starts with it. If no replica starts or skips one of its runs,
-//! the schedule is assumed to be unused. It is removed when a replica with another schedule handles
-//! a later due time.
+//! schedule is added when a replica starts with it. If one of its due times passes without any
+//! replica starting or skipping that run, the schedule is assumed to be unused. It is then removed
+//! when a replica with another schedule handles a later due time.
 //!
 //! A starting replica catches up on at most one run, for the latest past due time of its schedule.
 //! It does so if both of these conditions hold:
@@ -21,8 +21,8 @@ use crate::jobs::Schedule;
 use crate::jobs::run::JobOutcome;
 use crate::jobs::time::Seconds;
 
-/// The maximum number of schedules in a state, not counting the schedule of the replica that is
-/// writing it.
+/// The maximum number of other schedules that a replica retains when it adds its own schedule to
+/// the job's state.
 const MAX_SCHEDULES: usize = 15;
 
 impl State {
