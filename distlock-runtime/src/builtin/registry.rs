@@ -138,8 +138,8 @@ pub(crate) fn register(
     if !is_scheme || schemes.contains_key(&scheme) {
         return Err(invalid(
             "scheme",
-            "the scheme must not be registered already, and may only contain letters, digits, \
-             `+`, `-` and `.` (leave out `://`)",
+            "the scheme is invalid or already registered; choose an unused name made of letters, \
+             digits, `+`, `-` and `.` (leave out `://`)",
         ));
     }
 

@@ -68,7 +68,7 @@ impl Checks {
         {
             let text = "distlock ignores `search_path` and uses the `public` schema, so locks and \
                 results are shared with all users of this database; call `.schema()` on the \
-                builder to choose another schema, or pass `public` to silence this warning";
+                builder to choose another schema, or `.schema(\"public\")` to silence this warning";
             warn!(target: "distlock", search_path, "{text}");
         }
 

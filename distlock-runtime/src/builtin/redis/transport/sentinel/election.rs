@@ -221,7 +221,7 @@ impl<C: Clone> PrimaryElection<C> {
             });
 
         let text = format!(
-            "no primary of `{service}` was found: {}",
+            "failed to find a primary for `{service}`: {}",
             votes.chain(roles).collect::<Vec<_>>().join("; ")
         );
         if self.is_permanent() {
