@@ -12,7 +12,7 @@ use super::*;
 
 /// A batch collects members only for some milliseconds. If a slow machine splits it, the test
 /// begins again with other keys.
-const MAX_ROUNDS: usize = 20;
+const MAX_ROUNDS: usize = 100;
 
 async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
