@@ -48,8 +48,7 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
     };
     match (name, literal.lit) {
         ("ttl", _) => within(MIN_TTL_MILLIS..=DAY_MILLIS, "must be between 100ms and 24h"),
-        ("wait", _) => within(0..=DAY_MILLIS, "must be at most 24h"),
-        ("settle", _) => within(0..=DAY_MILLIS, "must be at most 24h"),
+        ("wait" | "settle", _) => within(0..=DAY_MILLIS, "must be at most 24h"),
         ("min_hold", _) => within(
             0..=DAY_MILLIS / 2,
             "must be at most 12h; to run a job periodically, use `#[scheduled]`",
@@ -61,11 +60,7 @@ pub(crate) fn parse(name: &str, value: &Expr) -> Result<Value, String> {
              `idempotent = \"24h\"`"
                 .to_owned(),
         ),
-        ("idempotent", _) => within(
-            MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
-            "must be between 1s and 365 days",
-        ),
-        ("keep_doubt", _) => within(
+        ("idempotent" | "keep_doubt", _) => within(
             MIN_KEEP_MILLIS..=MAX_KEEP_MILLIS,
             "must be between 1s and 365 days",
         ),
