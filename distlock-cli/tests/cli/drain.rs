@@ -159,7 +159,7 @@ async fn a_run_whose_start_is_being_recorded_does_not_start() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     // Nothing releases a late reply, so the delay is the time that this test has for its signal.
-    proxy.arm("running", 0, Trip::LateReply(Duration::from_secs(5)));
+    proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let child = distlock(&proxy.url(), &format!("{SCHEDULE} --ttl 1h echo ran"))
         .spawn()
         .unwrap();

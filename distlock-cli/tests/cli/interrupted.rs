@@ -324,7 +324,7 @@ async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     // Nothing releases a late reply, so the delay is the time that this test has for its signal.
-    proxy.arm("running", 0, Trip::LateReply(Duration::from_secs(5)));
+    proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let mut command = distlock(&proxy.url(), SCHEDULE);
     let child = command.arg("echo ran").spawn().unwrap();
     proxy.tripped(1).await;
