@@ -382,7 +382,14 @@ impl Reporter<'_> {
         if reason == LostReason::Revoked {
             event!(warn, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
         } else {
-            event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}");
+            let advice = match reason {
+                LostReason::HeldTooLong => {
+                    "; check how much of the work was done before you retry, and raise `max_hold` \
+                     if the work needs more time"
+                }
+                _ => "",
+            };
+            event!(error, self, "lost", { ?reason, ?held_for, }, "lock lost: {reason}{advice}");
         }
     }
 

@@ -148,12 +148,14 @@ impl fmt::Debug for LockError {
     }
 }
 
+// Don't reword these reasons. When an at-most-once call loses its lock, the message is saved in the
+// store, and `Doubt::error` returns it.
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             LostReason::Gone => "the server no longer has our token under the key",
             LostReason::Expired => "the lease ended before a renewal was confirmed",
-            LostReason::HeldTooLong => "it reached its `max_hold` limit",
+            LostReason::HeldTooLong => "it was held for the longest time that `max_hold` allows",
             LostReason::Shutdown => "the lock manager was shut down",
             LostReason::Revoked => "it was revoked",
             LostReason::Released => "its holder has released it",
@@ -199,5 +201,31 @@ mod tests {
             "lock `k` was lost after 3.0s: the server no longer has our token under the key"
         );
         assert!(error.is_lost() && !error.is_transient());
+    }
+
+    #[test]
+    fn the_stored_message_for_a_lost_lock_is_stable() {
+        for (reason, text) in [
+            (
+                LostReason::Expired,
+                "the lease ended before a renewal was confirmed",
+            ),
+            (
+                LostReason::HeldTooLong,
+                "it was held for the longest time that `max_hold` allows",
+            ),
+            (LostReason::Shutdown, "the lock manager was shut down"),
+            (LostReason::Revoked, "it was revoked"),
+        ] {
+            let error = LockError::Lost {
+                key: "k".to_owned(),
+                reason,
+                held_for: Duration::from_secs(3),
+            };
+            assert_eq!(
+                error.to_string(),
+                format!("lock `k` was lost after 3.0s: {text}")
+            );
+        }
     }
 }
