@@ -17,6 +17,8 @@ const NO_REPLICA: u8 = 69;
 pub(crate) const BUSY: u8 = 75;
 pub(crate) const LOST: u8 = 76;
 const IN_DOUBT: u8 = 77;
+/// The exit code that the `timeout` utility uses when its command times out.
+pub(crate) const TIMED_OUT: u8 = 124;
 /// The exit code for a failure of `distlock` itself. The `env` and `timeout` commands use the same
 /// code.
 pub(crate) const FAILED: u8 = 125;
@@ -131,6 +133,20 @@ impl Failure {
     /// we tell the two cases apart by the message, which only a lost lock has.
     pub(crate) fn is_lost(&self) -> bool {
         self.code == LOST && self.text.is_some()
+    }
+
+    /// Returns whether the user's command was stopped because it reached `--max-hold`. As in
+    /// [`is_lost`](Self::is_lost), the message distinguishes this from the command's own exit code.
+    pub(crate) fn is_timed_out(&self) -> bool {
+        self.code == TIMED_OUT && self.text.is_some()
+    }
+
+    /// Appends `advice` to the message as a new sentence, if there is a message.
+    pub(crate) fn with_advice(self, advice: &str) -> Failure {
+        Failure {
+            text: self.text.map(|text| format!("{text}. {advice}")),
+            ..self
+        }
     }
 
     pub(crate) fn into_text(self) -> String {

@@ -100,12 +100,14 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
 
     let is_unknown = status == LockStatus::new(key) && doubt.is_none() && job.is_none();
     let text = || {
-        let place = if is_unknown {
+        let suffix = if is_unknown {
             format!(" in {target}")
+        } else if doubt.is_some() {
+            "; the key is in doubt".to_owned()
         } else {
             String::new()
         };
-        text::status(&status, record.as_deref(), &place)
+        text::status(&status, record.as_deref(), &suffix)
             + &doubt.as_ref().map(text::doubt).unwrap_or_default()
             + &job.as_ref().map(jobs::text::job).unwrap_or_default()
     };

@@ -174,6 +174,25 @@ fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     Ok(builder)
 }
 
+/// Explains what `--max-hold` or a lost lock means for the key of an `--at-most-once` command.
+fn with_doubt_advice(failure: Failure) -> Failure {
+    if failure.is_timed_out() {
+        failure.with_advice(
+            "The key is in doubt, because some or all of the work may have been done. Run \
+             `distlock show` on the key to see what to do next",
+        )
+    } else if failure.is_lost() {
+        // The store may have lost the attempt's mark along with the lock, so we can't promise that
+        // the key is in doubt.
+        failure.with_advice(
+            "The work may have been done, or even repeated if the store lost data, so check \
+             before you retry. Use `distlock show` to see whether the key is in doubt",
+        )
+    } else {
+        failure
+    }
+}
+
 impl Invocation<'_> {
     /// Handles incoming signals, and forwards them to the supervisor while the command is running.
     /// Returns only if a signal cancels the wait for the lock.
@@ -246,7 +265,10 @@ impl Invocation<'_> {
             None => self.request().run(work).await,
         };
 
-        match (held.get().map(Lease::ensure_held), outcome) {
+        let is_definite = outcome.as_ref().is_err_and(|failure| failure.is_definite);
+        let may_be_in_doubt = run.at_most_once && held.get().is_some() && !is_definite;
+
+        let outcome = match (held.get().map(Lease::ensure_held), outcome) {
             // Prefer the error from `Job`, because it also says how the command was stopped.
             (Some(_), Err(stopped)) if stopped.is_lost() => Err(stopped),
             // With `OnLost::Finish`, the call returns the work's outcome even if the lock was lost,
@@ -268,6 +290,12 @@ impl Invocation<'_> {
                 Ok(self.skipped(&busy.into_text(), run.conflict_exit_code))
             }
             (_, outcome) => outcome.map(|_| 0),
+        };
+
+        // Add the advice last, so that it isn't part of the error that is saved in the store.
+        match outcome {
+            Err(failure) if may_be_in_doubt => Err(with_doubt_advice(failure)),
+            outcome => outcome,
         }
     }
 
@@ -319,7 +347,10 @@ impl Invocation<'_> {
         let is_exit_code = |code: &u8| status.code() == Some(i32::from(*code));
         let is_definite = interruption.is_none() && self.run.definite.iter().any(is_exit_code);
         if self.run.at_most_once && !status.success() && !is_definite {
-            note("the command failed but may have done some of its work, so its key is in doubt");
+            note(
+                "the command failed but may have done some of its work, so its key is in doubt; \
+                 run `distlock show` on the key to see what to do next",
+            );
         }
 
         if status.success() {

@@ -57,12 +57,13 @@ pub(super) fn doubts(doubts: &[Doubt]) -> String {
 
 /// Returns the section of `show` for a key in doubt.
 pub(super) fn doubt(doubt: &Doubt) -> String {
-    let advice = "This key is in doubt: an attempt started but left no result. If the function \
-                  uses `recover`, the next call will check whether the work was done. Otherwise, \
+    let advice = "An attempt started but left no result, so the work may or may not have been \
+                  done. If the function uses `recover`, the next call will check. Otherwise, \
                   wait until the attempt can no longer take effect, and then check for yourself.\n\
-                  If the work was done, run `distlock resolve` with the result. If it wasn't, run \
-                  `distlock forget --in-doubt`, passing the token below as `--token`. If you do \
-                  neither, the next call after the expiry time below will run the work again.";
+                  If the work was done, run `distlock resolve` with the result, or with `null` for \
+                  a shell command. If it wasn't, run `distlock forget --in-doubt`, passing the \
+                  token below as `--token`. If you do neither, the next call after the expiry \
+                  time below will run the work again.";
     format!("\n{advice}\n{}", attempt(doubt))
 }
 
@@ -81,11 +82,11 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
 }
 
 /// Formats the main section of the output of `show`. `record` is the saved result, if the user
-/// asked to see it. `place` is appended to the first line.
-pub(super) fn status(status: &LockStatus, record: Option<&str>, place: &str) -> String {
+/// asked to see it. `suffix` is appended to the first line.
+pub(super) fn status(status: &LockStatus, record: Option<&str>, suffix: &str) -> String {
     let state = if status.is_held() { "held" } else { "free" };
     let mut parts = vec![format!(
-        "`{}` is {state}, and has {}{place}\n",
+        "`{}` is {state}, and has {}{suffix}\n",
         quoted(&status.key),
         result(status.result)
     )];

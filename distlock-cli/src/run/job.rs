@@ -25,10 +25,10 @@ use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::descendants::{Descendants, KILL_INTERVAL, reap};
-use super::signals::{Interruption, Signals, TIMED_OUT};
+use super::signals::{Interruption, Signals};
 use super::supervisor::{Report, Start, Supervisor, now};
 use crate::arguments::Program;
-use crate::failure::{Failure, LOST, note};
+use crate::failure::{Failure, LOST, TIMED_OUT, note};
 use crate::output::brief;
 
 /// The maximum time between two checks of the lease. Tokio's timers stop while the machine is

@@ -31,9 +31,6 @@ pub(super) const ENDING: [Signal; 4] = [Signal::HUP, Signal::INT, Signal::QUIT, 
 /// a time.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// The exit code that the `timeout` utility uses when its command times out.
-pub(super) const TIMED_OUT: u8 = 124;
-
 /// A signal that interrupts the command.
 ///
 /// After such a signal, exit code 0 doesn't prove that the command succeeded. For example, a shell

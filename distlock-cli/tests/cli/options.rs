@@ -149,6 +149,55 @@ async fn max_hold_asks_first_and_keeps_the_lock_until_the_end() {
 }
 
 #[tokio::test]
+async fn max_hold_reports_the_key_that_it_leaves_in_doubt() {
+    let server = Server::start().await;
+    let run = async |line: &str| output(&mut distlock(&server.url(), line)).await;
+    let options = "--idempotent 1h --ttl 1h --max-hold 1s --kill-after 1h";
+
+    let plain = run(&format!("run plain {options} sleep 600")).await;
+    assert_eq!(plain.code, Some(124));
+    assert!(!plain.stderr.contains("in doubt"), "{}", plain.stderr);
+    let shown = run("show plain").await.stdout;
+    assert!(
+        shown.contains("is free") && !shown.contains("in doubt"),
+        "{shown}"
+    );
+
+    let once = run(&format!("run k {options} --at-most-once sleep 600")).await;
+    assert_eq!(once.code, Some(124));
+    assert!(once.stderr.contains("key is in doubt"), "{}", once.stderr);
+
+    let shown = run("show k").await.stdout;
+    assert!(
+        shown.lines().next().unwrap().contains("in doubt"),
+        "{shown}"
+    );
+
+    // The error that is saved with the attempt doesn't include the advice.
+    let saved = shown.split_once("the attempt's error: ").unwrap().1;
+    assert!(
+        saved.contains("`--max-hold`") && !saved.contains("in doubt"),
+        "{saved}"
+    );
+}
+
+#[tokio::test]
+async fn a_lost_lock_warns_that_the_key_may_be_in_doubt() {
+    let server = Server::start().await;
+    let options = "k --idempotent 1h --at-most-once";
+    let (child, _) = script(&server.url(), options, "echo; sleep 600").await;
+
+    let revoked = output(&mut distlock(&server.url(), "revoke k")).await;
+    assert_eq!(revoked.code, Some(0), "{}", revoked.stderr);
+
+    let Ended { code, stderr, .. } = ended(child).await;
+    assert!(
+        code == Some(76) && stderr.contains("whether the key is in doubt"),
+        "{stderr}"
+    );
+}
+
+#[tokio::test]
 async fn kill_after_is_the_time_between_the_signals() {
     let start = Instant::now();
     let (child, grandchild) = script(

@@ -29,8 +29,9 @@ use rustix::process::{Pid, Signal, WaitId, getpid, kill_process, kill_process_gr
 
 use super::shell::Shell;
 use super::{Report, Start};
+use crate::failure::TIMED_OUT;
 use crate::run::descendants::{Descendants, Process, has_child, reap};
-use crate::run::signals::{ENDING, TIMED_OUT, code_of, exit_code, pass_on_sigpipe};
+use crate::run::signals::{ENDING, code_of, exit_code, pass_on_sigpipe};
 
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
