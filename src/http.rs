@@ -23,7 +23,7 @@
 //!     let once = IdempotencyLayer::new(locks, "api", |request: &Parts| {
 //!         Some(request.extensions.get::<User>()?.id.to_string())
 //!     });
-//!     Router::new().route("/payments", post(async || "receipt")).route_layer(once.required(true))
+//!     Router::new().route("/comments", post(async || "posted")).route_layer(once.required(true))
 //! }
 //! ```
 //!

@@ -12,45 +12,56 @@
 //! Most programs need only these attributes, a [`LockManager`] and [`LockError`].
 //!
 //! ```no_run
-//! use distlock::{LockError, LockManager, distributed_lock, once};
+//! use distlock::{LockError, LockManager, distributed_lock};
+//! # #[derive(Debug)] enum PayError { Declined, Lock(distlock::LockError) }
+//! # impl From<distlock::LockError> for PayError {
+//! #     fn from(error: distlock::LockError) -> Self { Self::Lock(error) }
+//! # }
+//! # async fn find_charge(_: u64) -> Result<Option<String>, PayError> { Ok(None) }
+//! # async fn count_declines(_: u64) -> Result<usize, PayError> { Ok(0) }
+//! # mod shop {
+//! #     use super::PayError;
+//! #     pub(super) async fn charge(_: u64, _: u64, _: &str) -> Result<String, PayError> {
+//! #         Err(PayError::Declined)
+//! #     }
+//! # }
 //!
-//! #[distributed_lock(key = "parcel:<id>", ttl = "5s", wait = "10s")]
+//! #[distributed_lock(key = "parcel:<id>", ttl = "10s", wait = "15s")]
 //! async fn ship(id: u64) -> Result<(), LockError> {
 //!     Ok(()) // only one call for each `id` runs this at a time
 //! }
 //!
-//! // For 24 hours, retries receive the first receipt. `wait` is longer than `ttl`, so a retry can
-//! // wait for the lock of a crashed replica to expire.
-//! #[once(
-//!     key = "order:<id>",
-//!     recover = find_charge(id),
-//!     settle = "20s",
-//!     ttl = "5s",
-//!     wait = "6s",
-//!     max_hold = "2m",
+//! // For 24 hours, retries receive the first receipt.
+//! #[distlock::once(
+//!     key = "order:<order>",
+//!     recover = find_charge(order),  // checks whether an interrupted attempt charged the card
+//!     settle = "2m",                 // how long a charge can take to show up there
+//!     definite = PayError::Declined, // an error that proves nothing was charged
+//!     max_hold = "10m",              // cancels a call that hangs
 //! )]
-//! async fn pay(id: u64, cents: u64) -> Result<String, LockError> {
-//!     todo!("charge the card, and return the receipt")
-//! }
-//!
-//! // Runs only after an interrupted attempt.
-//! async fn find_charge(id: u64) -> Result<Option<String>, LockError> {
-//!     todo!("ask the provider for this order's receipt")
+//! async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
+//!     // The lookup finds old charges, and the idempotency key prevents repeats of recent ones.
+//!     if let Some(receipt) = find_charge(order).await? {
+//!         return Ok(receipt);
+//!     }
+//!     let idempotency_key = format!("order:{order}/{}", count_declines(order).await?);
+//!     shop::charge(order, cents, &idempotency_key).await
 //! }
 //!
 //! #[tokio::main]
-//! async fn main() -> Result<(), LockError> {
+//! async fn main() -> Result<(), PayError> {
 //!     let locks = LockManager::connect("redis://127.0.0.1?prefix=shop:dev:").await?;
 //!     locks.install()?; // all annotated functions of this process use it from now on
 //!     println!("{}", pay(42, 1200).await?);
-//!     ship(42).await
+//!     Ok(ship(42).await?)
 //! }
 //! ```
 //!
-//! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion. A
-//! [`FencingToken`] lets your database reject writes from a stale holder. `#[once]` also requires a
-//! store that doesn't lose its data. See `docs/guarantees.md` for what distlock guarantees in each
-//! case.
+//! `docs/recipes/charge-once.md` explains the functions that `pay` calls.
+//!
+//! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion.
+//! Your database or payment provider must therefore reject late and repeated writes, as
+//! `docs/start/protect-your-data.md` explains. `docs/guarantees.md` says what you can rely on.
 //!
 //! # Which item to use
 //!
@@ -249,7 +260,6 @@ mod documents {
     documents! {
         Readme: "README.md",
         Manual: "docs/README.md",
-        FencingTokens: "docs/concepts/fencing-tokens.md",
         ComingFrom: "docs/start/coming-from.md",
         FirstLock: "docs/start/first-lock.md",
         Tutorial: "docs/start/tutorial.md",

@@ -20,13 +20,13 @@
 //!
 //! #[distributed_lock(
 //!     key = "order:<id>",
-//!     ttl = "5s",
-//!     wait = "10s",
+//!     ttl = "10s",
+//!     wait = "15s",
 //!     idempotent = "24h",
 //!     on_drop = finish,
 //!     lease = lease,
 //! )]
-//! async fn pay(id: i64, mut database: Client) -> Result<String, OrderError> {
+//! async fn mark_paid(id: i64, mut database: Client) -> Result<String, OrderError> {
 //!     let transaction = database.transaction().await?;
 //!     postgres::hold(&transaction, &lease).await?;
 //!     transaction.execute("UPDATE orders SET paid = true WHERE id = $1", &[&id]).await?;
@@ -124,7 +124,7 @@ pub use crate::__sqlx_save as sqlx_save;
 /// Passing a pool doesn't compile:
 ///
 /// ```rust,compile_fail,E0308
-/// async fn pay(mut database: sqlx::PgPool, lease: distlock::Lease) {
+/// async fn mark_paid(mut database: sqlx::PgPool, lease: distlock::Lease) {
 ///     distlock::postgres::sqlx_hold!(&mut database, &lease).await;
 /// }
 /// ```
@@ -154,7 +154,7 @@ macro_rules! __sqlx_hold {
 /// Passing a connection instead of a transaction doesn't compile:
 ///
 /// ```rust,compile_fail,E0308
-/// async fn pay(connection: &mut sqlx::PgConnection, lease: distlock::Lease) {
+/// async fn mark_paid(connection: &mut sqlx::PgConnection, lease: distlock::Lease) {
 ///     distlock::postgres::sqlx_save!(connection, &lease, &"receipt").await;
 /// }
 /// ```

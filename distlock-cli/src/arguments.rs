@@ -36,7 +36,7 @@ const EXIT_CODES_OF_RUN: &str =
 
 Examples:
   distlock run backup --wait 10m -- ./backup.sh
-  distlock run order:42 --idempotent 24h --at-most-once -- ./charge.sh 42
+  distlock run order:42 --idempotent 24h --at-most-once -- ./notify.sh 42
 
 Exit codes:
   distlock normally exits with the command's exit code. If a signal terminates the command,

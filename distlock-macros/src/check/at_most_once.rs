@@ -40,7 +40,7 @@ pub(crate) fn check(args: &mut Args) -> Option<AtMostOnce> {
         let message = "`recover` requires `settle`, because a request from an interrupted call \
                        can still take effect after `recover` returns `None`; set `settle` to the \
                        longest time that the effect can take to become visible, as in \
-                       `settle = \"20s\"`";
+                       `settle = \"2m\"`";
         args.reject("recover", message);
     }
 

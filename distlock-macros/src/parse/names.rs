@@ -20,7 +20,7 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("at_most_once", ""),
     ("definite", "PayError::Declined"),
     ("recover", "find_charge(id)"),
-    ("settle", "\"20s\""),
+    ("settle", "\"2m\""),
     ("keep_doubt", "\"365d\""),
     ("watchdog", "false"),
     ("min_hold", "\"1s\""),

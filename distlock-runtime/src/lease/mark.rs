@@ -37,12 +37,12 @@ impl Lease {
 
     /// Returns the earlier attempt that left this call's key in doubt.
     ///
-    /// Use this in `recover` to find out which attempt to look for. The value is still available in
-    /// your function, if the function runs again. Returns `None` if this call didn't find such an
-    /// attempt.
+    /// The value is available in `recover`, and also in your function if it runs again. Returns
+    /// `None` if this call didn't find such an attempt.
     ///
-    /// Ignore any work from before [`Doubt::since`](crate::Doubt::since). For example, an older
-    /// charge doesn't belong to this attempt, and may have been refunded.
+    /// Search for the attempt's work by ID, and don't filter it by
+    /// [`Doubt::since`](crate::Doubt::since). Another service's clock differs from yours and may
+    /// report only whole seconds, so a time filter can hide work that was done.
     ///
     /// `recover` also runs if a saved result can't be read. A result doesn't record when its
     /// attempt started, so `since` is then an estimate: the time at which the result was saved,
@@ -51,24 +51,24 @@ impl Lease {
     /// # Examples
     ///
     /// ```
-    /// use distlock::{Lease, LockError, distributed_lock};
-    /// # use std::time::SystemTime;
-    /// # async fn charge(id: u64) -> Result<String, LockError> { Ok(String::new()) }
-    /// # async fn charge_since(id: u64, since: SystemTime) -> Result<Option<String>, LockError> { Ok(None) }
+    /// use distlock::{Lease, LockError, once};
+    /// # async fn create_ticket(_: u64) -> Result<String, LockError> { Ok(String::new()) }
+    /// # async fn search_tickets(_: u64) -> Result<Option<String>, LockError> { Ok(None) }
     ///
-    /// #[distributed_lock(
-    ///     key = "order:<id>", idempotent = "24h", lease = lease,
-    ///     recover = find_charge(id, &lease), settle = "20s",
+    /// #[once(
+    ///     key = "ticket:<alert>", lease = lease,
+    ///     recover = find_ticket(alert, &lease), settle = "2m",
     /// )]
-    /// async fn pay(id: u64) -> Result<String, LockError> {
+    /// async fn open_ticket(alert: u64) -> Result<String, LockError> {
     ///     lease.ensure_held()?;
-    ///     charge(id).await
+    ///     create_ticket(alert).await
     /// }
     ///
-    /// async fn find_charge(id: u64, lease: &Lease) -> Result<Option<String>, LockError> {
-    ///     let began = lease.doubt().map_or(SystemTime::UNIX_EPOCH, |doubt| doubt.since);
-    ///     // The provider's clock may be behind ours.
-    ///     charge_since(id, began - std::time::Duration::from_secs(60)).await
+    /// async fn find_ticket(alert: u64, lease: &Lease) -> Result<Option<String>, LockError> {
+    ///     if let Some(doubt) = lease.doubt() {
+    ///         println!("checking an interrupted attempt by {}", doubt.owner);
+    ///     }
+    ///     search_tickets(alert).await
     /// }
     /// ```
     #[cfg(feature = "idempotent")]

@@ -20,7 +20,8 @@ type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> 
 
 /// A request to run some work under a lock at most once, even if the process crashes.
 ///
-/// Created by [`IdempotentRequest::at_most_once`], which explains when a key is *in doubt*.
+/// Created by [`IdempotentRequest::at_most_once`], which explains when a key is *in doubt*. For a
+/// payment, also follow `docs/recipes/charge-once.md`.
 ///
 /// # Examples
 ///
@@ -29,26 +30,26 @@ type Recover<'a, T, E> = Box<dyn FnMut() -> BoxFuture<'a, Result<Option<T>, E>> 
 /// use std::time::Duration;
 ///
 /// #[derive(Debug, thiserror::Error)]
-/// enum PayError {
+/// enum TicketError {
 ///     #[error(transparent)]
 ///     Lock(#[from] LockError),
-///     #[error("the card was declined")]
-///     Declined,
+///     #[error("the help desk rejected the ticket")]
+///     Rejected,
 /// }
-/// # async fn charge(id: u64) -> Result<String, PayError> { Ok("receipt".to_owned()) }
-/// # async fn find_charge(id: u64) -> Result<Option<String>, PayError> { Ok(None) }
+/// # async fn open_ticket(id: u64) -> Result<String, TicketError> { Ok(String::new()) }
+/// # async fn find_ticket(id: u64) -> Result<Option<String>, TicketError> { Ok(None) }
 ///
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), PayError> {
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), TicketError> {
 /// # let locks = LockManager::in_memory();
-/// let receipt = locks
-///     .lock("order:42")
-///     .wait(Duration::from_secs(60))
+/// let ticket = locks
+///     .lock("ticket:42")
+///     .wait(Duration::from_secs(210))
 ///     .idempotent(Duration::from_secs(86_400))
 ///     .at_most_once()
-///     .definite(|error| matches!(error, PayError::Declined))
-///     .recover(Duration::from_secs(20), || find_charge(42))
+///     .definite(|error| matches!(error, TicketError::Rejected))
+///     .recover(Duration::from_secs(120), || find_ticket(42))
 ///     .on_drop(OnDrop::Finish)
-///     .run(charge(42))
+///     .run(open_ticket(42))
 ///     .await?;
 /// # Ok(()) }
 /// ```

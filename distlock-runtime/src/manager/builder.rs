@@ -190,7 +190,7 @@ impl LockManagerBuilder {
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// let json = r#"{"url": "memory://", "ttl": "5s", "wait": "10s"}"#;
+    /// let json = r#"{"url": "memory://", "ttl": "10s", "wait": "15s"}"#;
     /// let config: Config = serde_json::from_str(json)?;
     /// let locks = LockManager::builder().config(config).build().await?;
     /// # Ok(()) }

@@ -32,13 +32,13 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let pay = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let ship = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
     /// let timeout: Result<u32, Box<dyn std::error::Error>> =
-    ///     pay().run(async { Err("no answer".into()) }).await;
+    ///     ship().run(async { Err("no answer".into()) }).await;
     ///
     /// assert_eq!(locks.doubts("order:").await?[0].key, "order:42");
-    /// locks.resolve("order:42", &7).await?; // the provider confirms the charge
-    /// assert_eq!(pay().run(async { Ok::<_, Box<dyn std::error::Error>>(8) }).await.ok(), Some(7));
+    /// locks.resolve("order:42", &7).await?; // the carrier confirms the shipment
+    /// assert_eq!(ship().run(async { Ok::<_, Box<dyn std::error::Error>>(8) }).await.ok(), Some(7));
     /// # Ok(()) }
     /// ```
     pub async fn doubts(&self, prefix: &str) -> Result<Vec<Doubt>, LockError> {
@@ -232,12 +232,12 @@ impl LockManager {
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
-    /// let pay = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
+    /// let ship = || locks.lock("order:42").idempotent(Duration::from_secs(86_400)).at_most_once();
     /// let timeout: Result<u32, Box<dyn std::error::Error>> =
-    ///     pay().run(async { Err("no answer".into()) }).await;
+    ///     ship().run(async { Err("no answer".into()) }).await;
     ///
     /// let doubt = locks.doubt("order:42").await?.unwrap();
-    /// assert!(locks.forget_doubt(&doubt).await?); // the provider has no record of a charge
+    /// assert!(locks.forget_doubt(&doubt).await?); // the carrier has no record of a shipment
     /// assert!(!locks.forget_doubt(&doubt).await?);
     /// # Ok(()) }
     /// ```

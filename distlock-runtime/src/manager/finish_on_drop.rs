@@ -42,7 +42,7 @@ use crate::call::Started;
 /// use tokio::time::{sleep, timeout};
 ///
 /// #[once(key = "order:<id>")]
-/// async fn pay(id: &str) -> Result<u32, LockError> {
+/// async fn ship(id: &str) -> Result<u32, LockError> {
 ///     sleep(Duration::from_millis(50)).await;
 ///     Ok(7)
 /// }
@@ -50,11 +50,11 @@ use crate::call::Started;
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
 /// LockManager::in_memory().install()?;
 /// let message = String::from("42");
-/// let handling = finish_on_drop(async move { pay(&message).await });
+/// let handling = finish_on_drop(async move { ship(&message).await });
 /// let _ = timeout(Duration::from_millis(10), handling).await;
 ///
-/// // The payment continued after the timeout, so a retry returns its result.
-/// assert_eq!(pay("42").await?, 7);
+/// // The function continued after the timeout, so a retry returns its result.
+/// assert_eq!(ship("42").await?, 7);
 /// # Ok(()) }
 /// ```
 pub fn finish_on_drop<F>(future: F) -> FinishOnDrop<F::Output>

@@ -40,11 +40,11 @@ impl LockRequest {
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let locks = LockManager::in_memory();
     /// let day = Duration::from_secs(24 * 60 * 60);
-    /// let pay = |receipt: u32| {
-    ///     locks.lock("order:42").idempotent(day).run(async move { Ok::<_, LockError>(receipt) })
+    /// let render = |version: u32| {
+    ///     locks.lock("report:42").idempotent(day).run(async move { Ok::<_, LockError>(version) })
     /// };
-    /// assert_eq!(pay(1).await?, 1);
-    /// assert_eq!(pay(2).await?, 1, "the order is paid");
+    /// assert_eq!(render(1).await?, 1);
+    /// assert_eq!(render(2).await?, 1, "the first result is replayed");
     /// # Ok(()) }
     /// ```
     #[doc(alias("dedup", "deduplicate", "webhook"))]

@@ -70,8 +70,8 @@ use crate::call::Engine;
 /// let locks = LockManager::connect(url).await?; // such as "redis://127.0.0.1"
 /// locks.install()?; // used by annotated functions
 ///
-/// let receipt: Result<u32, LockError> = locks.lock("order:42").run(async { Ok(7) }).await;
-/// assert_eq!(receipt?, 7);
+/// let parcels: Result<u32, LockError> = locks.lock("order:42").run(async { Ok(7) }).await;
+/// assert_eq!(parcels?, 7);
 /// # Ok(()) }
 /// ```
 #[derive(Clone)]

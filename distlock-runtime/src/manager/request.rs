@@ -27,8 +27,8 @@ use crate::{Backoff, LockError};
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
 /// let locks = LockManager::in_memory();
-/// let guard = locks.lock("report:2026-11").ttl(Duration::from_secs(5)).retry(3).acquire().await?;
-/// assert_eq!(guard.ttl(), Duration::from_secs(5));
+/// let guard = locks.lock("report:42").ttl(Duration::from_secs(10)).retry(3).acquire().await?;
+/// assert_eq!(guard.ttl(), Duration::from_secs(10));
 /// guard.release().await
 /// # }
 /// ```

@@ -49,7 +49,7 @@ impl LockManager {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), distlock::LockError> {
     /// let locks = LockManager::in_memory();
-    /// let guard = locks.lock("order:42").ttl(Duration::from_secs(3)).acquire().await?;
+    /// let guard = locks.lock("order:42").ttl(Duration::from_secs(10)).acquire().await?;
     /// assert_eq!(locks.revoke("order:42").await?.len(), 1);
     /// assert_eq!(guard.lease().lost().await, LostReason::Revoked);
     /// # Ok(()) }

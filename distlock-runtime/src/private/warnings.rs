@@ -80,7 +80,7 @@ pub const fn every_error_is_definite() {}
 #[deprecated(
     note = "`settle` is less than a second, and the work can run twice if an interrupted request \
             takes effect after that time. Set `settle` to your provider's timeout plus the time \
-            it takes for a change to appear in lookups, as in `settle = \"20s\"`. If you do want \
+            it takes for a change to appear in lookups, as in `settle = \"2m\"`. If you do want \
             less than a second, pass a `Duration`"
 )]
 pub const fn settle_is_tiny() {}

@@ -8,17 +8,19 @@ use std::fmt;
 ///
 /// A process can be paused, for example by SIGSTOP or a VM suspend, until after its lock has
 /// expired. By the time it resumes, another process may have acquired the lock and written newer
-/// data. To protect that data, store the token with each write, and reject any write with a lower
-/// token. [This article][article] explains the technique in detail. In SQL, you can use a `fence`
-/// column that starts at 0:
+/// data. To protect that data, store the token **before or while you read**, and check it again
+/// with each write. [This article][article] explains why a lock isn't enough. In SQL, you can use a
+/// `fence` column that starts at 0:
 ///
 /// ```sql
-/// UPDATE orders SET status = 'paid', fence = $token WHERE id = $id AND fence <= $token
+/// -- Store the token while reading, so that no earlier holder can change the balance afterwards.
+/// UPDATE wallets SET fence = $token WHERE id = $id AND fence <= $token RETURNING balance;
+/// UPDATE wallets SET balance = $balance WHERE id = $id AND fence = $token;
 /// ```
 ///
-/// If the row exists but wasn't updated, a later holder has already written to it. In that case,
-/// stop and don't retry. Use `<=` rather than `<`, so that the same holder can write more than
-/// once.
+/// If the row exists but either statement doesn't match it, a later holder has taken over. In that
+/// case, stop and don't retry. `docs/concepts/fencing-tokens.md` has the complete code, and shows
+/// how to protect several rows.
 ///
 /// To request a token, add `fencing_token = token` to the attribute, or call
 /// [`LockRequest::fencing_token`](crate::LockRequest::fencing_token). You can then read the token
@@ -67,7 +69,7 @@ impl FencingToken {
     /// other.
     pub const STEP: u64 = 16;
 
-    /// A Lua script that sets a value in Redis, unless a later holder has already set it.
+    /// A Lua script that sets a value in Redis, unless a later holder has stored its token.
     ///
     /// You can run the script with `EVAL` from any Redis client.
     ///
@@ -78,8 +80,12 @@ impl FencingToken {
     /// | `ARGV[1]` | the value |
     /// | `ARGV[2]` | the fencing token |
     ///
-    /// The script returns 1 if it set the value, and 0 if a later holder has already set it. If it
+    /// The script returns 1 if it set the value, and 0 if a later holder has taken over. If it
     /// returns 0, stop and don't retry. The same holder can set the value more than once.
+    ///
+    /// **Before you read the value, store your token** by running the script with the token's key
+    /// as both keys, and the token as both arguments. Otherwise, an earlier holder could still
+    /// write after your read, and your write would undo that change.
     ///
     /// The `fenced_writes` example in the repository shows how to call the script with the `redis`
     /// crate.

@@ -60,13 +60,13 @@ impl TestStore {
     /// use distlock::{LockError, LockManager, distributed_lock};
     ///
     /// #[distributed_lock(key = "order:<id>", idempotent = "24h", at_most_once)]
-    /// async fn pay(id: u64) -> Result<u32, LockError> { Ok(7) }
+    /// async fn ship(id: u64) -> Result<u32, LockError> { Ok(7) }
     ///
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
     /// let store = TestStore::new();
     /// let locks = LockManager::builder().store(store.clone()).build().await?;
-    /// store.crash(|_| pay(42)).await;
-    /// assert!(matches!(locks.scope(pay(42)).await, Err(LockError::InDoubt { .. })));
+    /// store.crash(|_| ship(42)).await;
+    /// assert!(matches!(locks.scope(ship(42)).await, Err(LockError::InDoubt { .. })));
     /// # Ok(()) }
     /// ```
     pub async fn crash<F: Future>(&self, call: impl FnOnce(LockManager) -> F) {

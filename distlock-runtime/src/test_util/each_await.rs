@@ -65,26 +65,26 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// use distlock::{LockError, LockManager, once};
 /// use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 ///
-/// #[once(key = "order:<id>", skip(charges), recover = find_charge(charges), settle = "20s")]
-/// async fn pay(id: u64, charges: &AtomicU32) -> Result<(), LockError> {
-///     charges.fetch_add(1, Relaxed);
+/// #[once(key = "order:<id>", skip(parcels), recover = find_parcel(parcels), settle = "2m")]
+/// async fn ship(id: u64, parcels: &AtomicU32) -> Result<(), LockError> {
+///     parcels.fetch_add(1, Relaxed);
 ///     tokio::task::yield_now().await;
 ///     Ok(())
 /// }
 ///
-/// async fn find_charge(charges: &AtomicU32) -> Result<Option<()>, LockError> {
-///     Ok((charges.load(Relaxed) > 0).then_some(()))
+/// async fn find_parcel(parcels: &AtomicU32) -> Result<Option<()>, LockError> {
+///     Ok((parcels.load(Relaxed) > 0).then_some(()))
 /// }
 ///
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() {
 /// follow_tokio_clock(std::time::SystemTime::now());
 /// crash_at_each_await(async |store| {
-///     let charges = AtomicU32::new(0);
-///     store.crash(|_| pay(42, &charges)).await;
+///     let parcels = AtomicU32::new(0);
+///     store.crash(|_| ship(42, &parcels)).await;
 ///
 ///     let locks = LockManager::builder().store(store).build().await.unwrap();
-///     locks.scope(pay(42, &charges)).await.unwrap();
-///     assert_eq!(charges.load(Relaxed), 1);
+///     locks.scope(ship(42, &parcels)).await.unwrap();
+///     assert_eq!(parcels.load(Relaxed), 1);
 /// })
 /// .await;
 /// # }

@@ -12,15 +12,15 @@
 //! use distlock::{LockError, LockManager, assert_locked, distributed_lock};
 //!
 //! #[distributed_lock(key = "order:<id>")]
-//! async fn pay(id: u64, store: &TestStore) -> Result<(), LockError> {
-//!     charge(id);
+//! async fn ship(id: u64, store: &TestStore) -> Result<(), LockError> {
+//!     pack(id);
 //!     store.lose(&format!("order:{id}"));
 //!     tokio::task::yield_now().await;
 //!     unreachable!("the function is stopped here")
 //! }
 //!
 //! /// Call this only under the order's lock.
-//! fn charge(id: u64) {
+//! fn pack(id: u64) {
 //!     assert_locked!("order:{id}");
 //! }
 //!
@@ -28,11 +28,11 @@
 //! let store = TestStore::new();
 //! let locks = LockManager::builder().store(store.clone()).build().await?;
 //! locks.scope(async {
-//!     let error = pay(42, &store).await.unwrap_err();
+//!     let error = ship(42, &store).await.unwrap_err();
 //!     assert!(error.is_lost());
 //!
 //!     store.refuse(1);
-//!     let error = pay(42, &store).await.unwrap_err();
+//!     let error = ship(42, &store).await.unwrap_err();
 //!     assert!(error.is_busy());
 //! }).await;
 //! # Ok(()) }

@@ -24,6 +24,9 @@ pub struct Doubt {
     /// set its own name.
     pub owner: String,
     /// The time at which the attempt started, according to that process's clock.
+    ///
+    /// Another service may record an earlier time for the attempt's work, so search for that work
+    /// by ID rather than by time.
     pub since: SystemTime,
     /// The time at which the attempt ended.
     ///

@@ -29,12 +29,12 @@ tokio::task_local! {
 /// use distlock::{LockError, LockManager, distributed_lock, track_replay};
 ///
 /// #[distributed_lock(key = "order:<id>", idempotent = "24h", on_drop = finish)]
-/// async fn pay(id: u64) -> Result<u32, LockError> { Ok(7) }
+/// async fn ship(id: u64) -> Result<u32, LockError> { Ok(7) }
 ///
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
 /// LockManager::in_memory().install()?;
-/// assert!(matches!(track_replay(pay(42)).await, (Ok(7), false)));
-/// assert!(matches!(track_replay(pay(42)).await, (Ok(7), true)));
+/// assert!(matches!(track_replay(ship(42)).await, (Ok(7), false)));
+/// assert!(matches!(track_replay(ship(42)).await, (Ok(7), true)));
 /// # Ok(()) }
 /// ```
 #[cfg(feature = "idempotent")]
