@@ -3,7 +3,7 @@
 //!
 //! Set `REDIS_URL=redis://127.0.0.1` to store the permits in Redis. You can then start the example
 //! in several terminals, and the processes will share the five permits. If a process is killed, its
-//! permits expire after `ttl`.
+//! permits expire after `ttl`. A pause, a crash or a failover can briefly exceed the limit.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,8 +15,17 @@ static CALLS: AtomicU64 = AtomicU64::new(0);
 static MOST: AtomicU64 = AtomicU64::new(0);
 
 // `wait` is longer than `ttl`, so a crashed process's permits expire before a waiting call gives
-// up.
-#[distributed_lock(key = "geocoder", global, permits = 5, ttl = "10s", wait = "30s")]
+// up. Cancelling a call wouldn't stop a request that it has sent, so `on_drop = finish` holds the
+// permit until the API responds, even if the caller times out.
+#[distributed_lock(
+    key = "geocoder",
+    global,
+    permits = 5,
+    ttl = "10s",
+    wait = "30s",
+    max_hold = "1m",
+    on_drop = finish,
+)]
 async fn geocode(address: u64, asked: Instant) -> Result<(), LockError> {
     let calls = CALLS.fetch_add(1, Ordering::SeqCst) + 1;
     MOST.fetch_max(calls, Ordering::SeqCst);

@@ -4,6 +4,9 @@
 //!
 //! Run it with `cargo run --example quickstart`. Locks and results are stored in a temporary
 //! directory, unless you set `DISTLOCK_URL` to use another store.
+//!
+//! This demo relies on `#[once]` alone. A real payment also looks up the charge first and sends an
+//! idempotency key, as `docs/recipes/charge-once.md` shows.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -23,8 +26,9 @@ const HANGS: &str = "hangs before the receipt is saved";
 
 // `#[once]` locks the order, runs the function and saves the receipt, which later calls receive
 // instead of charging again. If the holder crashes, the lock expires after three seconds, and the
-// next call runs `find_charge` to check whether the card was charged.
-#[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "5s")]
+// next call runs `find_charge` to check whether the card was charged. The short `ttl` keeps the
+// demo quick. In a service, use at least 10 s.
+#[distlock::once(key = "order:<id>", ttl = "3s", recover = find_charge(id), settle = "2m")]
 async fn pay(id: u64) -> Result<String, AnyError> {
     let number = fs::read_to_string(CHARGES)?.lines().count() + 1;
     let receipt = format!("receipt {number} for order {id}");

@@ -1,35 +1,43 @@
 //! Protects a cache with a read-write lock. Run it with `cargo run --example shared_cache`.
 //!
 //! Readers share the lock, while a rebuild holds it exclusively. The writer waits for the current
-//! readers, and new readers wait for the writer, so no reader sees a half-built price list. The
+//! readers, and new readers wait for the writer, so the prices don't change during a quote. The
 //! locks are stored in memory by default. Set `REDIS_URL` to share them between several processes.
 
 use std::error::Error;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager, distributed_lock};
 
-/// The versions of the two halves of the price list. They differ during a rebuild.
-static HALVES: [AtomicU64; 2] = [AtomicU64::new(1), AtomicU64::new(1)];
-
-#[distributed_lock(key = "prices", global, mode = read, ttl = "5s", wait = "10s")]
-async fn quote() -> Result<(u64, u64), LockError> {
-    let first = HALVES[0].load(Ordering::SeqCst);
-    tokio::time::sleep(Duration::from_millis(30)).await;
-    Ok((first, HALVES[1].load(Ordering::SeqCst)))
+/// A stand-in for the cache. In every version of the list, both items have the same price.
+fn prices() -> MutexGuard<'static, [u64; 2]> {
+    static PRICES: Mutex<[u64; 2]> = Mutex::new([100, 100]);
+    PRICES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-#[distributed_lock(key = "prices", global, mode = write, ttl = "5s", wait = "10s")]
+#[distributed_lock(key = "prices", global, mode = read, ttl = "10s", wait = "15s")]
+async fn quote() -> Result<(u64, u64), LockError> {
+    let first = prices()[0];
+    tokio::time::sleep(Duration::from_millis(30)).await;
+    Ok((first, prices()[1]))
+}
+
+#[distributed_lock(key = "prices", global, mode = write, ttl = "10s", wait = "15s")]
 async fn rebuild(asked: Instant) -> Result<(), LockError> {
     println!(
         "rebuilding the price list after waiting {} ms for the write lock",
         asked.elapsed().as_millis()
     );
-    for half in &HALVES {
-        half.fetch_add(1, Ordering::SeqCst);
+
+    let mut draft = *prices();
+    for price in &mut draft {
+        *price += 1;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
+    // Publish the list in one step, so that an interrupted rebuild can't leave half of it changed.
+    *prices() = draft;
     println!("finished rebuilding the price list");
     Ok(())
 }
@@ -42,7 +50,7 @@ async fn read_on(reader: u64, until: Instant) -> Result<u64, LockError> {
     let mut quotes = 0;
     while Instant::now() < until {
         let (first, second) = quote().await?;
-        assert_eq!(first, second, "a reader saw a half-built price list");
+        assert_eq!(first, second, "a quote mixed old and new prices");
         quotes += 1;
     }
     Ok(quotes)
@@ -70,7 +78,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for reader in readers {
         quotes += reader.await??;
     }
-    println!("5 readers fetched {quotes} quotes, and none saw a half-built price list");
+    println!("5 readers fetched {quotes} quotes, and none mixed old and new prices");
 
     locks.shutdown(Duration::from_secs(1)).await;
     Ok(())

@@ -1,6 +1,9 @@
-//! Four processes share a Redis server and try to charge the same five orders. Each order is
-//! charged once. The example then kills a process that is holding a lock, and another process
-//! acquires the lock when the lease expires.
+//! Four processes share a Redis server and try to export the same five orders. Each order is
+//! exported once. The example then kills a process that is holding a lock, and another process
+//! acquires the lock when the lease expires, ten seconds later.
+//!
+//! A pause or a failover could still repeat an export. If a repeat would do harm, see
+//! `docs/start/protect-your-data.md`.
 //!
 //! Run it with `cargo run --example two_processes`. It connects to `REDIS_URL`, which defaults to
 //! `redis://127.0.0.1`.
@@ -14,24 +17,24 @@ use std::time::{Duration, Instant};
 use distlock::{LockError, LockManager, distributed_lock};
 
 const ORDERS: std::ops::Range<u32> = 1..6;
-const LEASE: Duration = Duration::from_secs(2);
+const LEASE: Duration = Duration::from_secs(10);
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-// The lock keeps other processes from charging the order between the check and the charge.
-#[distributed_lock(key = "example:order:<order>", ttl = LEASE, retry = 100)]
-async fn charge(ledger: &Path, order: u32) -> Outcome<bool> {
+// The lock keeps other processes from exporting the order between the check and the export.
+#[distributed_lock(key = "example:order:<order>", ttl = LEASE, wait = "30s")]
+async fn export(ledger: &Path, order: u32) -> Outcome<bool> {
     let file = ledger.join(order.to_string());
     if file.exists() {
         return Ok(false);
     }
 
-    // Simulate a slow payment provider. Without the lock, other processes would pass the check
-    // above during this delay.
+    // Simulate a slow export. Without the lock, other processes would pass the check above during
+    // this delay.
     tokio::time::sleep(Duration::from_millis(50)).await;
     writeln!(
         OpenOptions::new().create(true).append(true).open(file)?,
-        "charged by {}",
+        "exported by {}",
         std::process::id()
     )?;
     Ok(true)
@@ -56,7 +59,7 @@ async fn main() -> Outcome<()> {
         .as_slice()
     {
         [] => parent().await,
-        ["charge", ledger] => charge_all(Path::new(ledger)).await,
+        ["export", ledger] => export_all(Path::new(ledger)).await,
         ["hold"] => Ok(hold(99).await?),
         other => Err(format!("unexpected arguments {other:?}; this example takes none").into()),
     }
@@ -65,14 +68,14 @@ async fn main() -> Outcome<()> {
 async fn parent() -> Outcome<()> {
     let ledger = Ledger::new()?;
     println!(
-        "four processes try to charge the same {} orders:",
+        "four processes try to export the same {} orders:",
         ORDERS.len()
     );
 
     let ledger_path = ledger.0.to_string_lossy().into_owned();
     let mut children = Vec::new();
     for _ in 0..4 {
-        children.push(start(&["charge", &ledger_path])?);
+        children.push(start(&["export", &ledger_path])?);
     }
     for mut child in children {
         if !child.wait()?.success() {
@@ -81,11 +84,11 @@ async fn parent() -> Outcome<()> {
     }
 
     for order in ORDERS {
-        let charges = fs::read_to_string(ledger.0.join(order.to_string()))?
+        let exports = fs::read_to_string(ledger.0.join(order.to_string()))?
             .lines()
             .count();
-        println!("  order {order}: {charges} charge");
-        assert_eq!(charges, 1, "order {order} was charged {charges} times");
+        println!("  order {order}: {exports} export");
+        assert_eq!(exports, 1, "order {order} was exported {exports} times");
     }
 
     survive_a_crash(&ledger.0).await
@@ -104,7 +107,7 @@ async fn survive_a_crash(ledger: &Path) -> Outcome<()> {
     holder.wait()?;
 
     let begin = Instant::now();
-    charge(ledger, 99).await?;
+    export(ledger, 99).await?;
     println!(
         "the lease expired, and the main process acquired the lock after {:.1}s",
         begin.elapsed().as_secs_f64()
@@ -112,16 +115,16 @@ async fn survive_a_crash(ledger: &Path) -> Outcome<()> {
     Ok(())
 }
 
-async fn charge_all(ledger: &Path) -> Outcome<()> {
+async fn export_all(ledger: &Path) -> Outcome<()> {
     for order in ORDERS {
-        let charged = charge(ledger, order).await?;
+        let exported = export(ledger, order).await?;
         println!(
             "  process {}: order {order} {}",
             std::process::id(),
-            if charged {
-                "charged successfully"
+            if exported {
+                "exported successfully"
             } else {
-                "was already charged"
+                "was already exported"
             }
         );
     }
@@ -140,7 +143,7 @@ fn start(arguments: &[&str]) -> io::Result<Child> {
         .spawn()
 }
 
-/// A directory with one file per charged order. It stands in for a database without a unique index.
+/// A directory with one file per exported order.
 struct Ledger(PathBuf);
 
 impl Ledger {

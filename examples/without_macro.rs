@@ -26,7 +26,8 @@ async fn main() -> Result<(), LockError> {
 }
 
 /// A guard holds the lock until it is released or dropped. Your code keeps running even if the lock
-/// is lost, so call `ensure_held` before each step that can't be undone.
+/// is lost, so call `ensure_held` between steps. A pause can still follow that check, so also see
+/// `docs/start/protect-your-data.md`.
 async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
     let guard = locks.lock("report:2026-11").acquire().await?;
     println!(
@@ -46,15 +47,15 @@ async fn a_guard(locks: &LockManager) -> Result<(), LockError> {
 async fn a_future(locks: &LockManager) -> Result<(), LockError> {
     let backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(200))?;
     let request = locks
-        .lock("stock:book-7")
-        .ttl(Duration::from_secs(2))
+        .lock("index:books")
+        .ttl(Duration::from_secs(20))
         .retry(5)
         .backoff(backoff);
 
-    let left = request
-        .run(async { Ok::<_, LockError>(gather().await - 1) })
+    let books = request
+        .run(async { Ok::<_, LockError>(gather().await) })
         .await?;
-    println!("{left} books left");
+    println!("indexed {books} books");
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! Four ways to reserve stock without a distributed lock. `docs/start/which-attribute.md` explains
-//! when to use them.
+//! Four ways to reserve stock without a distributed lock. `docs/start/protect-your-data.md`
+//! explains when to use them.
 //!
 //! Each returns the remaining stock, or [`Error::NotEnough`].
 

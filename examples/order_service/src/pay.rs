@@ -1,9 +1,12 @@
-//! Pays an order once, even though the provider doesn't support idempotency keys. This is the
-//! module to copy.
+//! Pays an order through a provider that doesn't support idempotency keys.
+//!
+//! The order is charged once after a disconnect or a crash. It can be charged twice after a long
+//! pause, a failover or a partition, or if a charge takes longer than `settle` to appear. If your
+//! provider has idempotency keys, copy `docs/recipes/charge-once.md` instead.
 //!
 //! Before the charge begins, distlock records the attempt in its store. If the attempt ends without
 //! a receipt, the order is *in doubt*: the card may or may not have been charged. The next call
-//! checks with the provider, and only charges the card once it is certain that no charge was made.
+//! checks with the provider, and only charges the card if no charge appears within `settle`.
 
 use distlock::{Doubt, Recovery};
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,16 @@ use sqlx::PgPool;
 
 use crate::Error;
 
-#[distributed_lock(key = "order:<id>", wait = "10s", idempotent = "24h", on_drop = finish, lease = lease)]
+// sqlx's `begin` isn't cancel safe, so the function always finishes. If the lock is lost, `hold`
+// fails before anything is written.
+#[distributed_lock(
+    key = "order:<id>",
+    wait = "10s",
+    idempotent = "24h",
+    on_drop = finish,
+    on_lost = finish,
+    lease = lease,
+)]
 pub async fn pay(database: PgPool, id: i64) -> Result<String, Error> {
     let mut transaction = database.begin().await?;
     postgres::sqlx_hold!(&mut transaction, &lease).await?;
