@@ -45,6 +45,9 @@ pub enum Trip {
     /// The server gets the command at once. Its reply and all later replies are delayed by this
     /// time.
     LateReply(Duration),
+    /// The command or its reply is held back until [`Proxy::pass`], along with all later data in
+    /// that direction.
+    Hold(Way),
     /// The server never gets the command. The proxy answers with what this function makes of it,
     /// and falls silent.
     Answer(fn(&[u8]) -> Vec<u8>),
@@ -53,7 +56,7 @@ pub enum Trip {
 /// A proxy in front of a server. It forwards all traffic until a fault is injected.
 pub struct Proxy {
     address: SocketAddr,
-    url: String,
+    pub(crate) url: String,
     link: Arc<Link>,
     acceptor: Mutex<Option<JoinHandle<()>>>,
 }
@@ -199,15 +202,28 @@ impl Proxy {
     /// Arms a one-time fault. The proxy forwards `to_pass` commands that contain `text`, ignoring
     /// case, and applies `trip` to the next one.
     pub fn arm(&self, text: &str, to_pass: u32, trip: Trip) {
+        let text = text.to_lowercase();
+        let matches =
+            move |data: &[u8]| String::from_utf8_lossy(data).to_lowercase().contains(&text);
+        self.arm_when(matches, to_pass, trip);
+    }
+
+    /// Like [`Self::arm`], for the commands that `matches` accepts.
+    pub fn arm_when(
+        &self,
+        matches: impl Fn(&[u8]) -> bool + Send + 'static,
+        to_pass: u32,
+        trip: Trip,
+    ) {
         *self.link.trigger.lock().unwrap() = Some(Trigger {
-            text: text.to_lowercase(),
+            matches: Box::new(matches),
             to_pass,
             trip,
         });
     }
 
-    /// Waits until a fault has been triggered `times` since the start; with [`Trip::LoseReply`],
-    /// until the server has answered.
+    /// Waits until a fault has been triggered `times` since the start; with [`Trip::LoseReply`]
+    /// or a held reply, until the server has answered.
     pub async fn tripped(&self, times: u32) {
         let mut tripped = self.link.tripped.subscribe();
         soon(

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ pub(super) struct Link {
     pub(super) tripped: watch::Sender<u32>,
     /// Whether a command was passed on after [`Trip::Late`].
     pub(super) delivered: watch::Sender<bool>,
+    /// Whether [`Trip::Hold`] is waiting for the reply to its command.
+    holds_next_reply: AtomicBool,
     pub(super) connections: AtomicU64,
     pub(super) traffic: Mutex<Traffic>,
     /// Each open connection has a clone.
@@ -52,8 +54,10 @@ pub(super) struct Flow {
     pub(super) bytes_per_second: Option<u32>,
 }
 
+type Matcher = Box<dyn Fn(&[u8]) -> bool + Send>;
+
 pub(super) struct Trigger {
-    pub(super) text: String,
+    pub(super) matches: Matcher,
     pub(super) to_pass: u32,
     pub(super) trip: Trip,
 }
@@ -108,6 +112,7 @@ impl Link {
             trigger: Mutex::default(),
             tripped: watch::Sender::default(),
             delivered: watch::Sender::default(),
+            holds_next_reply: AtomicBool::default(),
             connections: AtomicU64::default(),
             traffic: Mutex::default(),
             open: Arc::default(),
@@ -203,13 +208,23 @@ impl Link {
             let (mut delay, mut is_late) = (self.transfer_time(way, length), false);
             if way == Way::Replies {
                 delay += std::mem::take(&mut *late.lock().unwrap());
+                if self.holds_next_reply.swap(false, Ordering::SeqCst) {
+                    self.state.send_modify(|state| state.replies.held = true);
+                    self.tripped.send_modify(|times| *times += 1);
+                }
             } else if let Some(trip) = self.trips(data) {
                 match trip {
                     Trip::Late(time) => (delay, is_late) = (delay + time, true),
                     Trip::LateReply(time) => *late.lock().unwrap() = time,
+                    Trip::Hold(Way::Requests) => {
+                        self.state.send_modify(|state| state.requests.held = true)
+                    }
+                    Trip::Hold(Way::Replies) => self.holds_next_reply.store(true, Ordering::SeqCst),
                     trip => return Ok(End::Tripped(trip, data.to_vec())),
                 }
-                self.tripped.send_modify(|times| *times += 1);
+                if !matches!(trip, Trip::Hold(Way::Replies)) {
+                    self.tripped.send_modify(|times| *times += 1);
+                }
             }
             if !delay.is_zero() {
                 // The delay is the fault that the test asked for.
@@ -263,10 +278,7 @@ impl Link {
     fn trips(&self, data: &[u8]) -> Option<Trip> {
         let mut armed = self.trigger.lock().unwrap();
         let trigger = armed.as_mut()?;
-        if !String::from_utf8_lossy(data)
-            .to_lowercase()
-            .contains(&trigger.text)
-        {
+        if !(trigger.matches)(data) {
             return None;
         }
         if trigger.to_pass > 0 {
@@ -305,7 +317,7 @@ impl Link {
                 self.tripped.send_modify(|times| *times += 1);
             }
             // These faults keep the connection open.
-            Trip::Late(_) | Trip::LateReply(_) => {}
+            Trip::Late(_) | Trip::LateReply(_) | Trip::Hold(_) => {}
             Trip::Silence | Trip::Answer(_) => {
                 if let Trip::Answer(answer) = trip {
                     client.write_all(&answer(command)).await?;

@@ -6,6 +6,7 @@ use uuid::Uuid;
 use super::pooler::Pooler;
 use super::sql::Session;
 use super::{Postgres, Rows};
+use crate::injection::proxy::Proxy;
 use crate::waiting::admission::admit;
 
 /// A database that belongs to one test.
@@ -35,6 +36,13 @@ impl Database {
             name,
             session,
         }
+    }
+
+    /// Starts a proxy whose URL leads to this database.
+    pub async fn proxy(&self) -> Proxy {
+        let mut proxy = Proxy::before_postgres(&self.shared.server).await;
+        proxy.url = format!("postgres://postgres@{}/{}", proxy.address(), self.name);
+        proxy
     }
 
     pub fn url(&self) -> String {
