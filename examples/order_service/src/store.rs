@@ -107,10 +107,16 @@ impl Store {
     /// front. Otherwise, its first write would fail if another transaction had written in the
     /// meantime.
     pub(crate) async fn begin(&self) -> sqlx::Result<sqlx::Transaction<'static, sqlx::Any>> {
-        match self.kind {
-            Kind::Sqlite => self.pool.begin_with("BEGIN IMMEDIATE").await,
-            Kind::Postgres => self.pool.begin().await,
-        }
+        let statement = match self.kind {
+            Kind::Sqlite => "BEGIN IMMEDIATE",
+            Kind::Postgres => "BEGIN",
+        };
+
+        // If sqlx is cancelled here, it can return an open transaction to the pool. A task finishes
+        // even without its caller, and then rolls the transaction back.
+        let pool = self.pool.clone();
+        let task = tokio::spawn(async move { pool.begin_with(statement).await });
+        task.await.map_err(std::io::Error::other)?
     }
 
     /// Returns the clause that locks the rows of a `SELECT` until the transaction ends. `SQLite`

@@ -72,7 +72,7 @@ async fn move_money(
         .checked_add(*amount)
         .ok_or(Error::Invalid("the recipient's balance would overflow"))?;
 
-    let mut transaction = app.store.pool.begin().await?;
+    let mut transaction = app.store.begin().await?;
     write_balance(&mut transaction, from, left, token).await?;
     write_balance(&mut transaction, to, sum, token).await?;
     save_transfer(&mut transaction, key, transfer).await?;
