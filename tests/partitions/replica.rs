@@ -1,9 +1,15 @@
 //! One replica of a service that is configured like `examples/service`. It makes payments, takes a
 //! plain lock, campaigns for leadership and runs a job.
 //!
+//! Each order is paid in two ways: with the manual's example, and through a provider that has no
+//! idempotency keys. Only the second way shows what distlock prevents on its own.
+//!
 //! Its only argument is a folder that all replicas share, and that stands for the payment provider.
 //! It prints one line for each event, which `history.rs` reads. It uses only the public API, so it
 //! also builds with earlier releases.
+
+#[path = "replica/pay.rs"]
+mod pay;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -44,9 +50,11 @@ async fn take_orders(provider: PathBuf) {
     loop {
         let newest = now().as_millis() / ORDER_INTERVAL.as_millis();
         for order in [newest, newest - RETRY_AFTER_ORDERS] {
+            tokio::spawn(pay::checkout(u64::try_from(order).unwrap_or_default()));
+
             let charge = provider.join(order.to_string());
             tokio::spawn(async move {
-                if pay(order, charge).await.is_ok() {
+                if pay_without_key(order, charge).await.is_ok() {
                     emit("paid", &order.to_string());
                 }
             });
@@ -55,8 +63,8 @@ async fn take_orders(provider: PathBuf) {
     }
 }
 
-#[once(key = "order:<order>", wait = "6s", recover = find_charge(charge.clone()), settle = "2s")]
-async fn pay(order: u128, charge: PathBuf) -> Result<(), LockError> {
+#[once(key = "keyless:<order>", wait = "6s", recover = find_charge(charge.clone()), settle = "2s")]
+async fn pay_without_key(order: u128, charge: PathBuf) -> Result<(), LockError> {
     emit("charge", &order.to_string());
     if let Err(error) = std::fs::write(charge, "") {
         eprintln!("can't record a charge: {error}");
