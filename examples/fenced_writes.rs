@@ -2,68 +2,80 @@
 //! `REDIS_URL=redis://127.0.0.1 cargo run --example fenced_writes`.
 //!
 //! A process can be paused (by SIGSTOP or a VM suspend), resume after its lease has expired, and
-//! carry on writing. A lock alone can't prevent this. To protect the data, each write includes a
-//! fencing token, and Redis rejects any token that is lower than the highest it has seen.
+//! carry on writing. A lock alone can't prevent this. To protect the data, each holder stores its
+//! fencing token before it reads, and Redis rejects any write with a lower token.
 
 use std::error::Error;
 
 use distlock::{FencingToken, LockManager};
-use redis::Script;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncCommands, Script};
 
-const VALUE: &str = "example:{balance}";
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+const BALANCE: &str = "example:{balance}";
 const FENCE: &str = "example:{balance}:fence";
 
-/// Sets the value, unless a writer with a higher token has already set it. Returns `true` if the
-/// write was accepted.
-async fn set(redis: &redis::Client, value: &str, token: FencingToken) -> redis::RedisResult<bool> {
-    let mut connection = redis.get_multiplexed_async_connection().await?;
-    let script = Script::new(FencingToken::REDIS_SET);
-    let mut call = script.key(VALUE);
-    call.key(FENCE)
-        .arg(value)
-        .arg(token.get())
-        .invoke_async(&mut connection)
-        .await
-}
-
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> Result<()> {
     let Ok(url) = std::env::var("REDIS_URL") else {
         println!(
             "this example needs a Redis server; set `REDIS_URL`, for example to redis://127.0.0.1"
         );
         return Ok(());
     };
-    let (locks, redis) = (LockManager::connect(&url).await?, redis::Client::open(url)?);
+    deposit_twice(&url).await
+}
+
+async fn deposit_twice(url: &str) -> Result<()> {
+    let locks = LockManager::connect(url).await?;
+    let client = redis::Client::open(url)?;
+    let redis = &mut client.get_multiplexed_async_connection().await?;
 
     // Simulate a paused process, which still has its token after it has lost the lock.
-    let slow = locks.lock("balance").fencing_token(true).acquire().await?;
-    let late = slow
-        .lease()
-        .fencing_token()
-        .ok_or("the lease has no fencing token")?;
-    println!("the first holder receives fencing token {late}, then stalls and loses the lock");
-    drop(slow);
+    let first = locks.lock("balance").fencing_token(true).acquire().await?;
+    let stale_token = first.lease().fencing_token().ok_or("no fencing token")?;
+    let stale_balance = read(redis, stale_token).await?;
+    first.release().await?;
+    println!("the first holder reads {stale_balance}, then stalls and loses the lock");
 
-    let fast = locks
-        .lock("balance")
-        .fencing_token(true)
-        .wait(std::time::Duration::from_secs(5))
-        .acquire()
-        .await?;
-    let token = fast
-        .lease()
-        .fencing_token()
-        .ok_or("the lease has no fencing token")?;
-    println!(
-        "the second holder writes with the newer token {token} (accepted: {})",
-        set(&redis, "90", token).await?
-    );
-    fast.release().await?;
+    let second = locks.lock("balance").fencing_token(true).acquire().await?;
+    let token = second.lease().fencing_token().ok_or("no fencing token")?;
+    let balance = read(redis, token).await?;
+    println!("the second holder reads {balance}");
 
-    println!(
-        "the first holder resumes and writes with its stale token (accepted: {})",
-        set(&redis, "100", late).await?
-    );
+    // If Redis accepted this deposit, the second holder's write would erase it.
+    match set(redis, BALANCE, stale_balance + 10, stale_token).await {
+        Ok(()) => return Err("Redis accepted a stale write".into()),
+        Err(error) => println!("the first holder resumes, but its deposit fails: {error}"),
+    }
+
+    set(redis, BALANCE, balance + 20, token).await?;
+    println!("the second holder deposits 20");
+    Ok(second.release().await?)
+}
+
+/// Stores the token and then reads the balance, which earlier holders can no longer change.
+async fn read(redis: &mut MultiplexedConnection, token: FencingToken) -> Result<u64> {
+    set(redis, FENCE, token.get(), token).await?;
+    let balance: Option<u64> = redis.get(BALANCE).await?;
+    Ok(balance.unwrap_or(0))
+}
+
+/// Sets a key, unless a later holder has already stored its token.
+async fn set(
+    redis: &mut MultiplexedConnection,
+    key: &str,
+    value: u64,
+    token: FencingToken,
+) -> Result<()> {
+    let script = Script::new(FencingToken::REDIS_SET);
+    let mut call = script.key(key);
+    call.key(FENCE).arg(value).arg(token.get());
+
+    let is_accepted: bool = call.invoke_async(redis).await?;
+    if !is_accepted {
+        return Err("a later holder has taken over".into());
+    }
     Ok(())
 }

@@ -22,7 +22,7 @@ pub(crate) async fn start() -> (TestStore, LockManager) {
 /// Builds a lock manager with the `ttl` of the complete service, which each recipe must fit.
 pub(crate) async fn replica(store: &TestStore) -> LockManager {
     let builder = LockManager::builder().store(store.clone()).owner("web-1");
-    builder.ttl(Duration::from_secs(5)).build().await.unwrap()
+    builder.ttl(Duration::from_secs(10)).build().await.unwrap()
 }
 
 pub(crate) async fn seconds(count: u64) {

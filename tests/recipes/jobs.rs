@@ -21,7 +21,7 @@ mod cron {
 mod at_startup {
     use crate::fixture::*;
 
-    sample!("cron-job-2");
+    sample!("cron-job-3");
 
     #[tokio::test(start_paused = true)]
     async fn the_result_is_saved() {

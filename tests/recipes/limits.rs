@@ -1,22 +1,4 @@
-//! The recipes for read-write locks, semaphores and rate limits.
-
-mod read_write {
-    use crate::fixture::*;
-
-    sample!("read-write-lock-1");
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reader_excludes_only_writers() {
-        let (_, locks) = start().await;
-        let reader = locks.lock("prices:7").mode(distlock::Mode::Read);
-        let reader = reader.acquire().await.unwrap();
-        assert_eq!(locks.scope(quote(7)).await.unwrap(), 1200);
-        assert!(locks.scope(change_prices(7)).await.unwrap_err().is_busy());
-
-        reader.release().await.unwrap();
-        locks.scope(change_prices(7)).await.unwrap();
-    }
-}
+//! The recipes for semaphores and rate limits.
 
 mod semaphore {
     use crate::fixture::*;

@@ -147,19 +147,6 @@ mod fail_open {
     }
 }
 
-mod transfer {
-    use crate::fixture::*;
-
-    sample!("transfer-1");
-
-    #[tokio::test(start_paused = true)]
-    async fn opposite_transfers_succeed() {
-        let (_, locks) = start().await;
-        let both = async { tokio::try_join!(transfer(1, 2, 500), transfer(2, 1, 300)) };
-        assert_eq!(locks.scope(both).await.unwrap(), (500, 300));
-    }
-}
-
 mod nested {
     use crate::fixture::*;
 

@@ -9,8 +9,8 @@ use tower::ServiceExt;
 use crate::fixture::*;
 
 sample!("long-task-1");
-sample!("long-task-2");
 sample!("long-task-3");
+sample!("long-task-4");
 
 /// This shop's source fails after the first batch.
 const BROKEN: u64 = 13;
@@ -21,13 +21,15 @@ enum AppError {
     Lock(#[from] distlock::LockError),
     #[error("the source is broken")]
     Source,
+    #[error(transparent)]
+    Database(#[from] anyhow::Error),
 }
 
 impl IntoResponse for AppError {
     fn into_response(self) -> Response {
         match self {
             AppError::Lock(error) => error.into_response(),
-            AppError::Source => StatusCode::BAD_GATEWAY.into_response(),
+            AppError::Source | AppError::Database(_) => StatusCode::BAD_GATEWAY.into_response(),
         }
     }
 }
@@ -52,14 +54,18 @@ mod source {
 }
 
 mod database {
-    use super::{AppError, Progress, effects, record, seconds};
+    use super::{AppError, Lease, Progress, effects, record, seconds};
 
-    pub(super) async fn upsert(shop: u64, batch: &[usize]) -> Result<(), AppError> {
-        record(format!("upsert {shop}: {batch:?}"));
-        Ok(())
-    }
+    pub(super) async fn save(
+        _: &Lease,
+        shop: u64,
+        batch: &[usize],
+        progress: Progress,
+    ) -> anyhow::Result<()> {
+        if !batch.is_empty() {
+            record(format!("upsert {shop}: {batch:?}"));
+        }
 
-    pub(super) async fn save_progress(shop: u64, progress: Progress) -> Result<(), AppError> {
         let Progress { rows, is_finished } = progress;
         record(format!("saving {shop}"));
         seconds(1).await;

@@ -1,4 +1,5 @@
-//! Runs the code of the manual's recipes, on locks in memory.
+//! Runs the code of the manual's recipes, on locks in memory. The recipes that use SQL run in
+//! `faults/`.
 //!
 //! A page shows only what its reader should copy. A module here includes that code with `sample!`,
 //! and adds the fakes and the assertions. It imports nothing that the sample should import itself.

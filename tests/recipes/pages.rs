@@ -22,6 +22,7 @@ const NEEDS: &[(&str, &str)] = &[
     ("reqwest::", "reqwest"),
     ("serde::", "serde"),
     ("serde_json::", "serde_json"),
+    ("sqlx::", "sqlx"),
     ("thiserror::", "thiserror"),
     ("tracing::", "tracing"),
     ("tracing_subscriber::", "tracing-subscriber"),
@@ -42,7 +43,8 @@ const NEEDS: &[(&str, &str)] = &[
 
 #[test]
 fn each_block_is_included_or_an_excerpt() {
-    let tests: String = files(".", "rs").into_iter().map(|(_, code)| code).collect();
+    let tests = [files(".", "rs"), files("faults", "rs")].concat();
+    let tests: String = tests.into_iter().map(|(_, code)| code).collect();
     let service = unindented(&[MAIN, SHOP].concat());
 
     for (name, page) in recipes() {
@@ -56,6 +58,29 @@ fn each_block_is_included_or_an_excerpt() {
                 "copy this block anew from examples/service, or test it with `{sample}`:\n{code}"
             );
         }
+    }
+}
+
+#[test]
+fn every_introduction_shows_the_same_payment() {
+    let recipe = include_str!("../../docs/recipes/charge-once.md");
+    let payment = unindented(blocks(recipe, "rust")[0]);
+
+    for path in [
+        "README.md",
+        "src/lib.rs",
+        "distlock-macros/src/once.md",
+        "examples/service/src/main.rs",
+        "tests/partitions/replica/pay.rs",
+    ] {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../..")
+            .join(path);
+        let text = fs::read_to_string(file).unwrap().replace("//!", "");
+        assert!(
+            unindented(&text).contains(&payment),
+            "copy `pay` from charge-once.md to {path}"
+        );
     }
 }
 

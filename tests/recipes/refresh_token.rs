@@ -37,7 +37,11 @@ mod database {
         Ok(tokens(saved))
     }
 
-    pub(super) async fn save_tokens(_account: u64, tokens: &Tokens) -> anyhow::Result<()> {
+    pub(super) async fn replace_tokens(
+        _account: u64,
+        _old: &Tokens,
+        tokens: &Tokens,
+    ) -> anyhow::Result<()> {
         seconds(1).await;
         SAVED.set(tokens.refresh.trim_start_matches("refresh-").parse()?);
         Ok(())

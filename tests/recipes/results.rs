@@ -1,52 +1,5 @@
 //! The recipes for saved results that the complete service doesn't have.
 
-mod provider_with_keys {
-    use crate::fixture::*;
-
-    sample!("charge-once-3");
-
-    #[tokio::test(start_paused = true)]
-    async fn the_provider_gets_the_key() {
-        let (_, locks) = start().await;
-        let receipt = locks.scope(pay(42, 1200)).await.unwrap();
-        assert_eq!(receipt, "1200 cents charged as order:42");
-    }
-}
-
-mod top_up {
-    use axum::http::{Request, request::Parts};
-    use distlock::http::IdempotencyLayer;
-    use tower::ServiceExt;
-
-    use crate::fixture::*;
-
-    sample!("idempotency-key-3");
-
-    async fn charge_card(cents: u64, key: &str) -> std::io::Result<Option<String>> {
-        record(format!("charge {key}"));
-        Ok(Some(format!("{cents} cents")))
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_retry_charges_nothing() {
-        let (_, locks) = start().await;
-        let layer = IdempotencyLayer::new(locks, "api", |_: &Parts| Some("1".to_owned()));
-        let app = axum::Router::new()
-            .route("/", axum::routing::post(top_up))
-            .route_layer(layer.required(true));
-
-        for _ in 0..2 {
-            let request = Request::post("/")
-                .header("Idempotency-Key", "8e03978e")
-                .header("Content-Type", "application/json")
-                .body("1200".to_owned());
-            let response = app.clone().oneshot(request.unwrap()).await.unwrap();
-            assert_eq!(response.status(), StatusCode::CREATED);
-        }
-        assert_eq!(effects("charge").len(), 1);
-    }
-}
-
 mod refunds {
     use crate::fixture::*;
     use crate::shop::{self, PayError};

@@ -30,6 +30,42 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_payment_passes_the_manuals_crash_test() {
+        start().await;
+        let mut order = 100;
+        distlock::test_util::crash_at_each_await(async |store| {
+            order += 1;
+            store.crash(|_| pay(order, 1200)).await;
+
+            let locks = LockManager::builder().store(store).build().await.unwrap();
+            locks.scope(pay(order, 1200)).await.unwrap();
+            assert_eq!(effects(&format!("charge {order}:")).len(), 1);
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pending_charge_is_not_repeated() {
+        let (_, locks) = start().await;
+        for _ in 0..2 {
+            assert!(locks.scope(pay(shop::PENDING, 1200)).await.is_err());
+            seconds(600).await;
+        }
+        assert!(effects("charge").is_empty());
+        assert_eq!(locks.doubts("order:").await.unwrap().len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_handler_responds_during_an_outage() {
+        let (store, locks) = start().await;
+        store.fail(u32::MAX);
+        let request = send(&locks, Request::post("/orders/42/pay"));
+        let response = timeout(Duration::from_secs(13), request).await.unwrap();
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert!(response.headers().contains_key("Retry-After"));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_declined_card_leaves_no_doubt() {
         let (_, locks) = start().await;
         let response = send(&locks, Request::post("/orders/13/pay")).await;
@@ -84,7 +120,7 @@ mod tests {
         assert_eq!(effects("charge").len(), 2);
     }
 
-    #[once(key = "order:<order>:refund")]
+    #[distlock::once(key = "order:<order>:refund")]
     async fn refund(order: u64) -> Result<(), LockError> {
         Ok(())
     }

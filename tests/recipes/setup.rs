@@ -13,7 +13,7 @@ mod configuration {
 
         let _guard = locks.lock("order:42").acquire().await.unwrap();
         let holder = &locks.status("order:42").await.unwrap().holders[0];
-        assert!(holder.remaining.unwrap().as_secs() <= 5);
+        assert!(holder.remaining.unwrap().as_secs() <= 10);
         assert!(holder.owner.ends_with(&format!("/{}", std::process::id())));
     }
 }
@@ -69,19 +69,24 @@ mod without_a_global {
     use tower::ServiceExt;
 
     use crate::fixture::*;
-    use crate::shop::{self, PayError};
+    use crate::shop::{self, Charge, PayError};
 
+    sample!("charge-once-2");
     sample!("without-a-global-1");
 
     struct Provider;
 
     impl Provider {
-        async fn charge(&self, order: u64, cents: u64) -> Result<String, PayError> {
-            shop::charge(order, cents).await
+        async fn charge(&self, order: u64, cents: u64, key: &str) -> Result<String, PayError> {
+            shop::charge(order, cents, key).await
         }
 
         async fn find_charge(&self, order: u64) -> Result<Option<String>, PayError> {
-            shop::find_charge(order).await
+            find_charge(order).await
+        }
+
+        async fn count_declines(&self, order: u64) -> Result<usize, PayError> {
+            count_declines(order).await
         }
     }
 

@@ -11,13 +11,13 @@ use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use distlock::http::{FinishLayer, IdempotencyLayer};
-use distlock::{Lease, LockError, LockManager, distributed_lock, once, scheduled};
+use distlock::{Lease, LockError, LockManager, distributed_lock, scheduled};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::shop::{Customer, PayError};
+use crate::shop::{Charge, Customer, PayError};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -49,7 +49,7 @@ async fn main() -> anyhow::Result<()> {
 fn connect() -> anyhow::Result<LockManager> {
     let mut builder = LockManager::builder()
         .env()
-        .ttl(Duration::from_secs(5)) // how long a crashed replica's locks take to expire
+        .ttl(Duration::from_secs(10)) // how long a crashed replica's locks take to expire
         .migrate(true); // creates the tables on PostgreSQL and MySQL
 
     // File locks only cover one machine, so only default to them in a debug `cargo run`.
@@ -67,7 +67,7 @@ fn connect() -> anyhow::Result<LockManager> {
 fn app(locks: &LockManager) -> Result<Router, LockError> {
     let customer = |request: &Parts| Some(request.extensions.get::<Customer>()?.id.to_string());
     let idempotency = IdempotencyLayer::new(locks.clone(), "api", customer)
-        .wait(Duration::from_secs(6)) // longer than `ttl`, so a crashed replica's lock expires
+        .wait(Duration::from_secs(12)) // longer than `ttl`, so a crashed replica's lock expires
         .max_hold(Duration::from_secs(120))
         .check()?;
     let api = Router::new()
@@ -97,20 +97,44 @@ async fn checkout(
 ) -> Result<String, PayError> {
     // Authorize here, because a retry gets the receipt without running `pay`.
     let cents = shop::price(customer, order).await?;
-    pay(order, cents).await
+
+    // Respond even while the store is down. A payment that has started keeps running.
+    let payment = timeout(Duration::from_secs(12), pay(order, cents)).await;
+    payment.unwrap_or(Err(PayError::Pending))
 }
 
-#[once(
+#[distlock::once(
     key = "order:<order>",
-    ttl = "5s",
-    wait = "6s", // longer than `ttl`, so a crashed replica's lock expires
-    max_hold = "1m",
-    recover = shop::find_charge(order),
-    settle = "20s",
-    definite = PayError::Declined,
+    recover = find_charge(order),  // checks whether an interrupted attempt charged the card
+    settle = "2m",                 // how long a charge can take to show up there
+    definite = PayError::Declined, // an error that proves nothing was charged
+    max_hold = "10m",              // cancels a call that hangs
 )]
 async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
-    shop::charge(order, cents).await
+    // The lookup finds old charges, and the idempotency key prevents repeats of recent ones.
+    if let Some(receipt) = find_charge(order).await? {
+        return Ok(receipt);
+    }
+    let idempotency_key = format!("order:{order}/{}", count_declines(order).await?);
+    shop::charge(order, cents, &idempotency_key).await
+}
+
+async fn find_charge(order: u64) -> Result<Option<String>, PayError> {
+    for charge in shop::list_charges(order).await? {
+        match charge {
+            Charge::Paid(receipt) => return Ok(Some(receipt)),
+            Charge::Pending => return Err(PayError::Pending), // it may still succeed
+            Charge::Declined => {}
+        }
+    }
+    Ok(None)
+}
+
+/// A provider replays a decline if you reuse its idempotency key, so each decline needs a new key.
+async fn count_declines(order: u64) -> Result<usize, PayError> {
+    let mut charges = shop::list_charges(order).await?;
+    charges.retain(|charge| matches!(charge, Charge::Declined));
+    Ok(charges.len())
 }
 
 /// Checks whether interrupted payments went through, in case their clients never retry.
@@ -124,7 +148,7 @@ async fn reconcile(locks: LockManager) -> Result<(), LockError> {
         };
 
         // Log errors and continue, so that one failure doesn't block the remaining orders.
-        match locks.recover(&doubt, shop::find_charge(order)).await {
+        match locks.recover(&doubt, find_charge(order)).await {
             Ok(outcome) => tracing::info!(doubt.key, ?outcome, "checked an interrupted payment"),
             Err(error) => tracing::warn!(doubt.key, %error, "failed to recover the payment"),
         }
@@ -145,7 +169,9 @@ async fn webhook(body: String) -> axum::response::Result<()> {
     on_drop = finish,     // keep running if the sender hangs up
 )]
 async fn handle_event(id: String) -> Result<(), LockError> {
-    tracing::info!(id, "handling an event"); // your work
+    // A crash can repeat this function. If your work changes data, insert `id` into a unique
+    // column in the same transaction, as docs/recipes/deduplicate.md shows.
+    tracing::info!(id, "handling an event");
     Ok(())
 }
 
@@ -153,10 +179,15 @@ async fn handle_event(id: String) -> Result<(), LockError> {
 async fn relay_outbox(lease: Lease) {
     tracing::info!("this replica is now the leader");
     loop {
-        tokio::select! {
+        // `select!` cancels the branch that loses, so only read the message here.
+        let message = tokio::select! {
             () = lease.stopping() => break,
-            message = shop::next_message() => tracing::info!(message, "relaying"), // your work
-        }
+            message = shop::peek_message() => message,
+        };
+
+        // Remove the message last, so that a crash repeats it instead of losing it.
+        shop::publish(&message).await;
+        shop::remove_message(&message).await;
     }
 }
 

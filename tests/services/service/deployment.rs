@@ -79,6 +79,9 @@ impl Deployment {
     }
 
     pub(crate) fn assert_no_double_charge(&self) {
+        // The provider's idempotency keys must not hide a repeat that distlock should have prevented.
+        assert!(!self.log().contains("received a repeated charge"));
+
         let mut seen = BTreeSet::new();
         for charge in self.charges().lines() {
             assert!(seen.insert(charge.to_owned()), "charged twice: {charge}");

@@ -17,7 +17,7 @@ on_both_stores![
 
 async fn clients_outlast_a_long_outage(store: Store) {
     // The short form's outage is still longer than the service's `ttl` and `wait`.
-    let length = Duration::from_secs(if is_full() { 30 } else { 8 });
+    let length = Duration::from_secs(if is_full() { 30 } else { 13 });
     outage(store, length, Duration::from_secs(20)).await;
 }
 

@@ -1,0 +1,95 @@
+//! A webhook or a top-up adds its money exactly once.
+
+use axum::http::{Request, request::Parts};
+use axum::routing::{MethodRouter, post};
+use distlock::http::IdempotencyLayer;
+use tower::ServiceExt;
+
+use crate::begin;
+use crate::provider::{Customer, TABLES};
+use crate::replica::{locks, pool, run};
+use crate::scenario::{Call, Scenario};
+
+sample!("idempotency-key-3");
+
+const ACCOUNT: &str = "INSERT INTO accounts VALUES (1, 100)";
+const DEPOSIT: &str = "UPDATE accounts SET balance = balance + 10";
+
+scenarios! {
+    webhook: delivered(event::HANDLE), on redis and postgres, broken by [];
+    top_ups: requested(call!(send(post(top_up)))), on redis and postgres, broken by [];
+
+    flawed_webhook: delivered(call!(deposit_without_id())), on redis,
+        broken by [Pause, Crash, LostWrites, TwoStores];
+    flawed_top_ups: requested(call!(send(post(top_up_without_id)))), on redis,
+        broken by [Pause, Crash, LostWrites, TwoStores];
+}
+
+const fn delivered(deposit: Call) -> Scenario {
+    Scenario {
+        setup: &[tables!("deduplicate"), ACCOUNT],
+        holder: deposit,
+        rival: deposit,
+        retry: Some(deposit),
+        state: "SELECT balance FROM accounts",
+        expected: "110",
+        finishes_on_drop: true,
+        rival_stops_after: None,
+    }
+}
+
+const fn requested(top_up: Call) -> Scenario {
+    Scenario {
+        setup: &[TABLES, tables!("idempotency-key"), ACCOUNT],
+        state: "SELECT balance, (SELECT count(*) FROM charges) FROM accounts",
+        expected: "110 1",
+        ..delivered(top_up)
+    }
+}
+
+async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
+    let layer = IdempotencyLayer::new(locks(), "api", |_: &Parts| Some("1".to_owned()));
+    let app = axum::Router::new()
+        .route("/", handler)
+        .route_layer(layer.required(true));
+
+    let request = Request::post("/")
+        .extension(Customer { id: 1 })
+        .header("Idempotency-Key", "8e03978e")
+        .header("Content-Type", "application/json")
+        .body("10".to_owned())?;
+    let status = app.with_state(pool()).oneshot(request).await?.status();
+    anyhow::ensure!(status == StatusCode::CREATED, "{status}");
+    Ok(())
+}
+
+mod event {
+    use super::{Call, begin, pool};
+
+    sample!("deduplicate-1");
+
+    pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 10));
+}
+
+mod provider {
+    pub(super) async fn charge(
+        customer: u64,
+        cents: u32,
+        key: &str,
+    ) -> anyhow::Result<Option<String>> {
+        Ok(Some(
+            crate::provider::charge(customer, cents.into(), key).await?,
+        ))
+    }
+}
+
+#[distlock::distributed_lock(key = "event:17", idempotent = "7days", wait = "1m", on_drop = finish)]
+async fn deposit_without_id() -> anyhow::Result<()> {
+    run(DEPOSIT).await
+}
+
+async fn top_up_without_id(lease: Extension<Lease>) -> StatusCode {
+    provider::charge(1, 10, lease.key()).await.unwrap();
+    run(DEPOSIT).await.unwrap();
+    StatusCode::CREATED
+}

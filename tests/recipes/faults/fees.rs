@@ -1,0 +1,65 @@
+//! A job bills each day exactly once, and a repeated run succeeds.
+//!
+//! The scenarios call the job's body under a plain lock, so that they decide when a run repeats.
+
+use harness::eventually::{SOON, eventually};
+use harness::postgres::Database;
+
+use crate::begin;
+use crate::replica::{Replica, locks, pool, run};
+use crate::scenario::{Call, Scenario};
+use crate::store::Store;
+
+sample!("cron-job-2");
+
+const SETUP: &[&str] = &[tables!("cron-job"), "INSERT INTO accounts VALUES (1, 100)"];
+const BALANCE: &str = "SELECT balance FROM accounts";
+const PLAIN_INSERT: &str =
+    "INSERT INTO billed_days VALUES (0); UPDATE accounts SET balance = balance - 10";
+
+scenarios! {
+    recipe: job(call!(as_run(charge_fees(&pool(), UNIX_EPOCH)))), on redis and postgres, broken by [];
+
+    flawed_plain_insert: job(call!(as_run(run(PLAIN_INSERT)))), on redis,
+        broken by [Disconnect, Crash, TwoStores];
+}
+
+const fn job(run: Call) -> Scenario {
+    Scenario {
+        setup: SETUP,
+        holder: run,
+        rival: run,
+        retry: Some(run),
+        state: BALANCE,
+        expected: "90",
+        finishes_on_drop: false,
+        rival_stops_after: None,
+    }
+}
+
+/// Like the scheduler, repeats the body unless its outcome has been saved.
+async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    locks()
+        .lock("fees")
+        .wait(SOON)
+        .idempotent(60 * SOON)
+        .run(body)
+        .await
+}
+
+#[tokio::test]
+async fn the_scheduler_runs_the_body() {
+    let (store, database) = (Store::redis().await, Database::create().await);
+    database.run(&SETUP.join(";")).await;
+    let _replica = Replica::connect(&store.url("first"), &database.url(), "holder").await;
+
+    let _job = locks().spawn_job(daily_fees(pool()));
+    eventually("the job", async || {
+        locks().job_status("fees").await.unwrap().is_some()
+    })
+    .await;
+    locks().trigger_job("fees").await.unwrap();
+
+    let is_billed = async || database.query(BALANCE).await == [[Some("90".to_owned())]];
+    eventually("the fee", is_billed).await;
+}

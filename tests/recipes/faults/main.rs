@@ -1,0 +1,91 @@
+//! Checks that the code in the manual keeps the user's own invariant, such as a total balance,
+//! when a fault hits any of its statements or requests. `scenario.rs` describes the schedule.
+//!
+//! Each module runs a page's code and tables, along with flawed variants that the same checks must
+//! catch. Run it with `--show-output` to see what each fault does to them.
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a panic is how a test says what broke"
+)]
+
+/// Includes code that `build.rs` has copied. `"unlock-2"` is the second Rust block of `unlock.md`.
+macro_rules! sample {
+    ($name:literal) => {
+        include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));
+    };
+}
+
+/// Returns the SQL blocks of a page.
+macro_rules! tables {
+    ($page:literal) => {
+        include_str!(concat!(std::env!("OUT_DIR"), "/", $page, ".sql"))
+    };
+}
+
+/// Turns an expression into a [`scenario::Call`].
+macro_rules! call {
+    ($future:expr) => {
+        || Box::pin(async { $future.await.map(drop).map_err(anyhow::Error::from) })
+    };
+}
+
+/// Defines a module's tests. Each line has a scenario, the stores for its locks, and exactly those
+/// faults that break its invariant.
+macro_rules! scenarios {
+    ($($name:ident: $scenario:expr, on $($store:ident)and+, broken by $faults:tt;)+) => {
+        /// Lets the holder's process find a scenario by the name of its test module.
+        pub(crate) const ALL: &[(&str, crate::scenario::Scenario)] =
+            &[$((concat!(module_path!(), "::", stringify!($name)), $scenario)),+];
+
+        $(mod $name {
+            #[allow(unused_imports, clippy::enum_glob_use, reason = "only some tests name faults")]
+            use crate::scenario::Fault::*;
+
+            $(#[tokio::test]
+            async fn $store() {
+                let store = crate::store::Store::$store().await;
+                assert_eq!(crate::scenario::breaking_faults(module_path!(), store).await, $faults);
+            })+
+        })+
+    };
+}
+
+mod scenario;
+mod roles;
+mod replica;
+mod store;
+mod provider;
+
+mod payments;
+mod transfers;
+mod stock;
+mod deposits;
+mod fees;
+mod fencing;
+mod leader;
+mod import;
+mod tokens;
+mod prices;
+
+// The other recipes call `begin` and `begin_fenced`.
+sample!("protect-your-data-1");
+sample!("fencing-tokens-2");
+
+fn find_scenario(name: &str) -> scenario::Scenario {
+    let modules = [
+        payments::ALL,
+        transfers::ALL,
+        stock::ALL,
+        deposits::ALL,
+        fees::ALL,
+        fencing::ALL,
+        leader::ALL,
+        import::ALL,
+        tokens::ALL,
+        prices::ALL,
+    ];
+    let mut scenarios = modules.into_iter().flatten();
+    scenarios.find(|(found, _)| *found == name).unwrap().1
+}

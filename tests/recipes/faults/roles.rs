@@ -1,0 +1,31 @@
+//! The holder's process. It makes one call, which a line on its standard input can cancel.
+
+use harness::process::{emit, role};
+use tokio::sync::mpsc;
+
+use crate::replica::Replica;
+
+#[tokio::test]
+async fn child_entry() {
+    let Some((name, urls)) = role() else {
+        return;
+    };
+    // End the line that libtest has begun with `test ... `.
+    println!();
+
+    let (sender, mut commands) = mpsc::unbounded_channel();
+    std::thread::spawn(move || {
+        std::io::stdin()
+            .lines()
+            .try_for_each(|line| sender.send(line))
+    });
+
+    let holder = Replica::connect(&urls[0], &urls[1], "holder").await;
+    tokio::select! {
+        _ = holder.call(crate::find_scenario(&name).holder) => emit("returned", ""),
+        _ = commands.recv() => emit("dropped", ""),
+    }
+
+    commands.recv().await;
+    emit("closed", holder.close().await);
+}

@@ -1,0 +1,96 @@
+//! Each transfer moves its money exactly once, and no account is overdrawn.
+
+use distlock::distributed_lock;
+
+use crate::begin;
+use crate::replica::pool;
+use crate::scenario::{Call, Scenario};
+
+sample!("transfer-1");
+
+scenarios! {
+    recipe: competing(
+        call!(transfer(&pool(), "a", 1, 2, 100)),
+        call!(unless_overdrawn(transfer(&pool(), "b", 1, 3, 100))),
+    ), on redis and postgres, broken by [];
+    retries: repeated(call!(transfer(&pool(), "a", 1, 2, 10))), on redis and postgres, broken by [];
+
+    flawed_plain_read: competing(
+        call!(read_then_write(1, 2, 100)),
+        call!(unless_overdrawn(read_then_write(1, 3, 100))),
+    ), on redis, broken by [Disconnect, Pause, LostWrites, TwoStores];
+    flawed_saved_result: repeated(call!(rely_on_the_saved_result())), on redis,
+        broken by [Disconnect, Pause, Crash, LostWrites, TwoStores];
+    flawed_begin: repeated(call!(begin_without_a_task())), on redis, broken by [Disconnect];
+}
+
+/// Two transfers each try to empty the first account, and exactly one must succeed.
+const fn competing(holder: Call, rival: Call) -> Scenario {
+    Scenario {
+        rival,
+        retry: None,
+        expected: "0 100 200",
+        ..repeated(holder)
+    }
+}
+
+const fn repeated(transfer: Call) -> Scenario {
+    Scenario {
+        setup: &[
+            tables!("transfer"),
+            "INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100)",
+        ],
+        holder: transfer,
+        rival: transfer,
+        retry: Some(transfer),
+        state: "SELECT balance FROM accounts ORDER BY id > 1, balance",
+        expected: "90 100 110",
+        finishes_on_drop: false,
+        rival_stops_after: None,
+    }
+}
+
+async fn unless_overdrawn(
+    transfer: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    match transfer.await {
+        Err(error) if error.to_string() == "insufficient funds" => Ok(()),
+        outcome => outcome,
+    }
+}
+
+#[distributed_lock(keys = ["account:<from>", "account:<to>"], wait = "1m")]
+async fn read_then_write(from: i64, to: i64, cents: i64) -> anyhow::Result<()> {
+    let mut transaction = begin(&pool()).await?;
+    let select = query_as("SELECT id, balance FROM accounts WHERE id IN ($1, $2) ORDER BY id");
+    let accounts: Vec<(i64, i64)> = select
+        .bind(from)
+        .bind(to)
+        .fetch_all(&mut *transaction)
+        .await?;
+
+    for (id, balance) in accounts {
+        let balance = balance + if id == from { -cents } else { cents };
+        anyhow::ensure!(balance >= 0, "insufficient funds");
+        let update = query("UPDATE accounts SET balance = $1 WHERE id = $2");
+        update
+            .bind(balance)
+            .bind(id)
+            .execute(&mut *transaction)
+            .await?;
+    }
+    Ok(transaction.commit().await?)
+}
+
+#[distributed_lock(key = "transfer:a", idempotent = "24h", wait = "1m", on_drop = cancel)]
+async fn rely_on_the_saved_result() -> anyhow::Result<()> {
+    read_then_write(1, 2, 10).await
+}
+
+/// If this no longer fails, sqlx has made `begin` cancel safe and the manual can drop its own.
+async fn begin_without_a_task() -> anyhow::Result<()> {
+    let mut transaction = pool().begin().await?;
+    let update = query("UPDATE accounts SET balance = 80 + 10 * id");
+    update.execute(&mut *transaction).await?;
+    Ok(transaction.commit().await?)
+}
