@@ -79,3 +79,26 @@ mod replays {
         assert!(expiry(&locks, 7).await.unwrap() > Some(SystemTime::now()));
     }
 }
+
+/// The advice in `transfer.md` for a list of keys whose order can change.
+mod list_of_keys {
+    use distlock::{LockError, distributed_lock};
+
+    use crate::fixture::*;
+
+    #[distributed_lock(key = "batch:<id>", idempotent = "24h", skip(keys))]
+    #[distributed_lock(keys = keys)]
+    async fn reserve(id: u64, keys: [&'static str; 2]) -> Result<(), LockError> {
+        record("reserve");
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_upper_attribute_identifies_the_work() {
+        let (_, locks) = start().await;
+        for keys in [["stock:1", "stock:2"], ["stock:2", "stock:1"]] {
+            locks.scope(reserve(7, keys)).await.unwrap();
+        }
+        assert_eq!(effects("reserve").len(), 1);
+    }
+}

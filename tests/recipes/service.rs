@@ -56,6 +56,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_charge_between_the_two_lookups_prevents_a_new_key() {
+        record("charge 42: 1200");
+        assert!(matches!(count_declines(42).await, Err(PayError::Pending)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eight_retries_cover_a_crash_before_the_charge() {
+        let (store, locks) = start().await;
+        record("the provider hangs");
+        crash_at(seconds(1), &store, "order:42", locks.scope(pay(42, 1200))).await;
+        record("the provider is back");
+
+        for retry in 1..=8 {
+            let response = send(&locks, Request::post("/orders/42/pay")).await;
+            let Some(delay) = response.headers().get("Retry-After") else {
+                assert!(retry > 1, "{response:?}");
+                break;
+            };
+            seconds(delay.to_str().unwrap().parse().unwrap()).await;
+        }
+        assert_eq!(effects("charge").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn the_handler_responds_during_an_outage() {
         let (store, locks) = start().await;
         store.fail(u32::MAX);

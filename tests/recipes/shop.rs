@@ -25,6 +25,10 @@ pub(crate) async fn charge(order: u64, cents: u64, _key: &str) -> Result<String,
 
 pub(crate) async fn list_charges(order: u64) -> Result<Vec<Charge>, PayError> {
     tokio::task::yield_now().await;
+    if effects("the provider") == ["the provider hangs"] {
+        std::future::pending::<()>().await;
+    }
+
     let receipts = effects(&format!("charge {order}:"));
     match order {
         UNSEARCHABLE if !receipts.is_empty() => Err(std::io::Error::other("timeout").into()),

@@ -132,8 +132,10 @@ async fn find_charge(order: u64) -> Result<Option<String>, PayError> {
 
 /// A provider replays a decline if you reuse its idempotency key, so each decline needs a new key.
 async fn count_declines(order: u64) -> Result<usize, PayError> {
-    let mut charges = shop::list_charges(order).await?;
-    charges.retain(|charge| matches!(charge, Charge::Declined));
+    let charges = shop::list_charges(order).await?;
+    if !charges.iter().all(|it| matches!(it, Charge::Declined)) {
+        return Err(PayError::Pending); // a charge has just appeared, and a retry will find it
+    }
     Ok(charges.len())
 }
 

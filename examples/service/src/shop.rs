@@ -50,7 +50,7 @@ impl IntoResponse for PayError {
             PayError::UnknownOrder => StatusCode::NOT_FOUND.into_response(),
             PayError::Declined => StatusCode::PAYMENT_REQUIRED.into_response(),
             PayError::Pending => {
-                (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "1")]).into_response()
+                (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "10")]).into_response()
             }
             PayError::NoAnswer(error) => {
                 tracing::warn!(%error, "the payment provider didn't respond");

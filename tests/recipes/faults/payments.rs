@@ -27,13 +27,17 @@ scenarios! {
     recipe: Scenario { retry: Some(call!(days_later(pay(42, 1200)))), ..PAY }, on redis and postgres, broken by [];
     slow_search: Scenario { setup: SLOW_SEARCH, ..PAY }, on redis and postgres, broken by [];
     second_card: Scenario { setup: DECLINE, ..PAY }, on redis and postgres, broken by [];
-    refunds: payment(call!(refund(42, 1, 500))), on redis and postgres, broken by [];
+    refunds: Scenario {
+        retry: Some(call!(days_later(refund(42, 1, 500)))),
+        ..payment(call!(refund(42, 1, 500)))
+    }, on redis and postgres, broken by [];
 
     // The page names the faults that these two alternatives don't survive.
     provider_without_keys: payment(call!(pay_without_key(42))), on redis and postgres,
         broken by [Pause, LostWrites, TwoStores];
     provider_without_lookup: Scenario {
         setup: &[TABLES, tables!("charge-once")],
+        retry: Some(call!(assert_at_most_one_charge())),
         ..payment(call!(pay_or_leave_to_an_operator(42)))
     }, on redis and postgres, broken by [Crash];
 
@@ -67,6 +71,7 @@ const fn payment(pay: Call) -> Scenario {
 async fn days_later(pay: impl Future<Output = Result<String, PayError>>) -> anyhow::Result<String> {
     run("UPDATE clock SET now = now + 2 * 86400").await?;
     locks().forget("order:42").await?;
+    locks().forget("refund:42:1").await?;
     Ok(pay.await?)
 }
 
@@ -81,10 +86,14 @@ async fn pay_without_key(order: u64) -> Result<String, PayError> {
 /// A refusal is a valid response here, so only the number of charges is checked.
 async fn pay_or_leave_to_an_operator(order: u64) -> anyhow::Result<()> {
     _ = pay_with_claim(order).await;
+    Ok(())
+}
 
+/// Panics after a second charge, because even a crash may only leave the order unpaid.
+async fn assert_at_most_one_charge() -> anyhow::Result<()> {
     let count = sqlx::query_scalar("SELECT count(*) FROM charges");
     let charges: i64 = count.fetch_one(&pool()).await?;
-    assert!(charges <= 1, "a crash may only leave the order unpaid");
+    assert!(charges <= 1);
     Ok(())
 }
 

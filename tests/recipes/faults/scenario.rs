@@ -11,13 +11,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use futures_util::StreamExt;
 use futures_util::future::{LocalBoxFuture, maybe_done};
 use harness::eventually::eventually;
 use harness::postgres::Database;
 use harness::process::Child;
 use harness::proxy::{Proxy, Trip, Way};
 
-use crate::replica::Replica;
+use crate::replica::{Replica, locks};
 use crate::store::Store;
 
 /// How long a pause or a crash lasts. This is longer than every recipe's `ttl` and `settle`.
@@ -148,7 +149,12 @@ impl Stage {
 
         let is_locked = fault == Fault::Nothing
             || (fault == Fault::Disconnect && self.scenario.finishes_on_drop);
-        if !is_locked {
+        if is_locked {
+            assert!(
+                fault == Fault::Nothing || locks().list("").next().await.is_some(),
+                "the dropped call has released its lock"
+            );
+        } else {
             tokio::select! {
                 biased;
                 () = self.until_rival_waits(&rival_gate) => {}
@@ -211,7 +217,11 @@ impl Stage {
                 gate.reset();
                 self.let_time_pass().await;
             }
-            Fault::LostWrites => self.store.erase().await,
+            Fault::LostWrites => {
+                // On a slow machine, a running holder would have time to write its mark again.
+                holder.stop();
+                self.store.erase().await;
+            }
             Fault::Nothing | Fault::TwoStores => {}
         }
     }
