@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use distlock::LockManager;
 use harness::eventually::{eventually, soon};
 use harness::postgres::{Pooler, Postgres};
-use harness::proxy::Proxy;
+use harness::proxy::{Proxy, Way};
 use rstest::rstest;
 use tokio::time::sleep;
 use tracing::Level;
@@ -58,6 +58,14 @@ async fn locks_on(locks: &LockManager, server: &Postgres) -> bool {
 
 async fn until_on(locks: &LockManager, server: &Postgres) {
     eventually("a lock on the server", || locks_on(locks, server)).await;
+}
+
+async fn until_fails(locks: &LockManager, text: &str) {
+    eventually(text, async || {
+        let guard = locks.lock(uuid::Uuid::new_v4().to_string()).acquire().await;
+        guard.is_err_and(|error| error.to_string().contains(text))
+    })
+    .await;
 }
 
 /// Returns the errors in the log that name both servers.
@@ -231,4 +239,116 @@ async fn a_new_process_that_cannot_tell_two_primaries_apart_uses_neither() {
 
     former.kill();
     assert!(locks_on(&builder(&url).build().await.unwrap(), &promoted).await);
+}
+
+#[tokio::test]
+async fn a_standby_that_was_promoted_for_a_test_may_be_rebuilt() {
+    let (primary, standby) = pair().await;
+    standby.promote().await;
+    let locks = connect("postgres", &primary, &standby).await;
+    until_on(&locks, &standby).await;
+
+    standby.kill();
+    until_fails(&locks, "restart this process").await;
+
+    standby.rejoin(&primary).await;
+    until_on(&locks, &primary).await;
+}
+
+#[tokio::test]
+async fn a_stray_standby_on_a_later_timeline_only_causes_a_warning() {
+    let (primary, stray) = pair().await;
+    stray.promote().await;
+    let running = connect("postgres", &primary, &stray).await;
+    until_on(&running, &stray).await;
+
+    stray.demote().await;
+    until_on(&running, &primary).await;
+    let url = url("postgres", &primary.address(), &stray.address());
+    until_on(&builder(url).build_lazy().unwrap(), &primary).await;
+
+    let warning = format!("{} is on a later timeline", stray.address());
+    assert!(!logs_containing(Level::WARN, &warning).is_empty());
+}
+
+#[tokio::test]
+async fn a_standby_of_the_successor_keeps_a_new_process_off_the_former_primary() {
+    let (former, promoted) = pair().await;
+    promoted.promote().await;
+    let standby = promoted.standby(false).await;
+    let reachable = url("postgres", &former.address(), &standby.address());
+
+    until_fails(&builder(reachable).build_lazy().unwrap(), "was replaced").await;
+}
+
+#[tokio::test]
+async fn a_logical_cut_over_is_not_undone() {
+    let (new, old) = (Postgres::start().await, Postgres::start().await);
+    let set_read_only = async |value: &str| {
+        let setting = "default_transaction_read_only";
+        old.run(&format!("ALTER SYSTEM SET {setting} = {value}"))
+            .await;
+        old.run("SELECT pg_reload_conf()").await;
+        let query = format!("SELECT WHERE current_setting('{setting}') = '{value}'");
+        eventually("the reload", async || !old.query(&query).await.is_empty()).await;
+    };
+    for server in [&new, &old] {
+        server.run(&distlock::postgres::migration("public")).await;
+    }
+    set_read_only("on").await;
+    let locks = connect("postgres", &new, &old).await;
+
+    set_read_only("off").await;
+    until_fails(&locks, "won't use either").await;
+
+    set_read_only("on").await;
+    until_on(&locks, &new).await;
+}
+
+#[tokio::test]
+async fn a_third_host_that_is_promoted_beside_a_healthy_pair_is_not_used() {
+    let (primary, third) = pair().await;
+    let standby = primary.standby(true).await;
+    third.promote().await;
+    let pair = format!("{},{}", primary.address(), standby.address());
+    let url = url("postgres", &pair, &third.address());
+
+    // On a slow machine, a login can come too late for the first election.
+    eventually("a connection to fail", async || {
+        let locks = builder(&url).build().await;
+        locks.is_err_and(|error| error.to_string().contains("won't use either"))
+    })
+    .await;
+
+    third.kill();
+    assert!(locks_on(&builder(&url).build().await.unwrap(), &primary).await);
+}
+
+#[rstest]
+#[tokio::test]
+async fn an_idle_process_waits_for_a_distant_standby_only_after_its_promotion(
+    #[values(false, true)] is_promoted: bool,
+) {
+    let (primary, standby) = pair().await;
+    let proxy = Proxy::before_postgres(&standby).await;
+    let url = url("postgres", &primary.address(), &proxy.address());
+    let locks = builder(url).build().await.unwrap();
+    let wake_up = async |server| {
+        sleep(IDLE_TIME).await;
+        let begin = Instant::now();
+        (locks_on(&locks, server).await, begin.elapsed())
+    };
+
+    // A call that waits gives the other host a second to answer.
+    let second = Duration::from_secs(1);
+    if is_promoted {
+        proxy.delay(Way::Replies, Duration::from_millis(80));
+        standby.promote().await;
+        let (has_moved, time) = wake_up(&standby).await;
+        assert!(has_moved || time >= second);
+    } else {
+        proxy.delay(Way::Replies, second / 2);
+        let is_quick = async || matches!(wake_up(&primary).await, (true, time) if time < second);
+        eventually("a call that doesn't wait for the standby", is_quick).await;
+    }
 }

@@ -20,7 +20,7 @@ use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 use tokio_postgres::{AsyncMessage, Config};
 
 use self::primary::Primary;
-use self::server::Introduction;
+use self::server::Sighting;
 use super::connection::{Connection, Driven};
 use super::handshake::Handshake;
 use super::health::Health;
@@ -58,10 +58,10 @@ pub(crate) struct Target {
     pub(crate) wakeups: Arc<Wakeups>,
 }
 
-/// The result of a login at one of several addresses.
+/// The result of a successful login at one of several addresses.
 struct Login {
-    introduction: Introduction,
-    /// The connection, or an error if the login failed or the server can't store locks.
+    sighting: Sighting,
+    /// The connection, or an error if the server can't store locks.
     connection: Result<Connection>,
 }
 
@@ -191,28 +191,18 @@ impl Target {
         stream: Option<TcpStream>,
         config: &Config,
         host: &Host,
-    ) -> Login {
-        let driven = match self.log_in_to(stream, config, host).await {
-            Ok(driven) => driven,
-            Err(error) => {
-                return Login {
-                    introduction: Introduction::default(),
-                    connection: Err(error),
-                };
-            }
-        };
+    ) -> Result<Login> {
+        let driven = self.log_in_to(stream, config, host).await?;
 
         // Send the identity queries first, because `open` closes the connection if it fails.
         let client = driven.client.clone();
-        let (introduction, connection) = join(
-            boxed(Introduction::read(&client)),
-            boxed(Connection::open(driven, self.health.clone())),
-        )
-        .await;
-        Login {
-            introduction,
+        let sighting = boxed(Sighting::read(&client, host.label.clone()));
+        let connection = boxed(Connection::open(driven, self.health.clone()));
+        let (sighting, connection) = join(sighting, connection).await;
+        Ok(Login {
+            sighting,
             connection,
-        }
+        })
     }
 
     /// Logs in over `stream`, or over the host's Unix socket if `stream` is `None`.

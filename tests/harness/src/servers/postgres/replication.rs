@@ -49,6 +49,13 @@ impl Postgres {
         self.restart().await;
     }
 
+    /// Restarts a promoted server as a standby without rewinding it, so it stays on its timeline.
+    pub async fn demote(&self) {
+        self.run("CHECKPOINT").await;
+        self.folder.write("data/standby.signal", b"");
+        self.restart().await;
+    }
+
     fn discard_data(&self) {
         self.kill();
         std::fs::remove_dir_all(self.folder.path().join("data")).unwrap();

@@ -1,51 +1,24 @@
 //! Decides which of several servers is the primary, without reading a clock or doing any I/O.
 //!
-//! Being writable isn't enough, because a former primary keeps accepting writes until someone
-//! demotes it.
+//! A former primary keeps accepting writes until someone demotes it. A later timeline shows that a
+//! server was promoted, but not that the operators chose it. The rules are:
 //!
-//! # Data
-//!
-//! The input is a [`Sighting`] for each address that answered. Between elections, a [`History`]
-//! remembers the last winner, the primaries that it replaced, and which standbys were seen with
-//! which primary.
-//!
-//! # Rules
-//!
-//! 1. Server A *supersedes* server B if A is on a later timeline of the same cluster. If the
-//!    timelines are inconclusive, A supersedes B if this process has seen A as a standby of B.
-//! 2. The winner is the writable server that supersedes all other writable servers. If there is no
-//!    such server, nobody wins. We don't guess, because another process might guess differently.
-//! 3. A server can't win if any standby is on a later timeline, because that standby must be
-//!    following a newer primary.
-//! 4. A server that is superseded by the last winner can't win, even while the last winner is down.
-//! 5. Rule 4 no longer applies once every address has answered, because the cluster must then have
-//!    been restored from a backup. However, a restore restarts the server. A replaced primary that
-//!    has kept running therefore can't win until the last winner is also seen to be read-only.
+//! 1. The only writable server wins.
+//! 2. Among several writable servers of one cluster, the one that was promoted last wins, unless
+//!    the standbys have stayed with the other one. In any other case, nobody wins.
+//! 3. A server can't win while its successor may still be the primary. We know of a successor if it
+//!    won the last election, or if a standby is on its timeline.
 
-use std::cmp::Ordering;
+use super::server::{Server, Sighting};
 
-use super::server::Server;
-
-/// The maximum length of each list in a [`History`]. The lists would otherwise keep growing,
-/// because a server needs a new entry each time it restarts.
-const MAX_ENTRIES: usize = 16;
-
-/// A server that has answered at one address.
-#[derive(Clone)]
-pub(super) struct Sighting {
-    /// The address, for messages.
-    pub(super) label: String,
-    pub(super) server: Server,
-    pub(super) is_writable: bool,
-}
+/// How many standbys a [`History`] remembers. Each restart of a server adds an entry.
+const MAX_STANDBYS: usize = 16;
 
 /// What this process has learned in earlier elections.
 #[derive(Default)]
 pub(super) struct History {
-    winner: Option<Sighting>,
-    /// The writable servers that were superseded by a winner, oldest first.
-    replaced: Vec<Server>,
-    /// Pairs of a read-only server and the server that was the primary at that time, oldest first.
+    pub(super) winner: Option<Sighting>,
+    /// Pairs of a standby and its primary, newest first. They stand in for unreadable timelines.
     standbys: Vec<(Server, Server)>,
 }
 
@@ -53,116 +26,75 @@ pub(super) struct History {
 pub(super) enum Outcome<'a> {
     /// No server accepts writes.
     Nobody,
-    /// `winner` is the primary. `former` is another server that still accepts writes.
-    Elected {
-        winner: &'a Sighting,
-        former: Option<&'a Sighting>,
-    },
-    /// `former` is the best writable server, but the server at `successor` proves that `former` has
-    /// been replaced.
-    Stale {
-        former: &'a Sighting,
-        successor: String,
-    },
-    /// These servers accept writes, and neither supersedes the other.
+    /// The primary, and another server that is writable or on a later timeline.
+    Elected(&'a Sighting, Option<&'a Sighting>),
+    /// The best writable server, and the address of its successor or of that server's standby.
+    Stale(&'a Sighting, String),
+    /// Two writable servers, either of which may be the primary.
     Undecided(&'a Sighting, &'a Sighting),
 }
 
 impl History {
-    /// Chooses the primary, following the rules in the module documentation. `is_complete` says
-    /// whether every address has answered. If several addresses lead to the winner, the first of
-    /// them is returned.
+    /// Chooses the primary. `is_complete` says whether every address has answered.
     pub(super) fn elect<'a>(&self, sightings: &'a [Sighting], is_complete: bool) -> Outcome<'a> {
-        let writable = || sightings.iter().filter(|sighting| sighting.is_writable);
-        let better = |best: &'a Sighting, next: &'a Sighting| {
-            if self.supersedes(next.server, best.server) {
-                next
-            } else {
-                best
-            }
-        };
-        let Some(best) = writable().reduce(better) else {
+        let writable = || sightings.iter().filter(|it| it.is_writable);
+        let later = |best, it| if self.supersedes(it, best) { it } else { best };
+        let Some(best) = writable().reduce(later) else {
             return Outcome::Nobody;
         };
+        let last = self.winner.as_ref();
+        let is_new = last.is_none_or(|last| !last.server.is(best.server));
 
-        let mut others = writable().filter(|other| !other.server.is(best.server));
-        let is_unbeaten = |other: &&Sighting| !self.supersedes(best.server, other.server);
-        if let Some(rival) = others.clone().find(is_unbeaten) {
-            return Outcome::Undecided(best, rival);
-        }
-
-        let ahead = sightings
-            .iter()
-            .find(|it| it.server.is_ahead_of(best.server));
-        match ahead.or_else(|| self.absent_successor(best.server, sightings, is_complete)) {
-            Some(successor) => Outcome::Stale {
-                former: best,
-                successor: successor.label.clone(),
-            },
-            None => Outcome::Elected {
-                winner: best,
-                former: others.next(),
-            },
-        }
-    }
-
-    /// Records the winner of an election among `sightings`.
-    pub(super) fn record(&mut self, winner: &Sighting, sightings: &[Sighting]) {
-        let previous = self.winner.replace(winner.clone());
-        self.replaced.retain(|old| !old.is(winner.server));
-        for loser in previous.iter().chain(sightings).filter(|it| it.is_writable) {
-            if self.supersedes(winner.server, loser.server) && !self.is_replaced(loser.server) {
-                self.replaced.push(loser.server);
+        // A WAL sender may serve a logical subscriber or a dead connection, so we also have to see
+        // a standby before we conclude that the standbys have stayed behind.
+        let has_standby = sightings.iter().any(Sighting::is_streaming_standby);
+        let is_alone = is_new && has_standby && best.replication.is_none();
+        for other in writable().filter(|it| !it.server.is(best.server)) {
+            if !self.supersedes(best, other) || is_alone && other.replication.is_some() {
+                return Outcome::Undecided(best, other);
             }
         }
 
-        for standby in sightings.iter().filter(|sighting| !sighting.is_writable) {
-            // A server that is now read-only may be promoted again, so forget its earlier roles.
-            let standby = standby.server;
-            self.replaced.retain(|old| !old.is(standby));
-            self.standbys
-                .retain(|(old, primary)| !old.is(standby) && !primary.is(standby));
-            self.standbys.push((standby, winner.server));
+        // Demoting or rebuilding the last winner restarts it, which makes it another server.
+        if let Some(last) = last.filter(|last| self.supersedes(last, best)) {
+            let replaces_it = |it: &Sighting| it.label == last.label && !it.server.is(last.server);
+            if !sightings.iter().any(replaces_it) {
+                return Outcome::Stale(best, last.label.clone());
+            }
         }
 
-        let excess = |entries: usize| entries.saturating_sub(MAX_ENTRIES);
-        self.replaced.drain(..excess(self.replaced.len()));
-        self.standbys.drain(..excess(self.standbys.len()));
-    }
-
-    /// Returns the last election's winner if it still prevents `server` from winning. See rules 4
-    /// and 5 in the module documentation.
-    fn absent_successor(
-        &self,
-        server: Server,
-        sightings: &[Sighting],
-        is_complete: bool,
-    ) -> Option<&Sighting> {
-        let last = self.winner.as_ref()?;
-        let has_stepped_down = sightings.iter().any(|it| it.server.is(last.server));
-
-        let is_stale = if self.is_replaced(server) {
-            !has_stepped_down
-        } else {
-            !is_complete && self.supersedes(last.server, server)
-        };
-        is_stale.then_some(last)
-    }
-
-    fn is_replaced(&self, server: Server) -> bool {
-        self.replaced.iter().any(|replaced| replaced.is(server))
-    }
-
-    /// Returns whether `one` is a newer primary than `other`. See rule 1 in the module
-    /// documentation.
-    fn supersedes(&self, one: Server, other: Server) -> bool {
-        let is_this_pair =
-            |(standby, primary): &(Server, Server)| standby.is(one) && primary.is(other);
-        match one.compare_timelines(other) {
-            Some(Ordering::Greater) => true,
-            Some(Ordering::Less) => false,
-            _ => !one.is(other) && self.standbys.iter().any(is_this_pair),
+        // A standby that receives nothing is a stray, unless its primary is at a silent address.
+        // That possibility alone doesn't make us leave the server that we are already using.
+        for ahead in sightings.iter().filter(|it| it.is_ahead_of(best)) {
+            if ahead.is_streaming_standby() || is_new && !is_complete {
+                return Outcome::Stale(best, ahead.label.clone());
+            }
         }
+
+        let rivals = sightings.iter().filter(|it| it.is_rival_of(best));
+        Outcome::Elected(best, rivals.min_by_key(|it| !it.is_writable))
+    }
+
+    /// Remembers the standbys that were seen while `primary` was in use.
+    pub(super) fn record_standbys(&mut self, primary: Server, sightings: &[Sighting]) {
+        for standby in sightings.iter().filter(|it| it.is_streaming_standby()) {
+            let pair = (standby.server, primary);
+            if !standby.server.is(primary) && !self.standbys.contains(&pair) {
+                self.standbys.insert(0, pair);
+            }
+        }
+        self.standbys.truncate(MAX_STANDBYS);
+    }
+
+    /// Returns whether `one` belongs to the same cluster as `other`, and was promoted later.
+    fn supersedes(&self, one: &Sighting, other: &Sighting) -> bool {
+        if one.server.timeline.is_some() && other.server.timeline.is_some() {
+            return one.is_ahead_of(other);
+        }
+
+        let mut pairs = self.standbys.iter();
+        one.server.system == other.server.system
+            && pairs.any(|(standby, primary)| standby.is(one.server) && primary.is(other.server))
     }
 }
 
@@ -170,114 +102,189 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Holds a series of elections, and describes the outcome of the last one.
+    /// Holds each row's series of elections, and compares the outcome of the last one.
     ///
-    /// `A2` is the writable server A on timeline 2, and `a2` is the same server while it is
-    /// read-only. In `A?`, the timeline is unknown. `A2'` belongs to another cluster, and `.` is an
-    /// address that hasn't answered. A server that has restarted gets a new letter.
-    fn outcome(elections: &[&str]) -> String {
-        let mut history = History::default();
-        let mut description = String::new();
-
-        for answers in elections {
-            let words = answers.split(' ').filter(|word| *word != ".");
-            let sightings: Vec<_> = words.map(sighting).collect();
-
-            description = match history.elect(&sightings, !answers.contains('.')) {
-                Outcome::Nobody => "nobody".to_owned(),
-                Outcome::Stale { former, .. } => format!("{} is stale", former.label),
-                Outcome::Undecided(one, other) => format!("{} or {}", one.label, other.label),
-                Outcome::Elected { winner, former } => {
-                    history.record(winner, &sightings);
-                    let former = former.map(|former| format!(", not {}", former.label));
-                    format!("{}{}", winner.label, former.unwrap_or_default())
-                }
-            };
+    /// Each word is the answer of one address. `A2` is the writable server A on timeline 2, and `a2`
+    /// is the same server while it is read-only. In `A?`, the timeline is unknown. `A2+` sends WAL,
+    /// `a2+` receives WAL, and `A2'` belongs to another cluster. `.` is an address that hasn't
+    /// answered. A server that has restarted gets a new letter.
+    #[track_caller]
+    fn check(rows: &[(&str, &str)]) {
+        for (elections, expected) in rows {
+            let mut history = History::default();
+            let mut outcome = String::new();
+            for answers in elections.split(", ") {
+                outcome = elect(&mut history, answers);
+            }
+            assert_eq!(outcome, *expected, "after {elections}");
         }
-        description
     }
 
-    fn sighting(word: &str) -> Sighting {
+    fn elect(history: &mut History, answers: &str) -> String {
+        let words = answers.split(' ').enumerate();
+        let sightings: Vec<_> = words.filter(|it| it.1 != ".").map(sighting).collect();
+        let name = |it: &Sighting| char::from(u8::try_from(it.server.started.unwrap()).unwrap());
+
+        match history.elect(&sightings, !answers.contains('.')) {
+            Outcome::Nobody => "nobody".to_owned(),
+            Outcome::Stale(former, _) => format!("{} is stale", name(former)),
+            Outcome::Undecided(one, other) => format!("{} or {}", name(one), name(other)),
+            Outcome::Elected(winner, rival) => {
+                history.winner = Some(winner.clone());
+                history.record_standbys(winner.server, &sightings);
+                let rival = rival.map(|rival| format!(", not {}", name(rival)));
+                format!("{}{}", name(winner), rival.unwrap_or_default())
+            }
+        }
+    }
+
+    fn sighting((address, word): (usize, &str)) -> Sighting {
         let name = word.as_bytes()[0];
         let server = Server {
             started: Some(name.to_ascii_uppercase().into()),
-            system: Some(word.ends_with('\'').into()),
+            system: Some(word.contains('\'').into()),
             timeline: word[1..2].parse().ok(),
         };
         Sighting {
-            label: word[..1].to_owned(),
+            label: address.to_string(),
             server,
             is_writable: name.is_ascii_uppercase(),
+            replication: word.contains('+').then_some(1),
         }
     }
 
     #[test]
     fn the_only_writable_server_wins() {
-        assert_eq!(outcome(&["a1 B1"]), "B");
-        assert_eq!(outcome(&[". B?"]), "B");
-        assert_eq!(outcome(&["A1 A1"]), "A");
-        assert_eq!(outcome(&["A? A?"]), "A");
-        assert_eq!(outcome(&["a1 ."]), "nobody");
+        check(&[
+            ("a1+ B1+", "B"),
+            (". B?", "B"),
+            ("A1 A1", "A"),
+            ("A? A?", "A"),
+            ("A2 b1", "A"),
+            ("A1 b2'+", "A"),
+            ("a1 .", "nobody"),
+        ]);
     }
 
     #[test]
     fn the_later_timeline_wins() {
-        assert_eq!(outcome(&["A1 B2"]), "B, not A");
-        assert_eq!(outcome(&["A3 B2"]), "A, not B");
-        assert_eq!(outcome(&["A1 B1 C2"]), "C, not A");
-        assert_eq!(outcome(&["A1 b1", "A1 B2"]), "B, not A");
+        check(&[
+            ("A1 B2", "B, not A"),
+            ("A3 B2", "A, not B"),
+            ("A1 B1 C2", "C, not A"),
+            ("A1 B2 c3", "B, not A"),
+            ("A1+ b1+, A1 B2", "B, not A"),
+        ]);
     }
 
     #[test]
     fn a_promotion_that_was_witnessed_needs_no_timeline() {
-        assert_eq!(outcome(&["A? b?", "A? B?"]), "B, not A");
-        assert_eq!(outcome(&["A? b?", ". B?", "A? ."]), "A is stale");
-        assert_eq!(outcome(&["A? b?", "a? B?", "A? B?"]), "A, not B");
+        check(&[
+            ("A?+ b?+, A? B?", "B, not A"),
+            ("A?+ b?+, . B?, A? .", "A is stale"),
+            ("A?+ b?+, c?+ B?+, C? B?", "C, not B"),
+        ]);
     }
 
     #[test]
     fn nobody_wins_without_evidence() {
-        assert_eq!(outcome(&["A? B?"]), "A or B");
-        assert_eq!(outcome(&["A2 B2"]), "A or B");
-        assert_eq!(outcome(&["A1 B2'"]), "A or B");
-        assert_eq!(outcome(&["A1 B2 C2"]), "B or C");
-        assert_eq!(outcome(&[". B?", "A? B?"]), "A or B");
+        check(&[
+            ("A? B?", "A or B"),
+            ("A2 B2", "A or B"),
+            ("A1 B2'", "A or B"),
+            ("A1 B2 C2", "B or C"),
+            (". B?, A? B?", "A or B"),
+        ]);
+    }
+
+    #[test]
+    fn a_logical_cut_over_is_not_undone() {
+        check(&[
+            ("a1' B1+, A1' b1", "A"),
+            ("A1' b1, A1' B1", "A or B"),
+            ("A1 b1, A1 B1", "A or B"),
+            ("A? b?, A? B?", "A or B"),
+            ("A1' b1+, A1' B2", "A or B"),
+            ("A?' b?+, A?' B?", "A or B"),
+        ]);
+    }
+
+    #[test]
+    fn a_promotion_that_no_standby_follows_is_not_a_failover() {
+        check(&[
+            ("A1+ b1+ C2", "C or A"),
+            ("A1+ b1+ c1+, A1+ b1+ C2", "C or A"),
+            ("A?+ b?+ c?+, A?+ b?+ C?", "C or A"),
+            ("A1+ b1+ c1+, A1+ b1+ C2, A1+ b1+ .", "A"),
+        ]);
+    }
+
+    #[test]
+    fn a_failover_is_followed_even_if_the_former_primary_sends_wal() {
+        check(&[
+            ("A1+ b1+, A1+ B2", "B, not A"),
+            ("A1+ b1+ c1+, A1+ b1 C2", "C, not A"),
+            ("A1+ b1+ c1+, A1+ b1+ C2+", "C, not A"),
+            ("A1+ b1+ c1+, . b1+ C2, A1+ b1+ C2", "C, not A"),
+        ]);
     }
 
     #[test]
     fn a_former_primary_is_no_fallback() {
-        assert_eq!(outcome(&[". B2", "A1 ."]), "A is stale");
-        assert_eq!(outcome(&[". B2", "A1 b2"]), "A is stale");
-        assert_eq!(outcome(&[". B2", "A1 .", "A1 B2"]), "B, not A");
-    }
-
-    #[test]
-    fn a_former_primary_does_not_win_when_dns_omits_its_successor() {
-        assert_eq!(outcome(&["A1 B2", "A1"]), "A is stale");
-        assert_eq!(outcome(&["A1 b1", ". B2", "A1"]), "A is stale");
+        check(&[
+            (". B2, A1 .", "A is stale"),
+            (". B2, A1 b2", "A is stale"),
+            (". B2 c1, A1+ . c1+", "A is stale"),
+            (". B2, A1 ., A1 B2", "B, not A"),
+            // DNS omits the successor.
+            ("A1 B2, A1", "A is stale"),
+            ("A1+ b1+, . B2, C1", "C is stale"),
+            // A slow survey saw the successor before its promotion.
+            ("A1 B2, A1+ b1+", "A is stale"),
+        ]);
     }
 
     #[test]
     fn a_standby_reveals_a_later_primary() {
-        assert_eq!(outcome(&["A1 . c2"]), "A is stale");
-        assert_eq!(outcome(&["A1 B2 c2"]), "B, not A");
-        assert_eq!(outcome(&["A2 b1"]), "A");
+        check(&[
+            ("A1 . c2+", "A is stale"),
+            ("A1 c2+", "A is stale"),
+            ("A1 . c2", "A is stale"),
+            ("A1+ b1+ c1+, A1 . c2+", "A is stale"),
+            ("A1 B2+ c2+", "B, not A"),
+        ]);
+    }
+
+    #[test]
+    fn a_promoted_standby_may_be_rebuilt_or_demoted() {
+        check(&[
+            ("A1+ b1+, A1 B2, A1 ., A1+ c1+", "A"),
+            ("A?+ b?+, A? B?, A?+ c?+", "A"),
+            ("A1 B2 ., A1+ c1+ .", "A"),
+            ("A1 B2, A1 c2", "A, not C"),
+            ("A1+ b1+ c2", "A, not C"),
+            ("A1+ b1+ c2, A1 . c2", "A, not C"),
+            ("A1+ b1+ c2, . B2 c2", "B"),
+        ]);
     }
 
     #[test]
     fn a_failback_a_restore_and_a_new_cluster_are_followed() {
-        assert_eq!(outcome(&["A1 b1", ". B2", "C3 ."]), "C");
-        assert_eq!(outcome(&["A? b?", ". B?", "A? b?"]), "A");
-        assert_eq!(outcome(&[". B2", "A1 b1"]), "A");
-        assert_eq!(outcome(&[". B2", "A1' ."]), "A");
+        check(&[
+            ("A1+ b1+, . B2, C3 .", "C"),
+            ("A?+ b?+, . B?, C? .", "C"),
+            (". B2, A1+ c1+", "A"),
+            (". B2, . C1", "C"),
+            (". B2, A1' .", "A"),
+        ]);
     }
 
     #[test]
     fn the_history_is_bounded() {
         let mut history = History::default();
         for name in 'b'..='z' {
-            history.record(&sighting("A1"), &[sighting(&format!("{name}1"))]);
+            elect(&mut history, &format!("A1+ {name}1+"));
         }
-        assert_eq!(history.standbys.len(), MAX_ENTRIES);
+        assert_eq!(history.standbys.len(), MAX_STANDBYS);
     }
 }

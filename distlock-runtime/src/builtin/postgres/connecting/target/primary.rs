@@ -12,7 +12,7 @@
 //!
 //! Checks are needed because a standby can be promoted without breaking any of our connections.
 //! Every [`CHECK_PERIOD`], a request starts a check of the other addresses. An idle store doesn't
-//! run checks, so its next request waits for one to finish.
+//! run checks, so its next request waits for one.
 //!
 //! # Invariants
 //!
@@ -20,19 +20,22 @@
 //!   connections are treated as closed.
 //! - No server is chosen while there are two writable servers that can't be ranked.
 
+use std::future::pending;
+use std::mem::replace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::select;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Config;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::Target;
-use super::election::{History, Outcome, Sighting};
-use super::server::Server;
-use super::survey::{Endpoint, HANDSHAKE_GRACE, Survey};
+use super::election::{History, Outcome};
+use super::server::{Server, Sighting};
+use super::survey::{Endpoint, Survey};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
@@ -54,10 +57,10 @@ const MAX_CHECK_DELAY: Duration = Duration::from_secs(2);
 /// because the check might be running on a blocked runtime.
 const MAX_CHECK_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a survey that has found a primary waits for the other servers' logins.
-const LOGIN_GRACE: Duration = Duration::from_secs(1);
+/// How long a check waits for the other addresses before it also queries the chosen server.
+const NEARBY_LOGIN: Duration = Duration::from_millis(50);
 
-/// The interval at which the same error is logged again.
+/// The interval at which the same conflict is logged again.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
 
 /// Tracks which server a store has chosen as its primary.
@@ -73,14 +76,9 @@ struct State {
     history: History,
     /// The chosen server, and the endpoint that new connections try first.
     chosen: Option<(Sighting, Endpoint)>,
-    /// When the choice last changed.
-    changed: Time,
     /// When the latest check began, and a channel that closes when requests may stop waiting for it.
     check: Option<(Time, watch::Receiver<()>)>,
-    /// Whether a login hung in the last survey. If so, the next survey uses a shorter grace period,
-    /// so that a frozen standby doesn't delay every survey by [`LOGIN_GRACE`].
-    is_stalled: bool,
-    /// The last error that was logged, and when.
+    /// The last conflict that was logged, and when.
     report: Option<(String, Time)>,
 }
 
@@ -134,21 +132,8 @@ impl Primary {
         self.state.lock().chosen.clone()
     }
 
-    /// Waits up to a grace period for a survey's remaining attempts.
-    async fn settle(&self, survey: &mut Survey) {
-        let is_stalled = self.state.lock().is_stalled;
-        let grace = if is_stalled {
-            HANDSHAKE_GRACE
-        } else {
-            LOGIN_GRACE
-        };
-
-        survey.settle(grace).await;
-        self.state.lock().is_stalled = survey.is_stalled();
-    }
-
-    /// Logs an error about two primaries, unless the same one was logged recently.
-    fn report(&self, text: &str) {
+    /// Logs a conflict between two servers, unless the same one was logged recently.
+    fn report(&self, outcome: &Outcome<'_>, text: &str) {
         let mut state = self.state.lock();
         let is_recent = |(last, time): &(String, Time)| last == text && time.age() < REPORT_PERIOD;
         if state.report.as_ref().is_some_and(is_recent) {
@@ -157,17 +142,11 @@ impl Primary {
         state.report = Some((text.to_owned(), Time::now()));
         drop(state);
 
-        let advice = "stop the former primary, or make it a standby";
-        error!(target: "distlock", advice, "{text}");
-    }
-}
-
-impl State {
-    fn elect<'a>(&self, survey: &'a Survey) -> Outcome<'a> {
-        // Treat a survey as incomplete if it began before the current primary was chosen. Such a
-        // survey is too old to prove that the current primary is gone.
-        let is_complete = survey.is_complete() && survey.began >= self.changed;
-        self.history.elect(&survey.sightings, is_complete)
+        if matches!(outcome, Outcome::Elected(_, Some(rival)) if !rival.is_writable) {
+            warn!(target: "distlock", "{text}");
+        } else {
+            error!(target: "distlock", "{text}");
+        }
     }
 }
 
@@ -197,20 +176,21 @@ impl Target {
     async fn hold_election(&self, survey: &mut Survey) -> Result<Connection> {
         survey.visit_all();
         loop {
-            let is_open = matches!(
-                self.primary.state.lock().elect(survey),
-                Outcome::Nobody | Outcome::Stale { .. }
-            );
+            let (sightings, is_complete) = (&survey.sightings, survey.is_complete());
+            let state = &self.primary.state;
+            let outcome = state.lock().history.elect(sightings, is_complete);
+            let is_open = matches!(outcome, Outcome::Nobody | Outcome::Stale(..));
             if !is_open || !survey.advance().await {
                 break;
             }
         }
-        self.primary.settle(survey).await;
 
-        let (connection, conflict) = self.choose(survey);
-        if let Some(text) = &conflict {
-            self.primary.report(text);
+        // If the chosen server was merely slow, leave the other addresses to the next check.
+        let chosen = self.primary.chosen();
+        if chosen.is_none_or(|(chosen, _)| survey.has_rival_of(&chosen)) {
+            survey.settle().await;
         }
+        let connection = self.choose(survey);
 
         if survey.is_finished() {
             self.primary.check_again(survey);
@@ -219,50 +199,52 @@ impl Target {
             // waits longer than this survey did, so it can find a server that is merely slow.
             self.primary.check_after(Duration::ZERO);
         }
-        connection.ok_or_else(|| survey.error(conflict))
+        connection
     }
 
-    /// Applies the outcome of an election. Returns the connection to the winner, and a conflict
-    /// message if any other server accepts writes.
-    fn choose(&self, survey: &mut Survey) -> (Option<Connection>, Option<String>) {
+    /// Applies and reports the outcome of an election, and returns the connection to the winner.
+    fn choose(&self, survey: &mut Survey) -> Result<Connection> {
+        let sightings = survey.sightings.clone();
         let mut state = self.primary.state.lock();
-        let outcome = state.elect(survey);
-        let conflict = describe_conflict(&outcome);
+        let outcome = state.history.elect(&sightings, survey.is_complete());
 
-        let is_chosen = |it: &Sighting| {
-            let chosen = state.chosen.as_ref();
-            chosen.is_some_and(|(chosen, _)| chosen.server.is(it.server))
-        };
-        let winner = match outcome {
-            Outcome::Stale { former, .. } if is_chosen(former) => None,
+        let previous = state.chosen.clone().map(|(chosen, _)| chosen);
+        let is_chosen = |server: Server| previous.as_ref().is_some_and(|it| it.server.is(server));
+        let is_term_over = match outcome {
             // Keep the chosen server, because our open connections to it may still work.
-            Outcome::Nobody | Outcome::Stale { .. } => return (None, conflict),
-            Outcome::Undecided(..) => None,
-            Outcome::Elected { winner, .. } => Some(winner.clone()),
+            Outcome::Nobody => false,
+            Outcome::Stale(former, _) => is_chosen(former.server),
+            Outcome::Undecided(..) => true,
+            Outcome::Elected(winner, _) => !is_chosen(winner.server),
         };
-
-        let previous = state.chosen.take().map(|(chosen, _)| chosen);
-        let is_same =
-            matches!((&previous, &winner), (Some(old), Some(new)) if old.server.is(new.server));
-        if !is_same {
-            state.changed = Time::now();
+        if is_term_over {
+            state.chosen = None;
             self.health.end_term();
         }
 
-        let Some(winner) = winner else {
-            return (None, conflict);
-        };
-        state.history.record(&winner, &survey.sightings);
-        let (endpoint, connection) = survey.take(winner.server).unzip();
-        let connection = connection.map(Connection::in_current_term);
-        state.chosen = endpoint.map(|endpoint| (winner.clone(), endpoint));
+        let mut connection = None;
+        if let Outcome::Elected(winner, _) = outcome {
+            state.history.winner = Some(winner.clone());
+            state.history.record_standbys(winner.server, &sightings);
+            if let Some((endpoint, open)) = survey.take(winner.server) {
+                state.chosen = Some((winner.clone(), endpoint));
+                connection = Some(open.in_current_term());
+            }
+        }
         drop(state);
 
-        if let Some(previous) = previous.filter(|it| !is_same && it.label != winner.label) {
-            let (from, to) = (previous.label, winner.label);
+        if let (Some(previous), Outcome::Elected(winner, _)) = (&previous, &outcome)
+            && is_term_over
+            && previous.label != winner.label
+        {
+            let (from, to) = (&previous.label, &winner.label);
             info!(target: "distlock", from, to, "switched to the new PostgreSQL primary");
         }
-        (connection, conflict)
+        let conflict = describe_conflict(&outcome);
+        if let Some(text) = &conflict {
+            self.primary.report(&outcome, text);
+        }
+        connection.ok_or_else(|| survey.error(conflict))
     }
 
     /// Starts a check for a new primary if one is due. If the previous check is too old to rely on,
@@ -313,7 +295,7 @@ impl Target {
             return self.primary.check_after(CHECK_PERIOD);
         };
 
-        let mut survey = Survey::new(&self, config);
+        let mut survey = Survey::new(&self, config.clone());
         let Some((chosen, endpoint)) = self.primary.chosen() else {
             let _ = self.hold_election(&mut survey).await;
             return self.primary.check_again(&survey);
@@ -321,7 +303,8 @@ impl Target {
 
         survey.skip(&endpoint);
         survey.visit_all();
-        self.primary.settle(&mut survey).await;
+        let unchanged = boxed(self.until_standbys_are_confirmed(config, &endpoint));
+        select(boxed(survey.settle()), unchanged).await;
         let is_decided = self.review(&mut survey, &chosen, &endpoint).await;
 
         self.primary.check_again(&survey);
@@ -330,18 +313,33 @@ impl Target {
         if !is_decided && !survey.is_finished() {
             survey.disconnect();
             let _ = timeout(CHECK_PERIOD, survey.finish()).await;
-            self.primary.state.lock().is_stalled = survey.is_stalled();
             self.review(&mut survey, &chosen, &endpoint).await;
         }
+    }
+
+    /// Returns only if the chosen server has the same WAL senders as last time. A promotion ends one
+    /// of them, so requests then don't have to wait for the login to a distant standby.
+    async fn until_standbys_are_confirmed(self: &Arc<Self>, config: Config, endpoint: &Endpoint) {
+        sleep(NEARBY_LOGIN).await;
+        let mut survey = Survey::new(self, config);
+        survey.visit_only(endpoint);
+        survey.finish().await;
+        survey.disconnect();
+
+        if let Some((chosen, _)) = &mut self.primary.state.lock().chosen
+            && let Some(now) = survey.sightings.pop()
+            && now.server.is(chosen.server)
+            && replace(&mut chosen.replication, now.replication) == now.replication
+        {
+            return;
+        }
+        pending::<()>().await;
     }
 
     /// Holds an election if a check found another writable server or a later timeline. Returns
     /// whether an election was held.
     async fn review(&self, survey: &mut Survey, chosen: &Sighting, endpoint: &Endpoint) -> bool {
-        let is_rival = |it: &Sighting| {
-            it.is_writable && !it.server.is(chosen.server) || it.server.is_ahead_of(chosen.server)
-        };
-        if survey.sightings.iter().any(is_rival) {
+        if survey.has_rival_of(chosen) {
             // Include the chosen server in the survey, because it may have been demoted or
             // restarted.
             survey.unskip(endpoint);
@@ -349,10 +347,8 @@ impl Target {
             return true;
         }
 
-        let mut state = self.primary.state.lock();
-        if survey.began >= state.changed {
-            state.history.record(chosen, &survey.sightings);
-        }
+        let history = &mut self.primary.state.lock().history;
+        history.record_standbys(chosen.server, &survey.sightings);
         false
     }
 
@@ -380,24 +376,31 @@ impl Target {
     }
 }
 
-/// Returns the message for an election in which a server other than the winner accepts writes.
+/// Returns the message for an election that found a conflict between two servers.
 fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
     Some(match outcome {
-        Outcome::Nobody => return None,
-        Outcome::Elected { winner, former } => format!(
-            "both {} and {1} accept writes; distlock uses {1}, because it was promoted last",
-            (*former)?.label,
-            winner.label
+        Outcome::Nobody | Outcome::Elected(_, None) => return None,
+        Outcome::Elected(winner, Some(former)) if former.is_writable => format!(
+            "both {0} and {1} accept writes; distlock uses {1}, because it was promoted last; \
+             after a failover, stop {0} or make it a standby, and otherwise rebuild {1}",
+            former.label, winner.label
         ),
-        Outcome::Stale { former, successor } => format!(
-            "{} still accepts writes, but was replaced by a newer primary that is unavailable; \
-             bring {successor} back online (or its primary, if that server is a standby)",
+        Outcome::Elected(winner, Some(stray)) => format!(
+            "distlock uses {0}, the only writable server, although {1} is on a later timeline; if \
+             {0} is the right primary, rebuild {1} as its standby",
+            winner.label, stray.label
+        ),
+        Outcome::Stale(former, successor) => format!(
+            "{0} still accepts writes, but was replaced by a newer primary that is unavailable; \
+             bring back {successor} (or its primary, if that server is a standby); if {0} is the \
+             right primary, rebuild {successor} as its standby, or stop {successor} and restart \
+             this process, which loses the results that only the newer primary has",
             former.label
         ),
         Outcome::Undecided(one, other) => format!(
             "both {} and {} accept writes, so two processes can hold the same lock; distlock \
-             can't tell which server was promoted last, and won't use either until you stop one \
-             or make it read-only",
+             can't tell which server is the primary, and won't use either until you stop one or \
+             make it read-only",
             one.label, other.label
         ),
     })

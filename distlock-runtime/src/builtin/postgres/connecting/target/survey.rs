@@ -18,8 +18,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_postgres::Config;
 
-use super::election::Sighting;
-use super::server::Server;
+use super::server::{Server, Sighting};
 use super::{Login, Target};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -29,7 +28,10 @@ use crate::builtin::postgres::connecting::hosts::Host;
 use crate::store::{Boxed, StoreError};
 
 /// How long a survey that has found a primary waits for another host's TCP handshake.
-pub(super) const HANDSHAKE_GRACE: Duration = Duration::from_millis(150);
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(150);
+
+/// How long a survey that has found a primary waits for the other servers' logins.
+const LOGIN_GRACE: Duration = Duration::from_secs(1);
 
 /// One address of a host.
 #[derive(Clone, PartialEq, Eq)]
@@ -43,7 +45,6 @@ pub(super) struct Endpoint {
 pub(super) struct Survey {
     target: Arc<Target>,
     config: Arc<Config>,
-    pub(super) began: Time,
     attempts: FuturesUnordered<Boxed<'static, Event>>,
     /// The endpoints that were already tried or should be skipped.
     visited: Vec<Endpoint>,
@@ -51,8 +52,6 @@ pub(super) struct Survey {
     last_dial: Time,
     /// The number of lookups and logins in progress.
     in_progress: usize,
-    /// Whether a lookup or a login has timed out.
-    has_timed_out: bool,
     /// The addresses whose attempts failed before we could identify the server.
     pub(super) unreachable: Vec<String>,
     pub(super) sightings: Vec<Sighting>,
@@ -65,7 +64,7 @@ pub(super) struct Survey {
 enum Event {
     Resolved(Host, Option<io::Result<Vec<SocketAddr>>>),
     Dialed(Endpoint, Option<io::Result<TcpStream>>),
-    LoggedIn(Endpoint, Option<Box<Login>>),
+    LoggedIn(Endpoint, Option<Box<Result<Login, StoreError>>>),
 }
 
 impl Survey {
@@ -74,12 +73,10 @@ impl Survey {
         Survey {
             target: target.clone(),
             config: Arc::new(config),
-            began: Time::now(),
             attempts: FuturesUnordered::new(),
             visited: Vec::new(),
             last_dial: Time::default(),
             in_progress: 0,
-            has_timed_out: false,
             unreachable: Vec::new(),
             sightings: Vec::new(),
             connections: Vec::new(),
@@ -113,10 +110,10 @@ impl Survey {
         while self.advance().await {}
     }
 
-    /// Waits a limited time for the remaining attempts: up to `login_grace` for lookups and logins,
-    /// and up to [`HANDSHAKE_GRACE`] for a host that doesn't respond at all.
-    pub(super) async fn settle(&mut self, login_grace: Duration) {
-        let logins_end = Time::after(login_grace);
+    /// Waits a limited time for the remaining attempts: up to [`LOGIN_GRACE`] for lookups and
+    /// logins, and up to [`HANDSHAKE_GRACE`] for a host that doesn't respond at all.
+    pub(super) async fn settle(&mut self) {
+        let logins_end = Time::after(LOGIN_GRACE);
         while !self.is_finished() {
             let end = if self.in_progress > 0 {
                 logins_end
@@ -138,7 +135,7 @@ impl Survey {
             Some(Event::Dialed(endpoint, failed)) => {
                 self.not_dialed(&endpoint, failed.and_then(Result::err));
             }
-            Some(Event::LoggedIn(endpoint, login)) => self.logged_in(endpoint, login),
+            Some(Event::LoggedIn(endpoint, login)) => self.logged_in(endpoint, login.map(|it| *it)),
             None => return false,
         }
         true
@@ -153,9 +150,8 @@ impl Survey {
         self.is_finished() && self.unreachable.is_empty()
     }
 
-    /// Returns whether a lookup or a login is still in progress, or has timed out.
-    pub(super) fn is_stalled(&self) -> bool {
-        self.in_progress > 0 || self.has_timed_out
+    pub(super) fn has_rival_of(&self, primary: &Sighting) -> bool {
+        self.sightings.iter().any(|it| it.is_rival_of(primary))
     }
 
     /// Takes a connection to `server`. If several endpoints lead to it, takes the one whose host
@@ -204,7 +200,6 @@ impl Survey {
 
     fn resolved(&mut self, host: &Host, addresses: Option<io::Result<Vec<SocketAddr>>>) {
         self.in_progress -= 1;
-        self.has_timed_out |= addresses.is_none();
 
         match addresses {
             Some(Ok(addresses)) => {
@@ -246,22 +241,22 @@ impl Survey {
         }));
     }
 
-    fn logged_in(&mut self, endpoint: Endpoint, login: Option<Box<Login>>) {
+    fn logged_in(&mut self, endpoint: Endpoint, login: Option<Result<Login, StoreError>>) {
         self.in_progress -= 1;
         let host = endpoint.labeled();
-        let Some(login) = login else {
-            self.has_timed_out = true;
-            return self.fail(&host, None);
+        let mut login = match login {
+            Some(Ok(login)) => login,
+            Some(Err(error)) => {
+                self.unreachable.push(host.label);
+                return self.errors.push(error);
+            }
+            None => return self.fail(&host, None),
         };
 
-        let server = login.introduction.server;
-        let is_writable = login.connection.is_ok();
-        if is_writable || login.introduction.is_read_only {
-            self.sightings.push(Sighting {
-                label: host.label,
-                server,
-                is_writable,
-            });
+        let server = login.sighting.server;
+        if login.connection.is_ok() || !login.sighting.is_writable {
+            login.sighting.is_writable = login.connection.is_ok();
+            self.sightings.push(login.sighting);
         } else {
             self.unreachable.push(host.label);
         }
