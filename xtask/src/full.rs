@@ -32,6 +32,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("drill", drill),
     ("replicas", replicas),
     ("partitions", partitions),
+    ("patroni", patroni),
     ("simulation", simulation),
     ("new-seeds", new_seeds),
     ("faulty-stores", faulty_stores),
@@ -229,6 +230,13 @@ fn partitions(run: &Run) {
     if needs::provide(run, &["redis", "postgres", "mysql", "etcd", "partitions"]) {
         let arguments = "--test partitions -- --include-ignored --test-threads 5 --show-output";
         run.command("partitions", &format!("{ALL_FEATURES} {arguments}"));
+    }
+}
+
+fn patroni(run: &Run) {
+    if needs::provide(run, &["patroni"]) {
+        let arguments = "--test it -- --ignored --test-threads 2 postgres::patroni::";
+        test_selection(run, "Patroni", &format!("{ALL_FEATURES} {arguments}"));
     }
 }
 

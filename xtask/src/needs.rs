@@ -86,7 +86,7 @@ const NEEDS: &[Need] = &[
     ("redis-server", &["redis"], Conda("8", "redis-server")),
     (
         "postgresql",
-        &["postgres"],
+        &["postgres", "patroni"],
         Debian(|| runs("initdb", "-V") || is_below("/usr/lib/postgresql", "bin/initdb")),
     ),
     (
@@ -121,7 +121,7 @@ const NEEDS: &[Need] = &[
     ),
     (
         "etcd-server",
-        &["etcd", "kubernetes"],
+        &["etcd", "kubernetes", "patroni"],
         Debian(|| runs("etcd", "--version")),
     ),
     (
@@ -163,6 +163,21 @@ const NEEDS: &[Need] = &[
         "libprotobuf-dev",
         &["compare"],
         Debian(|| exists("/usr/include/google/protobuf/descriptor.proto")),
+    ),
+    (
+        "patroni",
+        &["patroni"],
+        Debian(|| runs("patroni", "--version")),
+    ),
+    (
+        "python3-etcd",
+        &["patroni"],
+        Debian(|| exists("/usr/lib/python3/dist-packages/etcd")),
+    ),
+    (
+        "haproxy",
+        &["patroni"],
+        Debian(|| exists("/usr/sbin/haproxy")),
     ),
     ("iproute2", &["partitions"], Debian(|| runs("ip", "-V"))),
     (

@@ -52,6 +52,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full partitions",
     },
     Exception {
+        path: "tests/it/main.rs stores::postgres::patroni::",
+        reason: "each of its scenarios starts a Patroni cluster, and takes about a minute",
+        tier: "full patroni",
+    },
+    Exception {
         path: "tests/macro_parity/main.rs coverage::llvm_cov",
         reason: "it needs LLVM's tools",
         tier: "full coverage",

@@ -9,6 +9,7 @@ mod limits;
 mod listings;
 mod lone_calls;
 mod migrations;
+mod patroni;
 pub(crate) mod payments;
 mod pool;
 mod primaries;

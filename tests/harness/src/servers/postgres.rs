@@ -6,6 +6,7 @@
 mod database;
 mod faults;
 mod folder;
+mod patroni;
 mod pooler;
 mod replication;
 mod sql;
@@ -17,6 +18,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 pub use database::Database;
+pub use patroni::{Node, Patroni};
 pub use pooler::Pooler;
 pub use sql::{Rows, Session, query_at};
 

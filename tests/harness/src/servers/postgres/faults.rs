@@ -20,7 +20,7 @@ impl Postgres {
                 .expect("the server runs"),
         );
         self.signal_all(Signal::STOP);
-        until(|| self.processes().into_iter().all(is_stopped));
+        until(|| self.folder.processes().into_iter().all(is_stopped));
     }
 
     pub fn thaw(&self) {
@@ -33,7 +33,7 @@ impl Postgres {
             tied::end(&mut process);
         }
         self.signal_all(Signal::KILL);
-        until(|| self.processes().is_empty());
+        until(|| self.folder.processes().is_empty());
     }
 
     /// Starts the server again on its port, after [`Self::kill`] or instead of it, with all that
@@ -49,28 +49,10 @@ impl Postgres {
     }
 
     fn signal_all(&self, signal: Signal) {
-        for process in self.processes() {
+        for process in self.folder.processes() {
             // An error says that it has ended.
             let _ = kill_process(process, signal);
         }
-    }
-
-    /// Returns the server's processes: those whose working directory is its data folder.
-    fn processes(&self) -> Vec<Pid> {
-        let data = self.folder.path().join("data");
-        let all = std::fs::read_dir("/proc").unwrap().flatten();
-        let ours = all.filter(|process| {
-            std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd == data)
-        });
-        ours.filter_map(|process| {
-            process
-                .file_name()
-                .to_str()?
-                .parse()
-                .ok()
-                .and_then(Pid::from_raw)
-        })
-        .collect()
     }
 }
 

@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use rustix::process::geteuid;
+use rustix::process::{Pid, geteuid};
 use tokio::sync::OnceCell;
 
 use crate::processes::tied::{self, finish};
@@ -72,6 +72,24 @@ impl Folder {
 
     pub(super) fn read(&self, name: &str) -> String {
         std::fs::read_to_string(self.path.join(name)).unwrap_or_else(|why| why.to_string())
+    }
+
+    /// Returns the server's processes: those whose working directory is its data folder.
+    pub(super) fn processes(&self) -> Vec<Pid> {
+        let data = self.path.join("data");
+        let all = std::fs::read_dir("/proc").unwrap().flatten();
+        let ours = all.filter(|process| {
+            std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd == data)
+        });
+        ours.filter_map(|process| {
+            process
+                .file_name()
+                .to_str()?
+                .parse()
+                .ok()
+                .and_then(Pid::from_raw)
+        })
+        .collect()
     }
 
     /// Copies the data of a new server, which is far quicker than `initdb`.
