@@ -106,9 +106,10 @@ impl Session {
     /// the key has no parent znode. Saving a key's first result takes one request. Any other write
     /// must first read the result and its version.
     ///
-    /// A recreated znode reuses its version numbers, so a stale version could match a different
-    /// result. To avoid this, the write is skipped if `deadline` has passed after the read. The
-    /// time until `deadline` is too short for the result to be deleted, recreated and written.
+    /// A recreated znode reuses its version numbers. If the result is deleted and recreated between
+    /// the read and the write, the stale version can match, and the write then overwrites the new
+    /// result. Skipping the write once `deadline` has passed narrows that window, but doesn't close
+    /// it.
     pub(super) async fn replace_result(
         &self,
         key: &str,
