@@ -17,7 +17,7 @@ impl World {
         let restore = async |locks: LockManager| {
             let outcome = format!("job@{}", (BEGINNING + HOUR).as_secs());
             for key in ["job@status", &outcome] {
-                locks.forget(key).await.unwrap();
+                older::delete_record(&locks, key).await;
             }
             get_or_save(&locks, "job@status", snapshot).await;
         };
