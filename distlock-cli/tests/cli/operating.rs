@@ -226,6 +226,46 @@ async fn status_exits_with_1_for_each_problem() {
 }
 
 #[tokio::test]
+async fn forgetting_its_entry_takes_a_job_off_the_list() {
+    let server = Server::start().await;
+    yearly_job(&server, "report", Ok(()))
+        .await
+        .shutdown(YEAR)
+        .await;
+
+    let ended = run(&server, "forget report%distlock.job").await;
+    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    assert!(connect(&server).await.jobs("").await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn only_the_unused_due_times_of_a_cron_job_are_rejected() {
+    let server = Server::start().await;
+    let expect = async |line, code| {
+        let ended = run(&server, line).await;
+        assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
+    };
+
+    // The year 2100 begins at 4102441200 in Berlin, and at 4102444800 in UTC.
+    let fail = "run pay@4102441200 --idempotent 1h --at-most-once false";
+    expect(fail, 1).await;
+
+    let locks = connect(&server).await;
+    let yearly = Schedule::cron("@yearly", "Europe/Berlin").unwrap();
+    let work = |_| async { Ok::<_, LockError>(()) };
+    tokio::spawn(locks.lock("pay").schedule(yearly, work));
+    eventually("the job", async || {
+        !locks.jobs("pay").await.unwrap().is_empty()
+    })
+    .await;
+
+    expect("run pay@4102444800 true", 0).await;
+    expect(fail, 77).await;
+    expect("forget pay@4102441200 --in-doubt --force", 0).await;
+    expect(fail, 2).await;
+}
+
+#[tokio::test]
 async fn an_unreadable_job_does_not_hide_the_others() {
     let server = Server::start().await;
     let _job = yearly_job(&server, "readable", Ok(())).await;

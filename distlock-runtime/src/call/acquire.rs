@@ -9,7 +9,7 @@ mod acquiring;
 mod result_poll;
 mod busy;
 #[cfg(feature = "idempotent")]
-mod job_records;
+mod reserved_keys;
 pub(super) mod claim;
 pub(super) mod own_transaction;
 
@@ -196,11 +196,6 @@ async fn acquire_from_store(
     let call = engine.enter()?;
     let request = &acquisition.request;
 
-    #[cfg(feature = "idempotent")]
-    if job_records::may_collide(request) {
-        boxed(call.engine.ensure_no_job_record(request)).await?;
-    }
-
     if let Some(key) = request.result_key() {
         // An earlier call in this process may have done the work, even though its result hasn't
         // reached the store yet.
@@ -216,6 +211,11 @@ async fn acquire_from_store(
     }
 
     let mut acquiring = Acquiring::new(call, acquisition, request.settings.wait);
+    #[cfg(feature = "idempotent")]
+    if reserved_keys::may_collide(request) {
+        boxed(acquiring.check_keys()).await?;
+    }
+
     let wait = Wait {
         acquisition,
         started: acquiring.started,

@@ -100,6 +100,7 @@ pub mod fuzz;
 
 pub(crate) use self::attempt::MarkedAttempt;
 pub(super) use self::first_write::FirstWrite;
+pub(super) use self::format::mark_key;
 pub use self::gate::Gate;
 pub(crate) use self::operator::Forget;
 pub(crate) use self::recovery::PendingRecovery;

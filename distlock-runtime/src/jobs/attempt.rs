@@ -28,7 +28,6 @@ use super::schedule::FailedOn;
 use super::start::{Decision, StartKind};
 use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
-use super::value::RESULT_NAME;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
@@ -36,6 +35,7 @@ use crate::call::Purpose;
 use crate::call::{Started, finishers};
 use crate::events::contained;
 use crate::types::options::{Options, Origin};
+use crate::types::reserved::RESULT_NAME;
 use crate::{Lease, LockError, LockRequest, LostReason, OnLost, Release};
 
 /// The minimum time to wait for a lock. A `wait` of zero would turn off waiting altogether.

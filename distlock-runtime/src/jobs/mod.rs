@@ -30,8 +30,6 @@
 
 mod request;
 mod schedule;
-#[cfg(feature = "cron")]
-mod cron;
 mod time;
 mod job;
 mod replica;

@@ -9,16 +9,12 @@ use super::state::{State, StateRecord, Wait};
 use super::status::PATIENCE;
 use super::time::{Millis, Seconds};
 use super::triggers::Announcements;
-use super::value::is_job_record;
 use crate::base::clock::Time;
 use crate::call::Purpose;
 use crate::events::JobLog;
-use crate::request::key_only;
 use crate::store::{Holder, HolderKind, StoreError};
 use crate::types::error::{BusyHints, RetryPause, invalid};
-use crate::types::key::Key;
 use crate::types::options::{Options, TRIGGER_POLL};
-use crate::types::reserved::job_of;
 use crate::{LockError, LockManager};
 
 /// How long the sender of a trigger waits for a replica to start the run while the job is idle. The
@@ -239,26 +235,6 @@ impl LockManager {
     pub async fn resume_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let resume = |state: &mut State| state.end_pause(Millis::now());
         self.change_and_announce(&key.into(), resume).await
-    }
-
-    /// Returns whether `key` holds the state of a job, or the outcome of one of its runs.
-    pub(crate) async fn has_job_record(&self, key: &Key) -> Result<bool, LockError> {
-        if job_of(key.as_str()).is_none() {
-            return Ok(false);
-        }
-
-        self.engine.migrated().await?;
-        let lock = key_only(key.as_str(), self.operator_timeout());
-        match self.engine.store.result(lock).await {
-            Ok(stored) => Ok(stored.as_deref().is_some_and(is_job_record)),
-            Err(error) if error.is_transient() => {
-                let operation = format!("forget the result of `{key}`");
-                Err(self.engine.store_error(operation, 1, error))
-            }
-            // The error is permanent, so a job couldn't read this key either. Assume that the key
-            // doesn't belong to a job.
-            Err(_) => Ok(false),
-        }
     }
 
     /// Removes the job with this key, and returns whether there was one.

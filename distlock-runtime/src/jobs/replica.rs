@@ -137,10 +137,9 @@ impl Job {
         // Check that none of the keys to lock is used for a job's state or outcomes. Each run
         // checks this too, but the first run may be a long way off.
         let own_lock = self.own_lock().prepare(Identity::default())?.acquisition;
-        self.locks
-            .engine
-            .ensure_no_job_record(&own_lock.request)
-            .await?;
+        let (engine, request) = (&self.locks.engine, &own_lock.request);
+        let timeout = request.settings.command_timeout;
+        boxed(engine.ensure_not_reserved(request, timeout)).await?;
 
         // Make `stop_job` wait until the job has been both registered and added to the list of
         // jobs, so that a later `forget` finds the list entry and removes it.

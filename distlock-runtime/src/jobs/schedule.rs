@@ -5,14 +5,14 @@ use std::fmt;
 use std::iter::successors;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-#[cfg(feature = "cron")]
-use super::cron::Cron;
 use super::time::Seconds;
 use crate::LockError;
+use crate::types::due_times::Times;
+#[cfg(feature = "cron")]
+use crate::types::due_times::cron::Cron;
 use crate::types::error::invalid;
 use crate::types::options::Options;
-
-const MAX_ATTEMPTS: u32 = 100;
+use crate::types::reserved::MAX_ATTEMPTS;
 
 /// The maximum number of due times that [`Schedule::count`] counts one by one.
 const MAX_COUNTED: usize = 10_000;
@@ -32,14 +32,6 @@ pub struct Schedule {
     times: Times,
     pub(super) start_within: Option<Duration>,
     pub(super) attempts: u32,
-}
-
-/// The rule that gives the due times.
-#[derive(Clone, Debug)]
-enum Times {
-    Every(Duration),
-    #[cfg(feature = "cron")]
-    Cron(Box<Cron>),
 }
 
 impl Schedule {
@@ -137,18 +129,12 @@ impl Schedule {
 
     /// Parses the output of `Display`.
     pub(super) fn parse(text: &str) -> Option<Schedule> {
-        #[cfg(feature = "cron")]
-        if let Some((expression, tz)) = text.split_once(" in ") {
-            return Schedule::cron(expression, tz).ok();
-        }
-
-        let seconds = text
-            .strip_prefix("every ")?
-            .strip_suffix('s')?
-            .parse()
-            .ok()?;
-        Some(Schedule::every(Duration::from_secs(seconds)))
-            .filter(|schedule| schedule.check().is_ok())
+        let schedule = Schedule {
+            times: Times::parse(text)?,
+            start_within: None,
+            attempts: 1,
+        };
+        schedule.check().is_ok().then_some(schedule)
     }
 
     /// Formats `time` as a date in the schedule's time zone.
@@ -207,14 +193,7 @@ impl Schedule {
 
     /// Returns the first due time after `time`. The schedule must have passed `check`.
     pub(super) fn next(&self, Seconds(time): Seconds) -> Option<Seconds> {
-        let next = match &self.times {
-            Times::Every(period) => (time / period.as_secs())
-                .checked_add(1)?
-                .checked_mul(period.as_secs()),
-            #[cfg(feature = "cron")]
-            Times::Cron(cron) => cron.next(time),
-        };
-        next.map(Seconds)
+        self.times.next(time).map(Seconds)
     }
 
     /// Returns all due times after `time`, in order.
@@ -324,6 +303,9 @@ impl fmt::Display for Schedule {
 
 #[cfg(test)]
 mod tests {
+    #[cfg(feature = "cron")]
+    mod cron;
+
     use super::*;
 
     fn every(seconds: u64) -> Schedule {

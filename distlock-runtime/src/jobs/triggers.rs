@@ -28,10 +28,8 @@ use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::call::Purpose;
+use crate::types::reserved::TRIGGERS_KEY;
 use crate::{LockError, LockManager, events};
-
-/// The key of the list of announcements.
-const KEY: &str = "jobs%distlock.triggers";
 
 /// The minimum poll interval while the store is rejecting the polls.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
@@ -99,7 +97,7 @@ impl Announcements {
             list.append(batch.values().copied(), max_bytes, Seconds::now());
             Ok(())
         };
-        let record = SharedValue::new(&self.locks, KEY, patience)?;
+        let record = SharedValue::new(&self.locks, TRIGGERS_KEY, patience)?;
         record.change(Purpose::Progress, append).await?;
 
         let mut unwritten = self.unwritten.lock();
@@ -146,7 +144,7 @@ impl Subscription {
         };
 
         let runtime = locks.engine.watchdog.ensure_running()?;
-        let record = SharedValue::new(locks, KEY, Duration::ZERO)?;
+        let record = SharedValue::new(locks, TRIGGERS_KEY, Duration::ZERO)?;
 
         // Use the watchdog's runtime, so that the task doesn't depend on any one job's runtime.
         self.announcements.watcher.get_or_init(|| {

@@ -22,11 +22,8 @@ use crate::call::{Purpose, Retry, Swap, member};
 use crate::request::{Identity, Request};
 use crate::store::{Cause, Replacement, StoreError, key_is_busy, result_tail};
 use crate::types::options::Options;
+use crate::types::reserved::RESULT_NAME;
 use crate::{LockError, LockManager, Release};
-
-/// The name under which all jobs save their results. Using a single name lets an annotated function
-/// and the `distlock` command share a job.
-pub(super) const RESULT_NAME: &str = "distlock job";
 
 /// The maximum pause before a change is repeated after a conflict.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -363,12 +360,6 @@ fn parse(key: &str, stored: Option<&str>) -> Result<Value, LockError> {
         }),
         None => Ok(Value::Null),
     }
-}
-
-/// Returns whether a saved result is one of a job's records.
-pub(super) fn is_job_record(stored: &str) -> bool {
-    let record: Value = serde_json::from_str(stored).unwrap_or_default();
-    record.get("name").is_some_and(|name| name == RESULT_NAME)
 }
 
 pub(super) fn number(object: &Value, member: &str) -> Option<u64> {

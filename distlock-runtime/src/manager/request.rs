@@ -324,12 +324,7 @@ impl LockRequest {
     /// Validates the keys and options, and fills in the lock manager's defaults, without contacting
     /// the store.
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
-        let validate = if self.options.origin().uses_own_record() {
-            Key::of_own_record
-        } else {
-            Key::new
-        };
-        let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(validate).collect();
+        let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(Key::new).collect();
         let request = self
             .engine
             .request(Keys::new(keys?)?, &self.options, None, identity)?;

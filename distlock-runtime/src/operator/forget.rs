@@ -34,7 +34,7 @@ impl LockManager {
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidKey`] if the key is empty, too long or reserved.
+    /// - [`LockError::InvalidKey`] if the key is empty, too long, or the internal key of a mark.
     /// - [`LockError::Busy`] if the key has a mark and a call holds the lock or may still be
     ///   running, or if this method would have to wait for more than a minute.
     /// - [`LockError::Store`] if the store is unreachable or rejects the request.
@@ -59,7 +59,7 @@ impl LockManager {
         // A key such as `report:acme@status` may hold the state of the job `report:acme`. Don't
         // delete that state as if it were a saved result.
         #[cfg(feature = "idempotent")]
-        if boxed(self.has_job_record(&key)).await? {
+        if boxed(self.has_live_record(&key)).await? {
             return boxed(self.forget_job(key.as_str())).await;
         }
 

@@ -2,3 +2,5 @@
 
 mod revoke;
 mod forget;
+#[cfg(feature = "idempotent")]
+mod live_records;

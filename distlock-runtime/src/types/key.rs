@@ -4,7 +4,6 @@
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 
-use super::reserved;
 use crate::LockError;
 use crate::base::erased::sort_by;
 
@@ -53,19 +52,8 @@ impl Key {
         }
     }
 
-    /// Validates a key that comes from the application.
+    /// Checks the length of `text`, and converts it to a key.
     pub(crate) fn new(text: String) -> Result<Key, LockError> {
-        if let Some(suffix) = reserved::suffix_of(&text) {
-            let reason =
-                format!("keys that end in `{suffix}` are reserved for distlock's internal records");
-            return Err(invalid(text, reason));
-        }
-        Key::of_own_record(text)
-    }
-
-    /// Validates the key of one of distlock's own records. Unlike `new`, this allows reserved
-    /// suffixes.
-    pub(crate) fn of_own_record(text: String) -> Result<Key, LockError> {
         if text.is_empty() {
             return Err(invalid(text, "the key is empty"));
         }

@@ -8,5 +8,8 @@ pub(crate) mod doubt;
 #[cfg(feature = "idempotent")]
 mod template;
 pub(crate) mod key;
+#[cfg(feature = "idempotent")]
 pub(crate) mod reserved;
+#[cfg(feature = "idempotent")]
+pub(crate) mod due_times;
 pub(crate) mod error;

@@ -1,63 +1,121 @@
 //! The keys that distlock reserves for its own records, which share a namespace with the
 //! application's keys.
 //!
-//! Keys are often built from user input, so they must not be able to refer to these records. There
-//! are two kinds of reserved key:
-//!
-//! - A key that ends in one of the [`SUFFIXES`] is always rejected. Templates percent-encode `%`,
-//!   so only a manually built key can have such a suffix.
-//! - A job's records are named `<job>@..`. Applications also use `@` in their own keys, so a key of
-//!   this form is rejected only if the job exists (see `call/acquire/job_records.rs`).
+//! Applications also use `@` in their keys, so a key is reserved for a job only if the job's state
+//! shows that the job needs it. `call/acquire/reserved_keys.rs` enforces these rules.
 
+use serde_json::Value;
+
+use super::due_times::Times;
 use crate::store::MARK_SUFFIX;
 
 /// The suffix of the key that each job saves so that it can be found when jobs are listed.
 pub(crate) const JOB_SUFFIX: &str = "%distlock.job";
 
-const SUFFIXES: [&str; 3] = [MARK_SUFFIX, JOB_SUFFIX, "%distlock.triggers"];
+/// The key of the list of jobs that an operator has recently changed.
+pub(crate) const TRIGGERS_KEY: &str = "jobs%distlock.triggers";
 
-/// Returns the reserved suffix that `key` ends in, if any.
-pub(super) fn suffix_of(key: &str) -> Option<&'static str> {
-    SUFFIXES.into_iter().find(|suffix| key.ends_with(suffix))
+/// The name under which all jobs save their results. Using a single name lets an annotated function
+/// and the `distlock` command share a job.
+pub(crate) const RESULT_NAME: &str = "distlock job";
+
+/// The maximum number of attempts for one due time. Each attempt has its own key.
+pub(crate) const MAX_ATTEMPTS: u32 = 100;
+
+/// Returns whether `key` is reserved regardless of which jobs exist.
+pub(crate) fn is_always_reserved(key: &str) -> bool {
+    key.ends_with(MARK_SUFFIX) || key == TRIGGERS_KEY
 }
 
-/// If `key` looks like the key of a job's state or of one of its runs, returns that job's key.
-#[cfg(feature = "idempotent")]
-pub(crate) fn job_of(key: &str) -> Option<&str> {
-    let (job, record) = key.rsplit_once('@')?;
-    let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+/// If `key` looks like the key of a job's record, returns that job's key. For the outcome of a run,
+/// also returns the due time.
+pub(crate) fn job_of(key: &str) -> Option<(&str, Option<u64>)> {
+    if let Some(job) = key.strip_suffix("@status").or(key.strip_suffix(JOB_SUFFIX)) {
+        return Some((job, None));
+    }
 
-    // A run's key contains a Unix timestamp, which has 10 digits in seconds or 13 in milliseconds.
-    let (time, attempt) = record.split_once('/').unwrap_or((record, "1"));
-    let is_run = matches!(time.len(), 10 | 13) && is_number(time) && is_number(attempt);
+    let (job, run) = key.rsplit_once('@')?;
+    let number = |text: &str| text.parse().ok().filter(|_| !text.starts_with(['0', '+']));
+    let due = match run.split_once('/') {
+        Some((due, attempt)) if (2..=u64::from(MAX_ATTEMPTS)).contains(&number(attempt)?) => due,
+        _ => run,
+    };
 
-    (is_run || matches!(record, "status" | "copy")).then_some(job)
+    // A Unix timestamp in seconds has 10 digits.
+    (due.len() == 10).then_some((job, Some(number(due)?)))
 }
 
-#[cfg(all(test, feature = "idempotent"))]
+/// Returns whether `stored` is the state of an existing job, and `due`, if given, is one of that
+/// job's due times. A schedule that this process can't parse is assumed to be due.
+pub(crate) fn is_scheduled(stored: &str, due: Option<u64>) -> bool {
+    let record: Value = serde_json::from_str(stored).unwrap_or_default();
+    let field = |name| record.get("result")?.get(name);
+
+    // The oldest versions write only the current schedule.
+    let current = field("schedule")
+        .and_then(Value::as_str)
+        .zip(field("since"));
+    let all = field("schedules").and_then(Value::as_object).into_iter();
+    let all = all.flatten().map(|(text, since)| (text.as_str(), since));
+
+    let is_due = |(text, since): (&str, &Value)| {
+        let Some(due) = due else { return true };
+        Some(due) >= since.as_u64()
+            && Times::parse(text).is_none_or(|times| times.next(due - 1) == Some(due))
+    };
+    is_own_record(stored) && all.chain(current).any(is_due)
+}
+
+/// Returns whether a saved value is a job's record or a mark, rather than a call's result.
+pub(crate) fn is_own_record(stored: &str) -> bool {
+    let record: Value = serde_json::from_str(stored).unwrap_or_default();
+    record.get("mark").is_some() || record.get("name").is_some_and(|name| name == RESULT_NAME)
+}
+
+#[cfg(test)]
 mod tests {
-    use super::job_of;
+    use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn only_the_names_of_job_records_have_a_job() {
-        for record in [
-            "status",
-            "copy",
-            "1798761600",
-            "1798761600/2",
-            "1798761600123",
+        for (key, due) in [
+            ("a@b@status", None),
+            ("a@b%distlock.job", None),
+            ("a@b@1798761600", Some(1_798_761_600)),
+            ("a@b@1798761600/2", Some(1_798_761_600)),
         ] {
-            assert_eq!(job_of(&format!("a@b@{record}")), Some("a@b"), "{record}");
+            assert_eq!(job_of(key), Some(("a@b", due)), "{key}");
         }
         for key in [
             "status",
             "a@status.org",
             "a@2027",
             "a@491511234567",
+            "a@0000000000",
+            "a@+798761600",
             "a@1798761600/",
+            "a@1798761600/02",
             "a@status@b",
         ] {
             assert_eq!(job_of(key), None, "{key}");
         }
+    }
+
+    #[test]
+    fn every_stored_schedule_reserves_its_due_times() {
+        let reserved = |name, state: &Value| {
+            let stored = json!({ "name": name, "result": state }).to_string();
+            [60, 120, 140, 141].map(|due| is_scheduled(&stored, Some(due)))
+        };
+        let oldest = json!({ "schedule": "every 60s", "since": 100 });
+        let two = json!({ "schedules": { "every 60s": 100, "every 70s": 100 } });
+        let unknown = json!({ "schedules": { "at dawn": 100 } });
+
+        assert_eq!(reserved(RESULT_NAME, &oldest), [false, true, false, false]);
+        assert_eq!(reserved(RESULT_NAME, &two), [false, true, true, false]);
+        assert_eq!(reserved(RESULT_NAME, &unknown), [false, true, true, true]);
+        assert_eq!(reserved("another function", &two), [false; 4]);
     }
 }

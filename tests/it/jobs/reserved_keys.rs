@@ -1,6 +1,12 @@
-//! A key that is made from a customer's text can't reach distlock's own records.
+//! A key that is made from a customer's text can't reach distlock's own records, and every other
+//! key is accepted.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distlock::JobProblem;
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
+};
 
 use super::*;
 
@@ -26,74 +32,188 @@ async fn with_jobs(keys: &[&'static str]) -> LockManager {
     locks
 }
 
-#[tokio::test]
-async fn the_keys_of_marks_and_listings_are_rejected_everywhere() {
-    let locks = LockManager::in_memory();
-    for key in [
-        "order:1%distlock.mark",
-        "report%distlock.job",
-        "jobs%distlock.triggers",
-    ] {
-        let errors = [
-            locks.lock(key).run(done()).await.err(),
-            locks.lock_all(["a", key]).run(done()).await.err(),
-            schedule(locks.clone(), key).await.err(),
-            locks.status(key).await.err(),
-            locks.revoke(key).await.err(),
-            locks.forget(key).await.err(),
-            locks.resolve(key, &1).await.err(),
-        ];
-        assert!(
-            errors
-                .iter()
-                .all(|error| error.as_ref().is_some_and(LockError::is_invalid_key)),
-            "{errors:?}"
-        );
+/// Makes an at-most-once call that returns `receipt`. Without one, it leaves its key in doubt.
+async fn pay(locks: &LockManager, key: &str, receipt: Option<u32>) -> Result<u32, LockError> {
+    let request = locks.lock(key).idempotent(10 * HOURLY).at_most_once();
+    request
+        .run(async { receipt.ok_or(LockError::NotInstalled) })
+        .await
+}
+
+async fn assert_rejected(locks: &LockManager, key: &str) {
+    let job = tokio::time::timeout(LONG, schedule(locks.clone(), key));
+    let errors = [
+        locks.lock(key).run(done()).await.err(),
+        locks.lock(key).wait(LONG).acquire().await.err(),
+        locks.lock_all(["a@status", key]).run(done()).await.err(),
+        pay(locks, key, Some(1)).await.err(),
+        job.await.expect(key).err(),
+    ];
+    for error in errors {
+        assert!(error.expect(key).is_invalid_key(), "{key}");
     }
+}
+
+async fn assert_accepted(locks: &LockManager, key: &str) {
+    assert_eq!(pay(locks, key, Some(1)).await.expect(key), 1);
+    assert_eq!(pay(locks, key, Some(2)).await.expect(key), 1);
+    assert!(locks.forget(key).await.expect(key), "{key}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn marks_and_the_trigger_list_are_protected_without_a_job() {
+    let locks = with_jobs(&[]).await;
+    pay(&locks, "order:1", None).await.unwrap_err();
 
     for key in [
-        "50%distlock.txt",
-        "order:1%25distlock.mark",
-        "a%distlock.mark:b",
+        "order:1%distlock.mark",
+        "order:2%distlock.mark",
+        "jobs%distlock.triggers",
     ] {
-        locks.lock(key).run(done()).await.unwrap();
+        assert_rejected(&locks, key).await;
+        locks.status(key).await.unwrap();
+        locks.revoke(key).await.unwrap();
     }
+
+    let error = locks.forget("order:1%distlock.mark").await.unwrap_err();
+    assert!(error.is_invalid_key(), "{error}");
+    assert!(locks.doubt("order:1").await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_records_of_a_job_are_rejected_only_if_it_exists() {
-    let locks = with_jobs(&["report:acme"]).await;
-    for record in ["status", "copy", "1798765200", "1798765200/2"] {
-        let (taken, free) = (
-            format!("report:acme@{record}"),
-            format!("mail:acme@{record}"),
-        );
-        let errors = [
-            locks.lock(&taken).run(done()).await.err(),
-            locks.lock(&taken).idempotent(LONG).run(done()).await.err(),
-            schedule(locks.clone(), &taken).await.err(),
-        ];
-        assert!(
-            errors
-                .iter()
-                .all(|error| error.as_ref().is_some_and(LockError::is_invalid_key)),
-            "{errors:?}"
-        );
-
-        locks
-            .lock(&free)
-            .idempotent(LONG)
-            .run(done())
-            .await
-            .unwrap();
-        assert!(locks.forget(&free).await.unwrap());
+    let locks = with_jobs(&["report"]).await;
+    for record in ["@status", "%distlock.job", "@1798765200", "@1798765200/2"] {
+        assert_rejected(&locks, &format!("report{record}")).await;
+        assert_accepted(&locks, &format!("mail{record}")).await;
     }
 
-    locks
-        .lock("report:acme@example.org")
-        .run(done())
-        .await
-        .unwrap();
+    tokio::time::sleep(HOURLY).await;
+    let records = ["report@1798765200", "report@status"];
+    for key in records {
+        assert_rejected(&locks, key).await;
+        assert!(!locks.forget(key).await.unwrap(), "{key}");
+    }
+
+    assert!(locks.stop_job("report").await);
+    assert!(locks.forget("report").await.unwrap());
+    for key in records {
+        assert!(locks.forget(key).await.unwrap(), "{key}");
+        assert_accepted(&locks, key).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_no_job_needs_work_for_calls_and_jobs() {
+    let locks = with_jobs(&["pay"]).await;
+    let keys = [
+        "pay@2027010203",
+        "pay@2027010203/2",
+        "pay@1798765201",
+        "pay@1798765200/1",
+        "pay@1798765200/101",
+        "pay@1798765200000",
+        // This is a full hour, but it was before the job existed.
+        "pay@1798758000",
+        "pay@copy",
+        "pay@example.org",
+        "pay%distlock.triggers",
+        "mail%distlock.job",
+        "50%distlock.txt",
+        "order:1%25distlock.mark",
+        "a%distlock.mark:b",
+    ];
+    for key in keys {
+        assert_accepted(&locks, key).await;
+        tokio::spawn(schedule(locks.clone(), key));
+    }
+
+    tokio::time::sleep(HOURLY).await;
+    let jobs = locks.jobs("").await.unwrap();
+    assert_eq!(jobs.len(), keys.len() + 1);
+    assert!(
+        jobs.iter().all(|job| job.last_success.is_some()),
+        "{jobs:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_under_a_reserved_key_can_be_replayed_resolved_and_forgotten() {
+    let locks = with_jobs(&[]).await;
+    let [saved, resolved, recovered, cleared] =
+        [0, 1, 2, 3].map(|hour| format!("pay@{}", 1_798_765_200 + 3_600 * hour));
+    pay(&locks, &saved, Some(1)).await.unwrap();
+    for key in [&resolved, &recovered, &cleared] {
+        pay(&locks, key, None).await.unwrap_err();
+    }
+    tokio::spawn(schedule(locks.clone(), "pay"));
+    tokio::time::sleep(LONG).await;
+
+    let error = pay(&locks, &resolved, Some(2)).await.unwrap_err();
+    assert!(matches!(error, LockError::InDoubt { .. }), "{error}");
+    assert!(locks.resolve(&resolved, &1).await.unwrap());
+
+    let doubt = locks.doubt(&recovered).await.unwrap().unwrap();
+    let lookup = async { Ok::<_, LockError>(Some(1)) };
+    let _ = locks.recover(&doubt, lookup).await.unwrap();
+
+    for key in [&saved, &resolved, &recovered] {
+        assert_eq!(pay(&locks, key, Some(2)).await.unwrap(), 1);
+        assert!(locks.forget(key).await.unwrap());
+        assert_rejected(&locks, key).await;
+    }
+
+    let doubt = locks.doubt(&cleared).await.unwrap().unwrap();
+    assert!(locks.forget_doubt(&doubt).await.unwrap());
+    assert_rejected(&locks, &cleared).await;
+}
+
+/// A store that never replies to a read or an acquisition.
+#[derive(Debug)]
+struct Frozen {
+    inner: TestStore,
+    reads: Arc<AtomicUsize>,
+}
+
+async fn time_out<T>(timeout: Duration) -> Result<T, StoreError> {
+    tokio::time::sleep(timeout).await;
+    Err(StoreError::transient("timed out"))
+}
+
+impl Store for Frozen {
+    harness::forward_store!(inner: check, renew, release);
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
+        Box::pin(time_out(locks[0].timeout))
+    }
+
+    fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.reads.fetch_add(1, Ordering::Relaxed);
+        Box::pin(time_out(lock.timeout))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_job_is_read_once_within_the_wait() {
+    follow_tokio_clock(UNIX_EPOCH);
+    let wait = Duration::from_secs(1);
+    for (jobs, idle) in [(1, Duration::ZERO), (16, Duration::ZERO), (4, LONG)] {
+        let reads = Arc::<AtomicUsize>::default();
+        let store = Frozen {
+            inner: TestStore::new(),
+            reads: reads.clone(),
+        };
+        let locks = LockManager::builder().store(store).build_lazy().unwrap();
+        tokio::time::sleep(idle).await;
+
+        let keys = (0..16).map(|slot| format!("room:{}@{}", slot % jobs, 1_798_765_200 + slot));
+        let start = tokio::time::Instant::now();
+        let error = locks.lock_all(keys).wait(wait).acquire().await.unwrap_err();
+
+        assert!(error.is_transient(), "{error}");
+        assert!(start.elapsed() < wait * 5 / 4, "{:?}", start.elapsed());
+        assert_eq!(reads.load(Ordering::Relaxed), jobs);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,7 +83,7 @@ impl Acquiring<'_> {
 
     /// Returns the timeout for the first attempt. The timeout is normally at most half of `wait`,
     /// to leave time for a retry.
-    fn first_timeout(&self) -> Duration {
+    pub(super) fn first_timeout(&self) -> Duration {
         let mut timeout = self.deadline.saturating_since(self.started).max(MIN_WAIT) / 2;
         if self.call.engine.last_request.is_idle_at(self.started) {
             timeout = timeout.max(MIN_TIMEOUT_AFTER_IDLING);

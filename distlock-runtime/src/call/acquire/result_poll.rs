@@ -82,28 +82,26 @@ pub(super) async fn look_for_result(
         return Ok(());
     };
 
+    let timeout = request.settings.command_timeout;
+    let until = Time::after(request.settings.wait.unwrap_or(timeout).min(timeout));
+
     // A failed lookup can be ignored, because the store also returns the result when the call tries
     // to acquire the lock.
-    let result = read_within_wait(engine, request, key, lane).await?;
+    let result = read_until(engine, request, key, lane, until).await?;
     result.map_or(Ok(()), |result| Err(NoLock::Done(result.into())))
 }
 
 /// Reads the saved result of `key` for a call that hasn't acquired its locks yet.
 ///
-/// Returns `None` if there is no result, or if the read fails or takes longer than the call's
-/// `wait`.
-pub(super) async fn read_within_wait(
+/// Returns `None` if there is no result, or if the read fails or hasn't finished by `until`.
+pub(super) async fn read_until(
     engine: &Engine,
     request: &Request,
     key: &Key,
     lane: Lane,
+    until: Time,
 ) -> Result<Option<String>, LockError> {
     let timeout = request.settings.command_timeout;
-    let time = request
-        .settings
-        .wait
-        .map_or(timeout, |wait| wait.min(timeout));
-
     let read = boxed(async {
         let keys = key.clone().into();
         let _permit = engine.admission().admit(&keys, lane).await.ok()?;
@@ -113,8 +111,5 @@ pub(super) async fn read_within_wait(
             .await
             .ok()?
     });
-    Ok(engine
-        .until_or_closed(Time::after(time), read)
-        .await?
-        .flatten())
+    Ok(engine.until_or_closed(until, read).await?.flatten())
 }

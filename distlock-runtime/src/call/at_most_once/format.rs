@@ -30,7 +30,7 @@ const MAX_ERROR_BYTES: usize = 256;
 const TAIL: &str = r#","ttl":"#;
 
 /// Returns the key under which the mark of `key` is saved.
-pub(super) fn mark_key(key: &str) -> String {
+pub(in crate::call) fn mark_key(key: &str) -> String {
     let start = cut(key);
     let hash = if start == key {
         String::new()

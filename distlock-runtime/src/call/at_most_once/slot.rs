@@ -95,7 +95,7 @@ impl MarkSlot {
     /// Returns the request for the mark's own key, which may be on a different shard from the lock.
     pub(super) fn request(&self) -> &Arc<Request> {
         self.request.get_or_init(|| {
-            let key = Key::of_own_record(mark_key(self.key()));
+            let key = Key::new(mark_key(self.key()));
             debug_assert!(key.is_ok(), "a mark's key is within the limits");
             let settings = Settings {
                 fencing_token: false,

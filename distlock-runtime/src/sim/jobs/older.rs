@@ -9,7 +9,7 @@ use crate::types::options::Options;
 
 /// Deletes one of a job's records, and returns whether it existed.
 pub(super) async fn delete_record(locks: &LockManager, key: &str) -> bool {
-    let key = Key::of_own_record(key.to_owned()).unwrap();
+    let key = Key::new(key.to_owned()).unwrap();
     locks.engine.forget(&key).await.unwrap()
 }
 

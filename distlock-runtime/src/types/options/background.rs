@@ -45,6 +45,7 @@ impl Origin {
     }
 
     /// Returns whether the call's key refers to one of distlock's own records.
+    #[cfg(feature = "idempotent")]
     pub(crate) fn uses_own_record(self) -> bool {
         matches!(self, Origin::JobRun | Origin::JobRecord)
     }
@@ -148,10 +149,6 @@ impl Options {
     #[cfg(feature = "idempotent")]
     pub(crate) const fn made_by(self, origin: Origin) -> Options {
         Options { origin, ..self }
-    }
-
-    pub(crate) const fn origin(&self) -> Origin {
-        self.origin
     }
 
     /// Returns the options for calls made by the job whose annotated function is `function`.

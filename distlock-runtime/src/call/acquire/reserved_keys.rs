@@ -1,0 +1,100 @@
+//! Prevents the application's calls from using the keys of distlock's own records.
+//!
+//! For example, the job `report:acme` stores its state under `report:acme@status`. A call for the
+//! tenant `acme@status` would use the same key. The call's lock would block the job's writes, and
+//! the call's result would stop the job.
+
+use std::time::Duration;
+
+use super::acquiring::Acquiring;
+use super::result_poll::read_until;
+use crate::LockError;
+use crate::admission::Lane;
+use crate::base::clock::Time;
+use crate::base::erased::join_all;
+use crate::call::Engine;
+use crate::call::at_most_once::mark_key;
+use crate::request::Request;
+use crate::store::CLEARED_MARK;
+use crate::types::key::{Key, invalid};
+use crate::types::reserved::{is_always_reserved, is_own_record, is_scheduled, job_of};
+
+/// Returns whether any of the keys looks reserved, which is rare. This doesn't contact the store.
+pub(super) fn may_collide(request: &Request) -> bool {
+    let mut keys = request.keys.iter().map(Key::as_str);
+    keys.any(|key| is_always_reserved(key) || job_of(key).is_some())
+        && !request.settings.origin.uses_own_record()
+}
+
+impl Acquiring<'_> {
+    /// Fails if any of the call's keys is reserved. The check uses up part of the call's `wait`.
+    pub(super) async fn check_keys(&mut self) -> Result<(), LockError> {
+        let (engine, request) = (&self.call.engine, self.request());
+        let timeout = match request.settings.wait {
+            Some(_) => self.first_timeout(),
+            None => request.settings.command_timeout,
+        };
+        engine.ensure_not_reserved(request, timeout).await?;
+
+        // Base the first attempt's timeout on the time that is left. The reads have already had
+        // any extra time for reconnecting.
+        engine.last_request.record(self.started);
+        self.started = Time::now();
+        Ok(())
+    }
+}
+
+impl Engine {
+    /// Fails if any of the request's keys is reserved. Takes at most twice `timeout`.
+    pub(crate) async fn ensure_not_reserved(
+        &self,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<(), LockError> {
+        let keys = || request.keys.iter().map(Key::as_str);
+        let read = |key: String, until| async move {
+            let Ok(key) = Key::new(key) else {
+                return Ok(None);
+            };
+            read_until(self, request, &key, Lane::New, until).await
+        };
+
+        let mut jobs = Vec::new();
+        for (job, _) in keys().filter_map(job_of) {
+            if !jobs.contains(&job) {
+                jobs.push(job);
+            }
+        }
+
+        // Ignore a failed read. If the cause is an outage, the acquisition will fail too, and will
+        // apply the call's own retry settings.
+        let until = Time::after(timeout);
+        let states = join_all(jobs.iter().map(|job| read(format!("{job}@status"), until)));
+        let states: Vec<_> = states.await.into_iter().collect::<Result<_, _>>()?;
+        let is_needed = |(job, due)| {
+            let found = jobs.iter().zip(&states).find(|(other, _)| **other == job);
+            matches!(found, Some((_, Some(state))) if is_scheduled(state, due))
+        };
+
+        let until = Time::after(timeout);
+        for key in keys() {
+            if !is_always_reserved(key) && !job_of(key).is_some_and(is_needed) {
+                continue;
+            }
+
+            // A call may have used the key before it was reserved. Retries and operators need the
+            // lock to reach that call's result or mark.
+            let used = request.result_key().map_or(key, Key::as_str);
+            let is_in_use = match read(used.to_owned(), until).await? {
+                Some(stored) => !is_own_record(&stored),
+                None => (read(mark_key(used), until).await?).is_some_and(|it| it != CLEARED_MARK),
+            };
+            if !is_in_use {
+                let reason = "the key is reserved for the records of a scheduled job or an \
+                              at-most-once call; use a different key";
+                return Err(invalid(key.to_owned(), reason));
+            }
+        }
+        Ok(())
+    }
+}
