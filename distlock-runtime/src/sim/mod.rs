@@ -16,7 +16,7 @@ mod link;
 mod schedules;
 mod scenarios;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -48,11 +48,14 @@ thread_local! {
     /// The process whose code runs now, and on which of its threads.
     static HERE: RefCell<Option<(Arc<Process>, usize)>> = const { RefCell::new(None) };
     static WORLD: RefCell<Option<Instant>> = const { RefCell::new(None) };
+    /// The number of clock readings since `advance_between_readings`, if it was called.
+    static READINGS: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
 /// Runs `world`, with all that is left to chance decided by `seed`.
 pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output {
     fastrand::seed(seed);
+    READINGS.set(None);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
@@ -84,7 +87,16 @@ pub(crate) fn now() -> Option<Time> {
         clippy::cast_sign_loss
     )]
     let since_start = (age().as_nanos() as f64 * here.rate) as u64;
-    Some(Time::from_nanos(here.start + since_start))
+
+    READINGS.set(READINGS.get().map(|count| count + 1));
+    let readings = READINGS.get().unwrap_or(0);
+    Some(Time::from_nanos(here.start + since_start + readings))
+}
+
+/// Makes each clock reading in this run a nanosecond later than the previous one. A real clock also
+/// advances between readings, so a paused one can hide a mistake in comparing them.
+fn advance_between_readings() {
+    READINGS.set(Some(0));
 }
 
 /// The process whose code runs now.

@@ -12,6 +12,9 @@ mod leases;
 #[cfg(feature = "idempotent")]
 mod marks;
 mod outages;
+mod polled_store;
+#[cfg(feature = "idempotent")]
+mod recoveries;
 mod retry_after;
 mod crowds;
 #[cfg(feature = "idempotent")]

@@ -38,6 +38,10 @@ use crate::{Lease, LockError, LostReason, events};
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 
+/// The minimum time between the starts of two runs of `recover`. A store that rounds a mark's age
+/// can keep reporting that `settle` is almost over.
+const MIN_RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The check that an at-most-once call must pass before its function starts.
 pub struct Gate {
     /// The call that this gate belongs to. Outside of a call, the cell is empty and the gate never
@@ -499,8 +503,8 @@ fn settle_for(attempt: &MarkedAttempt, earlier: &DatedMark) -> Result<Duration, 
     Ok(settle)
 }
 
-/// Waits until it is time to run `recover` again. Fails if the call's `wait` runs out before
-/// `settle` has passed.
+/// Waits until it is time to run `recover` again. Fails if the call's `wait` or its time to hold
+/// the lock runs out before `settle` has passed.
 async fn pause(
     attempt: &MarkedAttempt,
     Question {
@@ -509,9 +513,21 @@ async fn pause(
 ) -> Result<(), LockError> {
     let now = Time::now();
     let settled = at.saturating_add(*left);
-    let deadline = deadline(attempt);
+    let end_of_wait = end_of_wait(attempt);
+    let mut next = now
+        .saturating_add(RECOVERY_PAUSE)
+        .min(settled)
+        .min(end_of_wait);
 
-    if now < settled && now >= deadline {
+    // If the lock leaves time for only one more run, save that run for when it is conclusive.
+    let run_time = now.saturating_since(*at);
+    let last_start = end_of_recovery(attempt).saturating_sub(run_time);
+    if next.saturating_add(run_time + RECOVERY_PAUSE) > last_start {
+        next = settled;
+    }
+
+    let is_out_of_time = now >= end_of_wait || next > end_of_wait.min(last_start);
+    if now < settled && is_out_of_time {
         attempt.report(
             "settling",
             "the function didn't run because the key is in doubt and the `settle` time hasn't \
@@ -521,9 +537,7 @@ async fn pause(
     }
 
     let engine = &attempt.slot.engine;
-    let until = settled
-        .min(deadline)
-        .min(now.saturating_add(RECOVERY_PAUSE));
+    let until = next.max(at.saturating_add(MIN_RECOVERY_INTERVAL));
     let is_stopped = engine
         .until(
             until,
@@ -540,30 +554,31 @@ async fn pause(
     }
 }
 
-/// Returns the time at which the gate stops waiting, which is normally when the call's `wait` runs
-/// out.
-///
-/// If the lock can only be held for a limited time, the deadline is at most halfway through that
-/// time, so that the last run of `recover` isn't cut short.
-fn deadline(attempt: &MarkedAttempt) -> Time {
+fn end_of_wait(attempt: &MarkedAttempt) -> Time {
     let request = attempt.lease.request();
     let settings = &request.settings;
-    let end_of_wait = request.context.asked.saturating_add(
-        settings
-            .wait
-            .map_or(Duration::ZERO, |wait| settings.wait_budget(wait)),
-    );
+    let wait = settings.wait_budget(settings.wait.unwrap_or_default());
+    request.context.asked.saturating_add(wait)
+}
 
-    let spare = hold_limit(settings).map_or(Duration::MAX, |limit| {
-        (limit / 2).saturating_sub(attempt.lease.held_for())
-    });
-    end_of_wait.min(Time::after(spare))
+/// Returns when the last run of `recover` has to finish, if the lock has a time limit.
+fn end_of_recovery(attempt: &MarkedAttempt) -> Time {
+    let root = attempt.root();
+    let Some(limit) = hold_limit(root.settings()) else {
+        return Time::FAR_FUTURE;
+    };
+
+    // Leave time to write the mark. Without renewals, the function also needs half of the `ttl`.
+    let needs_half = !root.settings().watchdog && !attempt.lease.is_nested();
+    let margin = if needs_half { limit / 2 } else { limit / 100 };
+    Time::after(limit.saturating_sub(margin + root.hold_age()))
 }
 
 /// Sends a request, and retries it with the call's backoff after transient errors.
 ///
-/// Retries continue until the gate's `deadline` or for one command timeout, whichever is longer. A
-/// call without `wait` then makes as many additional retries as its `retry` option allows.
+/// Retries continue until the call's `wait` or half of its time to hold the lock is used up, but
+/// for at least one command timeout. A call without `wait` then makes as many additional retries as
+/// its `retry` option allows.
 async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
     attempt: &MarkedAttempt,
     request: impl Fn() -> F,
@@ -587,11 +602,13 @@ async fn with_retries<T, F: Future<Output = Result<T, StoreError>>>(
         };
         attempt.lease.reporter().failed(&source);
 
-        let end = deadline(attempt).max(start.saturating_add(slot.timeout()));
+        let limit = hold_limit(settings).unwrap_or(Duration::MAX);
+        let hold_left = limit.saturating_sub(attempt.lease.held_for());
+        let end = end_of_wait(attempt)
+            .min(Time::after(hold_left.saturating_sub(limit / 2)))
+            .max(start.saturating_add(slot.timeout()));
+
         // Cap a long backoff, so that there is time to retry while the lock is still held.
-        let hold_left = hold_limit(settings).map_or(Duration::MAX, |limit| {
-            limit.saturating_sub(attempt.lease.held_for())
-        });
         let pause = pauses.next(None).min(hold_left / 4);
 
         let until = if Time::now() < end {

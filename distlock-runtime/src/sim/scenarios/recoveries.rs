@@ -1,0 +1,185 @@
+//! How often and for how long a retry calls `recover`, on a clock that advances between readings.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+use tokio::time::sleep;
+
+use super::polled_store::with_polled_store;
+use super::*;
+use crate::LockRequest;
+use crate::sim::{advance_between_readings, here};
+
+const SECOND: Duration = ms(1_000);
+const DAY: Duration = ms(86_400_000);
+
+struct Provider {
+    settle: Duration,
+    search_time: Duration,
+    /// The age of the world at which the first attempt's charge becomes visible.
+    visible_at: Duration,
+    searches: AtomicU32,
+}
+
+impl Provider {
+    fn new(settle: Duration, search_time: Duration) -> Provider {
+        Provider {
+            settle,
+            search_time,
+            visible_at: Duration::MAX,
+            searches: AtomicU32::new(0),
+        }
+    }
+
+    async fn pay(
+        &self,
+        request: LockRequest,
+        charge: impl Future<Output = Result<(), LockError>>,
+    ) -> Result<(), LockError> {
+        let search = || async {
+            self.searches.fetch_add(1, Relaxed);
+            sleep(self.search_time).await;
+            Ok((age() >= self.visible_at).then_some(()))
+        };
+        let request = request.idempotent(DAY).at_most_once();
+        Box::pin(request.recover(self.settle, search).run(charge)).await
+    }
+
+    async fn fail(&self, locks: &LockManager) {
+        let charge = async { Err(LockError::NotInstalled) };
+        self.pay(order(locks), charge).await.unwrap_err();
+    }
+
+    #[track_caller]
+    fn assert_searches(&self, expected: std::ops::RangeInclusive<u32>) {
+        let searches = self.searches.load(Relaxed);
+        assert!(expected.contains(&searches), "{searches} searches");
+    }
+}
+
+fn order(locks: &LockManager) -> LockRequest {
+    locks.lock("k").wait(110 * SECOND).max_hold(30 * SECOND)
+}
+
+#[track_caller]
+fn retry_after(outcome: Result<(), LockError>) -> Duration {
+    match outcome {
+        Err(LockError::InDoubt { retry_after, .. }) => retry_after.unwrap(),
+        other => panic!("not in doubt: {other:?}"),
+    }
+}
+
+#[test]
+fn a_retry_searches_once_a_second_while_settle_fits_into_max_hold() {
+    for settle in [5, 20, 28] {
+        with_polled_store(async |locks, _| {
+            let provider = Provider::new(settle * SECOND, ms(2));
+            provider.fail(&locks).await;
+
+            provider.pay(order(&locks), work(ms(0))).await.unwrap();
+            assert_eq!(age().as_secs(), u64::from(settle));
+            provider.assert_searches(settle + 1..=settle + 1);
+        });
+    }
+}
+
+#[test]
+fn a_slow_search_leaves_time_for_the_one_after_settle() {
+    for seconds in 1..=9 {
+        with_polled_store(async |locks, _| {
+            let provider = Provider::new(20 * SECOND, seconds * SECOND);
+            provider.fail(&locks).await;
+            provider.pay(order(&locks), work(ms(0))).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_retry_that_cannot_outlast_settle_is_in_doubt() {
+    for (settle, search_millis) in [(30, 2), (45, 2), (45, 4_000), (28, 4_000)] {
+        with_polled_store(async |locks, _| {
+            let provider = Provider::new(settle * SECOND, ms(search_millis));
+            provider.fail(&locks).await;
+
+            let pause = retry_after(provider.pay(order(&locks), hang()).await);
+            provider.assert_searches(2..=30);
+
+            sleep(pause).await;
+            provider.pay(order(&locks), work(ms(0))).await.unwrap();
+        });
+    }
+}
+
+#[test]
+fn a_retry_after_a_crash_is_in_doubt() {
+    scenario(async |locks, store| {
+        advance_between_readings();
+
+        // The store reads its caller's clock, so both processes need the same one.
+        let mut crashing = Process::new(1, 0.0);
+        Arc::get_mut(&mut crashing).unwrap().start = here().start;
+        crashing.spawn(async move {
+            let request = order(&manager(&store).await).idempotent(DAY);
+            request.at_most_once().run(hang()).await
+        });
+        sleep(SECOND).await;
+        crashing.crash();
+
+        let provider = Provider::new(20 * SECOND, ms(2));
+        retry_after(provider.pay(order(&locks), hang()).await);
+        provider.assert_searches(2..=30);
+    });
+}
+
+#[test]
+fn a_charge_that_appears_late_in_max_hold_is_found() {
+    with_polled_store(async |locks, _| {
+        let mut provider = Provider::new(60 * SECOND, ms(2));
+        provider.visible_at = 25 * SECOND;
+        provider.fail(&locks).await;
+
+        provider.pay(order(&locks), hang()).await.unwrap();
+        provider.assert_searches(26..=26);
+    });
+}
+
+#[test]
+fn a_short_wait_or_an_unrenewed_lock_ends_the_searches() {
+    for is_renewed in [true, false] {
+        with_polled_store(async |locks, _| {
+            let provider = Provider::new(20 * SECOND, ms(2));
+            provider.fail(&locks).await;
+
+            let wait = if is_renewed { 14 * SECOND } else { DAY };
+            let request = locks.lock("k").wait(wait).watchdog(is_renewed);
+            retry_after(provider.pay(request, hang()).await);
+            provider.assert_searches(14..=16);
+        });
+    }
+}
+
+#[test]
+fn the_max_hold_of_a_reentrant_retry_is_ignored() {
+    with_polled_store(async |locks, _| {
+        let provider = Provider::new(40 * SECOND, ms(2));
+        provider.fail(&locks).await;
+
+        let retry = provider.pay(order(&locks), work(ms(0)));
+        locks.lock("k").run(retry).await.unwrap();
+        provider.assert_searches(41..=41);
+    });
+}
+
+/// For a whole second, the store says that 2 ms of `settle` are left.
+#[test]
+fn a_rounded_age_causes_no_burst_of_searches() {
+    with_polled_store(async |locks, store| {
+        store.rounds_up.set(()).unwrap();
+        let provider = Provider::new(ms(5_002), ms(2));
+        provider.fail(&locks).await;
+        sleep(ms(5_010)).await;
+
+        provider.pay(order(&locks), work(ms(0))).await.unwrap();
+        provider.assert_searches(2..=12);
+    });
+}
