@@ -34,8 +34,8 @@
 //! - All batches lock rows in key order, so two batches can't deadlock.
 //! - A connection returns to the pool only after a successful reply. Otherwise, it is closed, which
 //!   rolls back any open transaction.
-//! - A batch is resent only if it is repeatable, and only if its connection turns out to be
-//!   closed or silent.
+//! - A batch is resent only if it is repeatable: once if its connection may have been closed, and
+//!   once if its connection is silent.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -235,15 +235,12 @@ impl Worker {
     ) -> Result<BatchReply> {
         // Resend an overdue read only once, because a large reply may simply take a long time.
         let mut may_resend_overdue = self.kind == Kind::Read;
+        // The server may have closed an idle connection. One resend is enough, because the failure
+        // discards the other idle connections too.
+        let mut may_repeat = matches!(self.kind, Kind::Repeatable | Kind::Read);
 
         loop {
             let mut connection = next?;
-            // Allow a retry if the connection was idle, because the server may have closed it in
-            // the meantime. `was_idle` is also set for new connections, since they pass through the
-            // pool. If the server keeps closing connections, we therefore retry until a login fails
-            // or all of the batch's callers have given up.
-            let may_repeat =
-                connection.was_idle && matches!(self.kind, Kind::Repeatable | Kind::Read);
 
             batch.retain(|request| !request.reply.is_closed());
             if batch.is_empty() {
@@ -303,6 +300,7 @@ impl Worker {
             if !(may_repeat && error.is_interrupted()) {
                 return result;
             }
+            may_repeat = false;
 
             // Drop this connection before requesting another. Otherwise, if the server rejected the
             // new login, the pool would wait for this connection to be returned.

@@ -79,9 +79,6 @@ pub(super) struct Connection {
     pub(super) is_read_only: bool,
     /// Whether the connection goes through the [`relay`], which is a little slower.
     pub(super) is_relayed: bool,
-    /// Whether the connection has been idle in the pool. If so, the server may have closed it in
-    /// the meantime.
-    pub(super) was_idle: bool,
     /// How many more writes to send as text before switching to prepared statements. `None` if the
     /// server or a proxy has rejected prepared statements.
     writes_until_prepared: Option<u32>,
@@ -232,7 +229,6 @@ impl Connection {
             identity: Vec::new(),
             is_read_only: true,
             is_relayed,
-            was_idle: false,
             writes_until_prepared: Some(TEXT_WRITES),
             permit: None,
             _open: open,

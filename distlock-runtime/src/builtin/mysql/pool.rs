@@ -251,9 +251,7 @@ impl Pool {
     }
 
     /// Adds an idle connection, and wakes the callers that wait for one.
-    pub(super) fn put(&self, mut connection: Connection) {
-        connection.was_idle = true;
-
+    pub(super) fn put(&self, connection: Connection) {
         let mut idle = self.idle.lock();
         // A connection that goes through the loopback relay is slower, so put it at the bottom of
         // the stack, where it is reused last.

@@ -613,3 +613,58 @@ async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
     let requests = *requests.lock().unwrap();
     assert!(requests.iter().all(|count| *count <= 7), "{requests:?}");
 }
+
+#[tokio::test]
+async fn a_lasting_server_error_is_reported_without_a_flood_of_logins() {
+    let server = Mysql::start(WITHOUT_TLS).await;
+
+    // The second error stands for any that distlock doesn't know.
+    let discard = "ALTER TABLE shop.distlock_records DISCARD TABLESPACE";
+    let signal = "USE shop; CREATE TABLE intact LIKE distlock_records; DROP TABLE distlock_records; \
+        CREATE FUNCTION fails() RETURNS INT DETERMINISTIC BEGIN \
+        SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1105; RETURN 1; END; \
+        CREATE VIEW distlock_records AS SELECT * FROM intact WHERE fails() WITH CHECK OPTION";
+    let mut cases = Vec::new();
+    for (damage, code) in [(discard, "(1814)"), (signal, "(1105)")] {
+        let proxy = Proxy::start_before(server.address(), free_port()).await;
+        let locks = connect(&server.url_at(&proxy.address())).await;
+        cases.push((damage, code, proxy, locks));
+    }
+
+    for (damage, code, proxy, locks) in cases {
+        server.run(damage).await;
+        let before = proxy.connections();
+        let begin = Instant::now();
+        let request = locks.lock("k").retry(2);
+        let error = pay_at_most_once(request).await.unwrap_err();
+        assert!(error.to_string().contains(code), "{error}");
+
+        // The circuit breaker's pings and the cleanup also log in, but they pause in between.
+        let logins = proxy.connections() - before;
+        assert!(logins <= 50 * (begin.elapsed().as_secs() + 1), "{logins}");
+    }
+}
+
+async fn pay_at_most_once(request: distlock::LockRequest) -> Result<u32, distlock::LockError> {
+    let request = request.idempotent(LONG).at_most_once();
+    Box::pin(request.run(async { Ok(1) })).await
+}
+
+#[tokio::test]
+async fn one_resend_gets_past_all_connections_that_the_server_has_closed() {
+    let server = Mysql::start(WITHOUT_TLS).await;
+    let locks = connect(&server.url()).await;
+
+    for call in ["status", "acquire"] {
+        let keys: Vec<_> = (0..20).map(|key| format!("{call}:{key}")).collect();
+        try_join_all(keys.iter().map(|key| pay(&locks, key, 1)))
+            .await
+            .unwrap();
+        server.disconnect().await;
+
+        match call {
+            "status" => drop(locks.status("k").await.unwrap()),
+            _ => drop(locks.lock("k").retry(0).acquire().await.unwrap()),
+        }
+    }
+}
