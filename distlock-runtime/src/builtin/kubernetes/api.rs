@@ -243,6 +243,7 @@ impl Kubernetes {
     async fn send(&self, path: &str, call: &Call) -> Result<Response> {
         let deadline = Time::after(call.time);
         let mut time = call.time;
+        let mut pause = Duration::ZERO;
         loop {
             time -= self.await_retry_after(call.is_of_holder, time).await?;
 
@@ -270,10 +271,14 @@ impl Kubernetes {
                 }
                 Err(broken) => broken.is_unprocessed,
             };
-            time = deadline.remaining();
+            time = deadline.remaining().saturating_sub(pause);
             if !may_retry || time < MIN_RETRY_TIME {
                 return response.map_err(|broken| broken.explain(&connection.name));
             }
+
+            // A draining proxy may turn away the request on each new connection.
+            sleep(pause).await;
+            pause = (2 * pause).max(Duration::from_millis(10));
         }
     }
 

@@ -1,6 +1,7 @@
 mod clocks;
 mod limited;
 mod polite;
+mod draining;
 
 use futures_util::future::join_all;
 use harness::daemon::words;
