@@ -63,6 +63,8 @@ pub(crate) struct RenewalState {
     renewal: Option<Time>,
     /// Whether a renewal is in flight.
     is_sent: bool,
+    /// Whether the last renewal failed, so that the next one follows a pause.
+    has_failed: bool,
     /// The time at which renewals stop.
     renewed_until: Time,
 }
@@ -83,6 +85,7 @@ impl RenewalState {
             hold_limit: hold_limit(sent, settings),
             renewal: settings.watchdog.then_some(first),
             is_sent: false,
+            has_failed: false,
             renewed_until: Time::FAR_FUTURE,
         }
     }
@@ -148,7 +151,13 @@ impl RenewalState {
             return Some(Action::GiveUp(reason));
         }
 
-        let soon = now.saturating_add(head_start(self.ttl));
+        // The full head start could be longer than the pause after a failure.
+        let mut head_start = head_start(self.ttl);
+        if self.has_failed {
+            head_start = head_start.min(pause(self.ttl, 0.0) / 2);
+        }
+
+        let soon = now.saturating_add(head_start);
         let action = if self.is_sent {
             Action::Await
         } else {
@@ -180,6 +189,7 @@ impl RenewalState {
     /// `now`.
     pub(super) fn answered(&mut self, verdict: Verdict, sent: Time, now: Time, jitter: f64) {
         self.is_sent = false;
+        self.has_failed = matches!(verdict, Verdict::Unknown);
         match verdict {
             Verdict::Extended => {
                 self.deadline = self.deadline.max(deadline(sent, self.ttl));

@@ -12,6 +12,7 @@ mod leases;
 #[cfg(feature = "idempotent")]
 mod marks;
 mod outages;
+mod pauses;
 mod polled_store;
 #[cfg(feature = "idempotent")]
 mod recoveries;
