@@ -261,12 +261,11 @@ impl Store for Link {
         self.server.carries_marks.load(Ordering::Relaxed)
     }
 
-    fn has_polling_standbys(&self) -> bool {
-        true
-    }
-
     fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, 4))
+        Some(Shard {
+            has_polling_standbys: true,
+            ..Shard::new(0, 4)
+        })
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {

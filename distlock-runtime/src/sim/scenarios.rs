@@ -25,6 +25,7 @@ mod slow_store;
 #[cfg(feature = "idempotent")]
 mod starts;
 mod waiting;
+mod without_queue;
 
 use std::future::pending;
 use std::time::Duration;

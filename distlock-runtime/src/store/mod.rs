@@ -489,7 +489,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// queue through [`wait`](Self::wait).
     #[doc(hidden)]
     fn has_polling_standbys(&self) -> bool {
-        false
+        self.shard("")
+            .is_some_and(|shard| shard.has_polling_standbys)
     }
 
     /// Returns whether the store preserves the order of writes to `key` and `other` across a
@@ -578,6 +579,8 @@ pub struct Shard {
     /// Whether the store uses keys as they are, so that other programs can acquire the same locks.
     /// This is stored in the shard for the same reason as `stream`.
     pub(crate) has_bare_keys: bool,
+    /// Whether standbys poll for a lock instead of joining the store's queue.
+    pub(crate) has_polling_standbys: bool,
 }
 
 impl Shard {
@@ -588,6 +591,7 @@ impl Shard {
             max_in_flight,
             stream: Some(id),
             has_bare_keys: false,
+            has_polling_standbys: false,
         }
     }
 }

@@ -38,6 +38,7 @@ mod store;
 pub(crate) mod tls;
 mod transient_faults;
 mod waiter_flag;
+mod wrapped;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

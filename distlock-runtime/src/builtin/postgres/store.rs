@@ -58,10 +58,6 @@ impl Store for PostgresStore {
         true
     }
 
-    fn has_polling_standbys(&self) -> bool {
-        true
-    }
-
     fn schema(&self) -> Option<Arc<str>> {
         Some(self.schema.clone())
     }
@@ -100,7 +96,10 @@ impl Store for PostgresStore {
 
     fn shard(&self, _: &str) -> Option<Shard> {
         // Admit enough requests to fill two batches: one in flight and one waiting.
-        Some(Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN)))
+        Some(Shard {
+            has_polling_standbys: true,
+            ..Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN))
+        })
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {

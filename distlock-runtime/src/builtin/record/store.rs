@@ -344,10 +344,6 @@ impl<B: Backend> Store for RecordStore<B> {
         B::DELETES_MARKS
     }
 
-    fn has_polling_standbys(&self) -> bool {
-        true
-    }
-
     fn connect(&self) -> Reply<'_, ()> {
         boxed(self.on_thread(self.connect_timeout, |steps| async move {
             let connected = steps.backend.connect().await;
@@ -374,7 +370,10 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, MAX_IN_FLIGHT))
+        Some(Shard {
+            has_polling_standbys: true,
+            ..Shard::new(0, MAX_IN_FLIGHT)
+        })
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {

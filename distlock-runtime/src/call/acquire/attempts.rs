@@ -19,6 +19,9 @@ use crate::store::WILL_QUEUE;
 /// The maximum pause between two attempts of a call with `wait`.
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
+/// How long a polling call asks the store to reserve the lock. This covers a pause and its jitter.
+const MAX_RESERVATION: Duration = Duration::from_secs(1);
+
 /// The minimum timeout for a first attempt after an idle period, even if the call's `wait` is
 /// shorter. The store's client may have to log in again or rediscover the nodes.
 const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
@@ -161,7 +164,11 @@ impl Acquiring<'_> {
         loop {
             let asked = Time::now();
             self.call.lane = Lane::Waiter;
-            let refused = match self.try_acquire(self.deadline, None).await? {
+
+            // Without a reservation, overlapping readers could keep a writer out forever.
+            let reservation = MAX_RESERVATION.min(self.deadline.saturating_since(asked));
+            let next_try = (!reservation.is_zero()).then_some(reservation);
+            let refused = match self.try_acquire(self.deadline, next_try).await? {
                 Some(Ok(lease)) => return Ok(lease),
                 Some(Err(refused)) => refused,
                 None => self.last_refusal(queue),

@@ -84,10 +84,6 @@ impl fmt::Debug for Redlock {
 }
 
 impl Store for Redlock {
-    fn has_polling_standbys(&self) -> bool {
-        true
-    }
-
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let only_exclusive = "Redlock supports only exclusive locks, because no single server \
             knows all the holders; remove `mode` and `permits`, or use a single server, Sentinel \
@@ -131,6 +127,7 @@ impl Store for Redlock {
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard {
             has_bare_keys: self.setup.identity.is_bare(),
+            has_polling_standbys: true,
             ..Shard::new(0, MAX_IN_FLIGHT)
         })
     }

@@ -273,10 +273,6 @@ impl<S: Servers> Store for RedisStore<S> {
         true
     }
 
-    fn has_polling_standbys(&self) -> bool {
-        true
-    }
-
     fn connect(&self) -> Boxed<'_, Result<()>> {
         boxed(self.servers.connect())
     }
@@ -294,6 +290,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Some(Shard {
             stream,
             has_bare_keys: self.setup.identity.is_bare(),
+            has_polling_standbys: true,
             ..Shard::new(node, MAX_IN_FLIGHT)
         })
     }

@@ -1,0 +1,29 @@
+//! A custom store that forwards only documented methods to Redis.
+
+use distlock::store::{
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+};
+
+use super::*;
+
+#[derive(Debug)]
+struct Wrapper {
+    inner: Arc<dyn Store>,
+}
+
+impl Store for Wrapper {
+    harness::forward_store!(inner: check, shard, acquire, renew, release);
+}
+
+#[tokio::test]
+async fn a_new_candidate_lets_standbys_go_first() {
+    let server = Server::start().await;
+    let inner = connect(&server.url()).await.store();
+    let builder = LockManager::builder().store(Wrapper { inner });
+    let locks = builder.command_timeout(LONG).build().await.unwrap();
+
+    let begin = Instant::now();
+    let campaign = locks.lock("k").lead(|_| async { begin.elapsed() });
+    let delay = Box::pin(campaign).await.unwrap().unwrap();
+    assert!(delay.as_millis() >= 900, "{delay:?}");
+}
