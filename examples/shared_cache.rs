@@ -18,9 +18,10 @@ fn prices() -> MutexGuard<'static, [u64; 2]> {
 
 #[distributed_lock(key = "prices", global, mode = read, ttl = "10s", wait = "15s")]
 async fn quote() -> Result<(u64, u64), LockError> {
-    let first = prices()[0];
+    let [first, _] = *prices();
     tokio::time::sleep(Duration::from_millis(30)).await;
-    Ok((first, prices()[1]))
+    let [_, second] = *prices();
+    Ok((first, second))
 }
 
 #[distributed_lock(key = "prices", global, mode = write, ttl = "10s", wait = "15s")]

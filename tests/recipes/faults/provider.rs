@@ -1,6 +1,6 @@
 //! The client of the mock provider in `provider.sql`, which the recipes call as `shop`.
 
-#[allow(dead_code, reason = "only its types are used")]
+#[allow(dead_code, clippy::unused_async, reason = "only its types are used")]
 #[path = "../../../examples/service/src/shop.rs"]
 mod original;
 

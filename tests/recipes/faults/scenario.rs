@@ -82,10 +82,10 @@ pub(crate) async fn breaking_faults(name: &'static str, store: Store) -> Vec<Fau
     for fault in [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores] {
         for step in steps(fault, count) {
             let outcome = stage.run(fault, step).await;
-            let state = outcome.unwrap_or_else(|error| format!("{error:#}"));
-            if state != stage.scenario.expected {
+            let found = outcome.unwrap_or_else(|error| format!("{error:#}"));
+            if found != stage.scenario.expected {
                 println!(
-                    "{fault:?} at {step:?}: `{state}` instead of `{}`",
+                    "{fault:?} at {step:?}: `{found}` instead of `{}`",
                     stage.scenario.expected
                 );
                 breaking.push(fault);

@@ -217,7 +217,7 @@ impl Link {
                     Trip::Late(time) => (delay, is_late) = (delay + time, true),
                     Trip::LateReply(time) => *late.lock().unwrap() = time,
                     Trip::Hold(Way::Requests) => {
-                        self.state.send_modify(|state| state.requests.held = true)
+                        self.state.send_modify(|state| state.requests.held = true);
                     }
                     Trip::Hold(Way::Replies) => self.holds_next_reply.store(true, Ordering::SeqCst),
                     trip => return Ok(End::Tripped(trip, data.to_vec())),
