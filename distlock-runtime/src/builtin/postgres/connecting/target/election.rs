@@ -18,6 +18,8 @@ const MAX_STANDBYS: usize = 16;
 #[derive(Default)]
 pub(super) struct History {
     pub(super) winner: Option<Sighting>,
+    /// The standbys on a later timeline that had no primary when every address last answered.
+    strays: Vec<Server>,
     /// Pairs of a standby and its primary, newest first. They stand in for unreadable timelines.
     standbys: Vec<(Server, Server)>,
 }
@@ -64,15 +66,25 @@ impl History {
         }
 
         // A standby that receives nothing is a stray, unless its primary is at a silent address.
-        // That possibility alone doesn't make us leave the server that we are already using.
         for ahead in sightings.iter().filter(|it| it.is_ahead_of(best)) {
-            if ahead.is_streaming_standby() || is_new && !is_complete {
+            if ahead.is_streaming_standby() || !is_complete && !self.strays.contains(&ahead.server)
+            {
                 return Outcome::Stale(best, ahead.label.clone());
             }
         }
 
         let rivals = sightings.iter().filter(|it| it.is_rival_of(best));
         Outcome::Elected(best, rivals.min_by_key(|it| !it.is_writable))
+    }
+
+    /// Remembers the winner of an election, and the servers that were seen beside it.
+    pub(super) fn record(&mut self, winner: &Sighting, sightings: &[Sighting], is_complete: bool) {
+        self.winner = Some(winner.clone());
+        self.record_standbys(winner.server, sightings);
+        if is_complete {
+            let strays = sightings.iter().filter(|it| it.is_ahead_of(winner));
+            self.strays = strays.map(|it| it.server).collect();
+        }
     }
 
     /// Remembers the standbys that were seen while `primary` was in use.
@@ -130,8 +142,7 @@ mod tests {
             Outcome::Stale(former, _) => format!("{} is stale", name(former)),
             Outcome::Undecided(one, other) => format!("{} or {}", name(one), name(other)),
             Outcome::Elected(winner, rival) => {
-                history.winner = Some(winner.clone());
-                history.record_standbys(winner.server, &sightings);
+                history.record(winner, &sightings, !answers.contains('.'));
                 let rival = rival.map(|rival| format!(", not {}", name(rival)));
                 format!("{}{}", name(winner), rival.unwrap_or_default())
             }
@@ -251,6 +262,10 @@ mod tests {
             ("A1 c2+", "A is stale"),
             ("A1 . c2", "A is stale"),
             ("A1+ b1+ c1+, A1 . c2+", "A is stale"),
+            // The successor has died since the failover, so its standby receives nothing.
+            ("A1+ b1+ c1+, A1 . c2", "A is stale"),
+            ("A1+ b1+ c1+, A1 . c2+, A1 . c2", "A is stale"),
+            ("A1+ b1+ c2, A1 . c3", "A is stale"),
             ("A1 B2+ c2+", "B, not A"),
         ]);
     }

@@ -224,8 +224,9 @@ impl Target {
 
         let mut connection = None;
         if let Outcome::Elected(winner, _) = outcome {
-            state.history.winner = Some(winner.clone());
-            state.history.record_standbys(winner.server, &sightings);
+            state
+                .history
+                .record(winner, &sightings, survey.is_complete());
             if let Some((endpoint, open)) = survey.take(winner.server) {
                 state.chosen = Some((winner.clone(), endpoint));
                 connection = Some(open.in_current_term());
@@ -312,7 +313,9 @@ impl Target {
 
         if !is_decided && !survey.is_finished() {
             survey.disconnect();
-            let _ = timeout(CHECK_PERIOD, survey.finish()).await;
+            let until_rival =
+                async { while !survey.has_rival_of(&chosen) && survey.advance().await {} };
+            let _ = timeout(CHECK_PERIOD, until_rival).await;
             self.review(&mut survey, &chosen, &endpoint).await;
         }
     }
@@ -330,6 +333,7 @@ impl Target {
             && let Some(now) = survey.sightings.pop()
             && now.server.is(chosen.server)
             && replace(&mut chosen.replication, now.replication) == now.replication
+            && now.replication.is_some()
         {
             return;
         }
