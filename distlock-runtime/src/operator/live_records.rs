@@ -1,6 +1,5 @@
 //! Recognizes the records that `forget` must not delete as if they were saved results.
 
-use crate::request::key_only;
 use crate::store::MARK_SUFFIX;
 use crate::types::key::{Key, invalid};
 use crate::types::reserved::{is_own_record, is_scheduled};
@@ -29,14 +28,10 @@ impl LockManager {
     /// Returns the value of `key` if it is one of distlock's own records.
     async fn own_record(&self, key: &str) -> Result<Option<String>, LockError> {
         self.engine.migrated().await?;
-        let lock = key_only(key, self.operator_timeout());
-        match self.engine.store.result(lock).await {
-            Ok(stored) => Ok(stored.filter(|stored| is_own_record(stored))),
-            Err(error) if error.is_transient() => {
-                Err(self.engine.store_error(format!("read `{key}`"), 1, error))
-            }
-            // The error is permanent, so distlock couldn't use a record under this key either.
-            Err(_) => Ok(None),
-        }
+        let stored = self
+            .engine
+            .stored_value(key, self.operator_timeout())
+            .await?;
+        Ok(stored.filter(|stored| is_own_record(stored)))
     }
 }

@@ -14,7 +14,7 @@ use crate::base::clock::Time;
 use crate::base::erased::join_all;
 use crate::call::Engine;
 use crate::call::at_most_once::mark_key;
-use crate::request::Request;
+use crate::request::{Request, key_only};
 use crate::store::CLEARED_MARK;
 use crate::types::key::{Key, invalid};
 use crate::types::reserved::{is_always_reserved, is_own_record, is_scheduled, job_of};
@@ -45,7 +45,7 @@ impl Acquiring<'_> {
 }
 
 impl Engine {
-    /// Fails if any of the request's keys is reserved. Takes at most twice `timeout`.
+    /// Fails if any of the request's keys is reserved. `timeout` limits the reads of jobs' states.
     pub(crate) async fn ensure_not_reserved(
         &self,
         request: &Request,
@@ -76,7 +76,7 @@ impl Engine {
             matches!(found, Some((_, Some(state))) if is_scheduled(state, due))
         };
 
-        let until = Time::after(timeout);
+        let timeout = request.settings.command_timeout;
         for key in keys() {
             if !is_always_reserved(key) && !job_of(key).is_some_and(is_needed) {
                 continue;
@@ -85,9 +85,10 @@ impl Engine {
             // A call may have used the key before it was reserved. Retries and operators need the
             // lock to reach that call's result or mark.
             let used = request.result_key().map_or(key, Key::as_str);
-            let is_in_use = match read(used.to_owned(), until).await? {
+            let is_in_use = match self.stored_value(used, timeout).await? {
                 Some(stored) => !is_own_record(&stored),
-                None => (read(mark_key(used), until).await?).is_some_and(|it| it != CLEARED_MARK),
+                None => (self.stored_value(&mark_key(used), timeout).await?)
+                    .is_some_and(|it| it != CLEARED_MARK),
             };
             if !is_in_use {
                 let reason = "the key is reserved for the records of a scheduled job or an \
@@ -96,5 +97,21 @@ impl Engine {
             }
         }
         Ok(())
+    }
+
+    /// Reads the value under `key`. An outage is an error, so that it isn't taken for an unused key.
+    pub(crate) async fn stored_value(
+        &self,
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Option<String>, LockError> {
+        match self.store.result(key_only(key, timeout)).await {
+            Ok(stored) => Ok(stored),
+            Err(error) if error.is_transient() => {
+                Err(self.store_error(format!("read `{key}`"), 1, error))
+            }
+            // The error is permanent, so distlock couldn't use a value under this key either.
+            Err(_) => Ok(None),
+        }
     }
 }
