@@ -489,8 +489,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// queue through [`wait`](Self::wait).
     #[doc(hidden)]
     fn has_polling_standbys(&self) -> bool {
-        self.shard("")
-            .is_some_and(|shard| shard.has_polling_standbys)
+        false
     }
 
     /// Returns whether the store preserves the order of writes to `key` and `other` across a
