@@ -386,7 +386,8 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
         Outcome::Nobody | Outcome::Elected(_, None) => return None,
         Outcome::Elected(winner, Some(former)) if former.is_writable => format!(
             "both {0} and {1} accept writes; distlock uses {1}, because it was promoted last; \
-             after a failover, stop {0} or make it a standby, and otherwise rebuild {1}",
+             after a failover, stop {0} or rebuild it as a standby; if {1} was promoted by \
+             mistake, rebuild {1}, which loses the results saved there, so that work can run again",
             former.label, winner.label
         ),
         Outcome::Elected(winner, Some(stray)) => format!(
