@@ -13,18 +13,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::remove_dir_all(&out)?;
     fs::create_dir(&out)?;
 
-    for folder in [
-        "../../docs/recipes",
-        "../../docs/concepts",
-        "../../docs/start",
-    ] {
-        println!("cargo::rerun-if-changed={folder}");
-        for entry in fs::read_dir(folder)? {
-            let page = entry?.path();
-            if page.extension().is_some_and(|extension| extension == "md") {
-                copy_blocks(&page, &out)?;
-            }
+    for (_, page) in pages("recipes")? {
+        for (anchor, section) in markdown::sections(&page) {
+            copy_blocks(&anchor, section, &out)?;
         }
+    }
+    for (name, page) in [pages("concepts")?, pages("start")?].concat() {
+        copy_blocks(&name, &page, &out)?;
     }
 
     fs::write(out.join("fenced_writes.rs"), example("fenced_writes.rs")?)?;
@@ -37,18 +32,33 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(fs::write(out.join("tenant_jobs.rs"), jobs)?)
 }
 
-/// Writes the Rust blocks of `unlock.md` to `unlock-1.rs`, `unlock-2.rs` and so on, and all its
-/// SQL blocks to `unlock.sql`.
-fn copy_blocks(page: &Path, out: &Path) -> io::Result<()> {
-    let name = page.file_stem().unwrap_or_default().display();
-    let text = fs::read_to_string(page)?;
-    for (number, code) in (1..).zip(markdown::blocks(&text, "rust")) {
+/// Returns the stem and the text of each page in a folder of the manual.
+fn pages(folder: &str) -> io::Result<Vec<(String, String)>> {
+    let folder = format!("../../docs/{folder}");
+    println!("cargo::rerun-if-changed={folder}");
+
+    let mut pages = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "md") {
+            let stem = path.file_stem().unwrap_or_default().display().to_string();
+            pages.push((stem, fs::read_to_string(path)?));
+        }
+    }
+    Ok(pages)
+}
+
+/// Writes the Rust blocks of `text` to `<name>-1.rs`, `<name>-2.rs` and so on, and all its SQL
+/// blocks to `<name>.sql`.
+fn copy_blocks(name: &str, text: &str, out: &Path) -> Result<(), Box<dyn Error>> {
+    let tables = out.join(format!("{name}.sql"));
+    if tables.exists() {
+        return Err(format!("two recipes or pages are named `{name}`, so rename one").into());
+    }
+    for (number, code) in (1..).zip(markdown::blocks(text, "rust")) {
         fs::write(out.join(format!("{name}-{number}.rs")), code)?;
     }
-    fs::write(
-        out.join(format!("{name}.sql")),
-        markdown::blocks(&text, "sql").concat(),
-    )
+    Ok(fs::write(tables, markdown::blocks(text, "sql").concat())?)
 }
 
 /// Reads an example without its inner doc comments, which `include!` refuses.

@@ -6,9 +6,9 @@ use tokio::task::JoinSet;
 
 use crate::fixture::*;
 
-sample!("send-email-1");
-sample!("send-email-2");
-sample!("send-email-3");
+sample!("send-an-email-once-1");
+sample!("send-an-email-once-2");
+sample!("send-an-email-once-3");
 
 /// More than the rate limit lets through within its `wait`.
 const SIGN_UPS: u64 = 400;

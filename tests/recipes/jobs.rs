@@ -3,8 +3,8 @@
 mod cron {
     use crate::fixture;
 
-    sample!("cron-job-1");
-    sample!("testing-5");
+    sample!("cron-jobs-1");
+    sample!("test-a-scheduled-job-1");
 
     #[tokio::test(start_paused = true)]
     async fn the_task_ends_at_shutdown() {
@@ -21,7 +21,7 @@ mod cron {
 mod at_startup {
     use crate::fixture::*;
 
-    sample!("cron-job-3");
+    sample!("cron-jobs-3");
 
     #[tokio::test(start_paused = true)]
     async fn the_result_is_saved() {
@@ -41,7 +41,7 @@ mod at_startup {
 mod per_tenant {
     use crate::fixture::*;
 
-    sample!("job-per-tenant-1");
+    sample!("a-job-for-each-tenant-1");
 
     mod database {
         use distlock::LockError;

@@ -33,7 +33,7 @@ mod streams {
 mod rate {
     use crate::fixture::*;
 
-    sample!("rate-limit-1");
+    sample!("rate-limiting-1");
 
     #[tokio::test(start_paused = true)]
     async fn ten_calls_start_in_a_second() {

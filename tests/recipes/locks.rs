@@ -3,7 +3,7 @@
 mod try_lock {
     use crate::fixture::*;
 
-    sample!("try-lock-1");
+    sample!("try-a-lock-without-waiting-1");
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_lock_is_skipped() {
@@ -33,7 +33,7 @@ mod wait_forever {
 mod guard {
     use crate::fixture::*;
 
-    sample!("unlock-1");
+    sample!("lock-and-unlock-manually-1");
 
     #[tokio::test(start_paused = true)]
     async fn the_lock_is_released() {
@@ -46,7 +46,7 @@ mod guard {
 mod run {
     use crate::fixture::*;
 
-    sample!("unlock-2");
+    sample!("lock-and-unlock-manually-2");
 
     #[tokio::test(start_paused = true)]
     async fn the_result_is_returned() {
@@ -58,7 +58,7 @@ mod run {
 mod two_requests {
     use crate::fixture::*;
 
-    sample!("unlock-3");
+    sample!("lock-and-unlock-manually-3");
 
     #[tokio::test(start_paused = true)]
     async fn the_second_request_unlocks() {
@@ -73,7 +73,7 @@ mod two_requests {
 mod force_unlock {
     use crate::fixture::*;
 
-    sample!("unlock-4");
+    sample!("lock-and-unlock-manually-4");
 
     #[tokio::test(start_paused = true)]
     async fn the_holder_loses_its_lock() {
@@ -87,7 +87,7 @@ mod force_unlock {
 mod who_holds {
     use crate::fixture::*;
 
-    sample!("who-holds-a-lock-1");
+    sample!("find-out-who-holds-a-lock-1");
 
     #[tokio::test(start_paused = true)]
     async fn the_holder_is_named() {
@@ -102,7 +102,7 @@ mod who_holds {
 mod extend {
     use crate::fixture::*;
 
-    sample!("extend-1");
+    sample!("extend-a-lock-1");
 
     async fn copy_files() {
         seconds(600).await;
@@ -119,7 +119,7 @@ mod extend {
 mod finish_after_a_loss {
     use crate::fixture::*;
 
-    sample!("extend-2");
+    sample!("extend-a-lock-2");
 
     async fn delete_batch(batch: u32) {
         seconds(25).await;
@@ -137,7 +137,7 @@ mod finish_after_a_loss {
 mod fail_open {
     use crate::fixture::*;
 
-    sample!("fail-open-1");
+    sample!("fail-open-when-the-store-is-down-1");
 
     #[tokio::test(start_paused = true)]
     async fn the_work_runs_in_an_outage() {
@@ -150,7 +150,7 @@ mod fail_open {
 mod nested {
     use crate::fixture::*;
 
-    sample!("nested-locks-1");
+    sample!("reentrant-and-nested-locks-1");
 
     #[tokio::test(start_paused = true)]
     async fn the_inner_call_reenters() {

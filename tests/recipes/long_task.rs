@@ -8,9 +8,9 @@ use tower::ServiceExt;
 
 use crate::fixture::*;
 
-sample!("long-task-1");
-sample!("long-task-3");
-sample!("long-task-4");
+sample!("run-a-long-task-in-the-background-1");
+sample!("report-progress-1");
+sample!("cancel-the-task-1");
 
 /// This shop's source fails after the first batch.
 const BROKEN: u64 = 13;

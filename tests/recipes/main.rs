@@ -19,7 +19,8 @@
     reason = "a fake has the signature of the code that it stands for"
 )]
 
-/// Includes code that `build.rs` has copied. `"unlock-2"` is the second Rust block of `unlock.md`.
+/// Includes code that `build.rs` has copied. `"cron-jobs-2"` is the second Rust block under the
+/// heading "Cron jobs". Outside `docs/recipes`, blocks are named after their file.
 macro_rules! sample {
     ($name:literal) => {
         include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));

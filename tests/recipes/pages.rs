@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::Path;
 
-use crate::markdown::blocks;
+use crate::markdown::{blocks, sections};
 
 const SERVICE_PAGE: &str = include_str!("../../docs/start/service.md");
 const MAIN: &str = include_str!("../../examples/service/src/main.rs");
 const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
 
-/// `tests/services/existing_service` compares these pages with their example.
-const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "error-types"];
+/// `tests/services/existing_service` compares these recipes with their example.
+const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-types"];
 
 /// A text in a sample, and the crate or feature that the sample then needs.
 const NEEDS: &[(&str, &str)] = &[
@@ -47,11 +47,12 @@ fn each_block_is_included_or_an_excerpt() {
     let tests: String = tests.into_iter().map(|(_, code)| code).collect();
     let service = unindented(&[MAIN, SHOP].concat());
 
-    for (name, page) in recipes() {
+    let pages = recipes();
+    for (name, recipe) in pages.iter().flat_map(|(_, page)| sections(page)) {
         if OF_THE_EXISTING_SERVICE.contains(&name.as_str()) {
             continue;
         }
-        for (number, code) in (1..).zip(blocks(&page, "rust")) {
+        for (number, code) in (1..).zip(blocks(recipe, "rust")) {
             let sample = format!("sample!(\"{name}-{number}\");");
             assert!(
                 tests.contains(&sample) || service.contains(&unindented(code)),
@@ -63,7 +64,7 @@ fn each_block_is_included_or_an_excerpt() {
 
 #[test]
 fn every_introduction_shows_the_same_payment() {
-    let recipe = include_str!("../../docs/recipes/charge-once.md");
+    let recipe = include_str!("../../docs/recipes/payments.md");
     let payment = unindented(blocks(recipe, "rust")[0]);
 
     for path in [
@@ -79,7 +80,7 @@ fn every_introduction_shows_the_same_payment() {
         let text = fs::read_to_string(file).unwrap().replace("//!", "");
         assert!(
             unindented(&text).contains(&payment),
-            "copy `pay` from charge-once.md to {path}"
+            "copy `pay` from payments.md to {path}"
         );
     }
 }
@@ -100,7 +101,7 @@ fn no_recipe_shows_scaffolding() {
     for (name, page) in recipes() {
         let code = format!("\n{}", unindented(&blocks(&page, "").concat()));
         let mut forbidden = hidden.to_vec();
-        if !matches!(name.as_str(), "testing" | "test-crashes") {
+        if name != "testing" {
             forbidden.extend(of_tests);
         }
         for text in forbidden {
@@ -110,7 +111,7 @@ fn no_recipe_shows_scaffolding() {
 }
 
 #[test]
-fn each_recipe_names_its_crates_and_features() {
+fn each_page_names_its_crates_and_features() {
     let mut missing = Vec::new();
     for (name, page) in recipes() {
         let code = blocks(&page, "rust").concat();
@@ -124,12 +125,14 @@ fn each_recipe_names_its_crates_and_features() {
 }
 
 #[test]
-fn the_service_page_shows_all_of_main() {
-    let (_comment, code) = MAIN.split_once("\n\n").unwrap();
-    assert!(
-        blocks(SERVICE_PAGE, "rust") == [code],
-        "copy examples/service/src/main.rs to docs/start/service.md"
-    );
+fn the_service_page_shows_only_excerpts() {
+    let service = unindented(&[MAIN, SHOP].concat());
+    for code in blocks(SERVICE_PAGE, "rust") {
+        assert!(
+            service.contains(&unindented(code)),
+            "copy this block anew from examples/service to docs/start/service.md:\n{code}"
+        );
+    }
 }
 
 #[test]

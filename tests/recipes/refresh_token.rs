@@ -7,7 +7,7 @@ use distlock::test_util::crash_at_each_await;
 
 use crate::fixture::*;
 
-sample!("refresh-token-1");
+sample!("refresh-an-oauth-token-1");
 
 const KEY: &str = "oauth:7";
 

@@ -4,8 +4,8 @@ mod refunds {
     use crate::fixture::*;
     use crate::shop::{self, PayError};
 
-    sample!("refunds-1");
-    sample!("refunds-2");
+    sample!("refunds-and-second-payments-1");
+    sample!("refunds-and-second-payments-2");
 
     #[tokio::test(start_paused = true)]
     async fn each_refund_has_its_own_result() {
@@ -34,7 +34,7 @@ mod refunds {
 mod text_ids {
     use crate::fixture::*;
 
-    sample!("reconcile-3");
+    sample!("reconcile-payments-that-nobody-retries-2");
 
     #[distlock::once(key = "order:<order>")]
     async fn pay(order: String) -> Result<(), distlock::LockError> {
@@ -80,7 +80,7 @@ mod replays {
     }
 }
 
-/// The advice in `transfer.md` for a list of keys whose order can change.
+/// The advice in `basic-locking.md` for a list of keys whose order can change.
 mod list_of_keys {
     use distlock::{LockError, distributed_lock};
 

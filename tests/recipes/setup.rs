@@ -1,11 +1,11 @@
 //! The recipes that fit distlock into a service's settings, state and errors.
 
 mod configuration {
-    sample!("configuration-1");
+    sample!("using-a-configuration-file-1");
 
     #[tokio::test]
     async fn the_file_sets_the_ttl_and_no_owner() {
-        let page = include_str!("../../docs/recipes/configuration.md");
+        let page = include_str!("../../docs/recipes/setup.md");
         let file = crate::markdown::blocks(page, "json")[0];
         let mut file: serde_json::Value = serde_json::from_str(file).unwrap();
         file["locks"]["url"] = "memory://".into();
@@ -20,7 +20,7 @@ mod configuration {
 
 #[allow(dead_code, reason = "a login needs a server, so this is only compiled")]
 mod rotating_passwords {
-    sample!("configuration-2");
+    sample!("using-a-configuration-file-2");
 
     async fn access_token() -> std::io::Result<String> {
         Ok("token".to_owned())
@@ -28,7 +28,7 @@ mod rotating_passwords {
 }
 
 mod connection_pool {
-    sample!("connection-pool-1");
+    sample!("reusing-a-connection-pool-1");
 
     #[tokio::test]
     async fn a_store_without_tables_connects() {
@@ -71,8 +71,8 @@ mod without_a_global {
     use crate::fixture::*;
     use crate::shop::{self, Charge, PayError};
 
-    sample!("charge-once-2");
-    sample!("without-a-global-1");
+    sample!("charge-a-card-once-2");
+    sample!("dependency-injection-1");
 
     struct Provider;
 

@@ -1,13 +1,13 @@
 //! The recipes for testing, most of whose samples are tests themselves.
 
 mod own_locks {
-    sample!("testing-1");
+    sample!("give-each-test-its-own-locks-1");
 }
 
 mod whole_server {
     use tower::ServiceExt;
 
-    sample!("testing-2");
+    sample!("test-a-whole-server-1");
 
     #[distlock::distributed_lock(key = "stock")]
     async fn count_stock() -> Result<(), distlock::LockError> {
@@ -24,17 +24,17 @@ mod whole_server {
 }
 
 mod mock_store {
-    sample!("testing-3");
+    sample!("simulate-store-failures-1");
 }
 
 mod assert_locked {
-    sample!("testing-4");
+    sample!("assert-that-a-lock-is-held-1");
 }
 
 mod crashes {
-    sample!("test-crashes-1");
+    sample!("testing-crashes-1");
 }
 
 mod crashes_with_http {
-    sample!("test-crashes-2");
+    sample!("testing-crashes-2");
 }

@@ -124,7 +124,7 @@ async fn curl_goes_on_after_a_409() {
 
 /// Runs curl with the options of the recipe.
 fn curl(url: &str) -> tokio::task::JoinHandle<String> {
-    let guide = include_str!("../../../docs/recipes/idempotency-key.md");
+    let guide = include_str!("../../../docs/recipes/http.md");
     let options = guide
         .lines()
         .find_map(|line| line.strip_prefix("curl ")?.split_once(" localhost"))

@@ -10,7 +10,7 @@ use crate::provider::{Customer, TABLES};
 use crate::replica::{locks, pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("idempotency-key-3");
+sample!("handle-the-idempotency-key-header-2");
 
 const ACCOUNT: &str = "INSERT INTO accounts VALUES (1, 100)";
 const DEPOSIT: &str = "UPDATE accounts SET balance = balance + 10";
@@ -27,7 +27,7 @@ scenarios! {
 
 const fn delivered(deposit: Call) -> Scenario {
     Scenario {
-        setup: &[tables!("deduplicate"), ACCOUNT],
+        setup: &[tables!("deduplicate-webhooks-and-queue-messages"), ACCOUNT],
         holder: deposit,
         rival: deposit,
         retry: Some(deposit),
@@ -40,7 +40,11 @@ const fn delivered(deposit: Call) -> Scenario {
 
 const fn requested(top_up: Call) -> Scenario {
     Scenario {
-        setup: &[TABLES, tables!("idempotency-key"), ACCOUNT],
+        setup: &[
+            TABLES,
+            tables!("handle-the-idempotency-key-header"),
+            ACCOUNT,
+        ],
         state: "SELECT balance, (SELECT count(*) FROM charges) FROM accounts",
         expected: "110 1",
         ..delivered(top_up)
@@ -66,7 +70,7 @@ async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
 mod event {
     use super::{Call, begin, pool};
 
-    sample!("deduplicate-1");
+    sample!("deduplicate-webhooks-and-queue-messages-1");
 
     pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 10));
 }

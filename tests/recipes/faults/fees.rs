@@ -10,9 +10,9 @@ use crate::replica::{Replica, locks, pool, run};
 use crate::scenario::{Call, Scenario};
 use crate::store::Store;
 
-sample!("cron-job-2");
+sample!("cron-jobs-2");
 
-const SETUP: &[&str] = &[tables!("cron-job"), "INSERT INTO accounts VALUES (1, 100)"];
+const SETUP: &[&str] = &[tables!("cron-jobs"), "INSERT INTO accounts VALUES (1, 100)"];
 const BALANCE: &str = "SELECT balance FROM accounts";
 const PLAIN_INSERT: &str =
     "INSERT INTO billed_days VALUES (0); UPDATE accounts SET balance = balance - 10";

@@ -4,7 +4,7 @@
 use crate::replica::{pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("long-task-1");
+sample!("run-a-long-task-in-the-background-1");
 
 type AppError = anyhow::Error;
 
@@ -17,7 +17,7 @@ scenarios! {
 const fn imports(import: Call) -> Scenario {
     Scenario {
         setup: &[
-            tables!("long-task"),
+            tables!("save-each-batch"),
             tables!("fencing-tokens"),
             include_str!("writes.sql"),
             "ALTER TABLE products ADD fence BIGINT",
@@ -49,7 +49,7 @@ mod database {
     use super::{Lease, Progress, pool};
     use crate::begin_fenced;
 
-    sample!("long-task-2");
+    sample!("save-each-batch-1");
 }
 
 mod source {

@@ -10,10 +10,10 @@ use crate::replica::{Replica, locks, pool, run};
 use crate::scenario::{Call, Scenario};
 use crate::store::Store;
 
-sample!("leader-election-3");
+sample!("reject-a-former-leaders-writes-1");
 
 const SETUP: &[&str] = &[
-    tables!("leader-election"),
+    tables!("reject-a-former-leaders-writes"),
     tables!("fencing-tokens"),
     "CREATE TABLE queue (id BIGINT, sku TEXT, cents BIGINT); INSERT INTO queue VALUES (1, 'tea', 10)",
 ];

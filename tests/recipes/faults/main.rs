@@ -10,17 +10,18 @@
     reason = "a panic is how a test says what broke"
 )]
 
-/// Includes code that `build.rs` has copied. `"unlock-2"` is the second Rust block of `unlock.md`.
+/// Includes code that `build.rs` has copied. `"cron-jobs-2"` is the second Rust block under the
+/// heading "Cron jobs". Outside `docs/recipes`, blocks are named after their file.
 macro_rules! sample {
     ($name:literal) => {
         include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));
     };
 }
 
-/// Returns the SQL blocks of a page.
+/// Returns the SQL blocks of a recipe or page, which is named as in `sample!`.
 macro_rules! tables {
-    ($page:literal) => {
-        include_str!(concat!(std::env!("OUT_DIR"), "/", $page, ".sql"))
+    ($name:literal) => {
+        include_str!(concat!(std::env!("OUT_DIR"), "/", $name, ".sql"))
     };
 }
 

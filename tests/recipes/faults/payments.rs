@@ -8,10 +8,10 @@ use crate::provider::{self as shop, Charge, PayError, TABLES};
 use crate::replica::{locks, pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("charge-once-1");
-sample!("charge-once-2");
-sample!("charge-once-4");
-sample!("refunds-1");
+sample!("charge-a-card-once-1");
+sample!("charge-a-card-once-2");
+sample!("charge-a-card-once-4");
+sample!("refunds-and-second-payments-1");
 
 /// Charges appear after `settle` has passed, instead of after the default of 50 s.
 const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
@@ -36,7 +36,7 @@ scenarios! {
     provider_without_keys: payment(call!(pay_without_key(42))), on redis and postgres,
         broken by [Pause, LostWrites, TwoStores];
     provider_without_lookup: Scenario {
-        setup: &[TABLES, tables!("charge-once")],
+        setup: &[TABLES, tables!("charge-a-card-once")],
         retry: Some(call!(assert_at_most_one_charge())),
         ..payment(call!(pay_or_leave_to_an_operator(42)))
     }, on redis and postgres, broken by [Crash];

@@ -4,7 +4,7 @@ use crate::begin;
 use crate::replica::{pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("transfer-2");
+sample!("transfer-between-two-accounts-2");
 
 scenarios! {
     recipe: sale(call!(buy(1)), call!(buy(2))), on redis and postgres, broken by [];
@@ -16,7 +16,7 @@ scenarios! {
 const fn sale(holder: Call, rival: Call) -> Scenario {
     Scenario {
         setup: &[
-            tables!("transfer"),
+            tables!("transfer-between-two-accounts"),
             "INSERT INTO stock VALUES ('bread', 5), ('milk-3%', 1)",
         ],
         holder,

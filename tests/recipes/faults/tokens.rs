@@ -7,7 +7,7 @@
 use crate::replica::{pool, run};
 use crate::scenario::{Call, Scenario};
 
-sample!("refresh-token-1");
+sample!("refresh-an-oauth-token-1");
 
 scenarios! {
     new_sign_in: refreshes(call!(refresh(7)), call!(sign_in())), on redis and postgres, broken by [];
@@ -22,7 +22,7 @@ scenarios! {
 const fn refreshes(holder: Call, rival: Call) -> Scenario {
     Scenario {
         setup: &[
-            tables!("refresh-token"),
+            tables!("refresh-an-oauth-token"),
             "INSERT INTO tokens VALUES (7, 'expired', 'first', 0)",
             "CREATE TABLE issued AS SELECT 'first' AS latest",
         ],
@@ -53,7 +53,7 @@ async fn refresh_and_overwrite() -> anyhow::Result<()> {
 mod database {
     use super::{Duration, SystemTime, Tokens, pool};
 
-    sample!("refresh-token-2");
+    sample!("refresh-an-oauth-token-2");
 
     pub(super) async fn load_tokens(_account: u64) -> anyhow::Result<Tokens> {
         let select = sqlx::query_as("SELECT access, refresh, expires_at FROM tokens");

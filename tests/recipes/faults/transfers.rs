@@ -6,7 +6,7 @@ use crate::begin;
 use crate::replica::pool;
 use crate::scenario::{Call, Scenario};
 
-sample!("transfer-1");
+sample!("transfer-between-two-accounts-1");
 
 scenarios! {
     recipe: competing(
@@ -37,7 +37,7 @@ const fn competing(holder: Call, rival: Call) -> Scenario {
 const fn repeated(transfer: Call) -> Scenario {
     Scenario {
         setup: &[
-            tables!("transfer"),
+            tables!("transfer-between-two-accounts"),
             "INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100)",
         ],
         holder: transfer,

@@ -23,11 +23,14 @@ fn the_guide_quotes_this_package() {
         include_str!("../../../examples/existing_service/src/recipes.rs"),
     ];
     let sources = trimmed(&sources.concat());
-    let guide = concat!(
+    let shutdown = include_str!("../../../docs/recipes/graceful-shutdown.md");
+    let setup = include_str!("../../../docs/recipes/setup.md");
+    let guide = [
         include_str!("../../../docs/start/existing-service.md"),
-        include_str!("../../../docs/recipes/actix-web.md"),
-        include_str!("../../../docs/recipes/error-types.md"),
-    );
+        section(shutdown, "actix-web"),
+        section(setup, "Third-party error types"),
+    ]
+    .concat();
     let blocks: Vec<_> = guide.split("```rust\n").skip(1).collect();
     assert!(!blocks.is_empty());
     for block in blocks {
@@ -36,6 +39,13 @@ fn the_guide_quotes_this_package() {
             assert!(sources.contains(&trimmed(item)), "not in `src`:\n{item}");
         }
     }
+}
+
+fn section<'a>(page: &'a str, heading: &str) -> &'a str {
+    let mut sections = page.split("\n## ");
+    sections
+        .find_map(|text| text.strip_prefix(heading))
+        .unwrap()
 }
 
 #[tokio::test]
