@@ -6,6 +6,8 @@
 //!
 //! The checks run before the URL is decoded. A user who really wants such a character can
 //! percent-encode it, which also silences the warning.
+//!
+//! Percent-encoding works only in the URL. A name that is set anywhere else isn't decoded.
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tracing::warn;

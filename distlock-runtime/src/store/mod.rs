@@ -150,6 +150,13 @@ use crate::base::erased::boxed;
 /// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
 /// | PostgreSQL transactions | [`schema`](Self::schema) |
 ///
+/// If your store wraps another one, forward every documented method. If you leave a method out, you
+/// lose the feature that it provides.
+///
+/// If you register your store for a URL scheme, the function that creates it must return an error
+/// if its `StoreConfig` includes a prefix or certificate that the store can't use. distlock doesn't
+/// check the separators between the parameters of your URLs.
+///
 /// # Time
 ///
 /// - Give up on a request after [`Lock::timeout`], and return [`StoreError::unanswered`]. distlock
@@ -291,6 +298,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Callers from all processes acquire the lock in FIFO order. If the store has no such queue,
     /// return `None`, and distlock polls with [`acquire`](Self::acquire) instead.
     ///
+    /// A store with shared locks but no queue should reserve the lock for a refused caller, as
+    /// [`Lock::next_try`] describes. A waiting writer asks for up to one second at a time, so
+    /// overlapping readers that each hold the lock for longer than the reservation lasts can still
+    /// keep it out.
+    ///
     /// The future normally resolves to [`Acquired::Granted`]. If the lock is
     /// [`idempotent`](Lock::idempotent), the future resolves to [`Acquired::Done`] as soon as the
     /// key has a saved result. In that case, the caller holds neither the lock nor a place in the
@@ -380,6 +392,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the holders and waiters of a key's lock, and whether the key has a saved result.
     ///
+    /// distlock also uses this method to work out how old a mark is. Without it, a lock manager
+    /// can't tell how much of a function's `settle` period has already passed, so it waits for the
+    /// whole period, starting when it first sees the mark.
+    ///
     /// This method doesn't change anything. The default implementation returns an error.
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         boxed(ready(Err(lacks("status"))))
@@ -449,6 +465,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// This matters when an at-most-once call saves its result and then deletes its mark (the
     /// record that the attempt started). If the two keys are replicated separately, a failover
     /// could lose the result but preserve the deletion, and the work could run again.
+    ///
+    /// The shard also tells distlock whether a restarted leader has to give the standbys time to
+    /// take over.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
