@@ -62,6 +62,13 @@ use crate::{LockError, LockManager, OnLost};
 /// handlers can finish.
 ///
 /// The request and response body types must both implement `From<Bytes>`, as axum's body does.
+///
+/// Unless the response has axum 0.8's body type, the layer neither saves streams nor forwards
+/// trailers. If a response has a `Content-Length`, the layer reads the whole body before it
+/// responds. A retry that arrives while a stream is being recorded receives 409.
+///
+/// Clients may put the key in double quotes, so `"a"` and `a` are the same key. Only a quoted key
+/// can contain spaces. Any parameters after a quoted key, as in `"a";v=1`, are ignored.
 #[derive(Clone)]
 #[must_use = "a layer does nothing unless you add it to a service"]
 pub struct IdempotencyLayer {

@@ -9,6 +9,8 @@
 //! marker word at the cursor. The two expansions must be identical up to the cursor. For that
 //! reason, the code for an argument doesn't depend on whether any argument is valid, and errors are
 //! emitted after the function.
+//!
+//! Nothing is completed inside a key template.
 
 mod arguments;
 mod choice;

@@ -13,6 +13,9 @@
 //! Spans matter throughout. `place` is the location at which the compiler reports an error in the
 //! generated tokens. `tests/ui` checks those errors, and `tests/macro_parity` checks that a locked
 //! function behaves like the plain one.
+//!
+//! The resulting future is about 1 KB larger than the function's arguments, because the body is
+//! stored on the heap. It is neither `Sync` nor `Unpin`.
 
 pub(crate) mod call;
 mod gate;

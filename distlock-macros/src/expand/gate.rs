@@ -2,6 +2,9 @@
 //!
 //! The *gate* is the code that runs before the body. It writes the mark for this attempt, or calls
 //! `recover` if it finds the mark of an earlier attempt.
+//!
+//! `definite` is matched against a reference to the body's error, and doesn't apply to errors that
+//! `recover` returns. Coverage reports leave out the expressions in both arguments.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote_spanned};

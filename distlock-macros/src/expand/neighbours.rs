@@ -7,6 +7,14 @@
 //! To avoid this, the patterns stay in place if the function has a foreign attribute, and only
 //! their bindings are moved. Where that isn't enough, `#[instrument]` is expanded before our
 //! attribute, and any other attribute causes a warning.
+//!
+//! Users can observe these effects:
+//!
+//! - If a pattern stays in place, the part that it ignores, such as the `Guard` in
+//!   `(id, _): (u64, Guard)`, is dropped only after the lock is released.
+//! - If `#[instrument]` is expanded first, its span starts only after the lock is acquired.
+//! - On a scheduled job, `#[instrument]` creates one span for each run. However, all runs share one
+//!   span if the job takes `self` by value, rather than as `&self` or `Arc<Self>`.
 
 use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
 use quote::{TokenStreamExt, quote};

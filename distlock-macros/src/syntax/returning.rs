@@ -4,6 +4,8 @@
 //! or a similar macro. Its body runs when it is called, before the lock is acquired, and only the
 //! returned future runs under the lock. The lease is therefore bound inside the body's async
 //! blocks.
+//!
+//! The key is also built outside the future, so its expression can't contain `?` or `.await`.
 
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, format_ident};

@@ -82,6 +82,25 @@
 //!
 //! If the store loses a mark while a call is waiting for `settle` to pass, that call restores the
 //! mark.
+//!
+//! Each rewrite by a running attempt also restores a lost mark. If the process crashes before the
+//! next rewrite, no record of the attempt remains. With `replica_acks`, only the first write of a
+//! mark waits for the store's replicas.
+//!
+//! With `on_drop = finish`, a call that is dropped during `recover` lets `recover` complete, but
+//! doesn't start the function. A result that `recover` finds is saved. If it finds nothing and
+//! `settle` has passed, the key is no longer in doubt. Inside `FinishLayer`, the call isn't
+//! dropped, so the function does start.
+//!
+//! The time spent in `recover` counts toward an outer call's `max_hold`, and toward the `ttl` of a
+//! lock with `watchdog = false`. If less of that time is left than the call has already taken, the
+//! function doesn't start and the call returns `LockError::Lost`. The key is then no longer in
+//! doubt.
+//!
+//! `keep_doubt` is measured from the end of the attempt, or from the horizon after a crash. A retry
+//! may wait for `ttl + settle`, and the mark must not expire during that wait. The mark's lifetime
+//! is therefore extended by that time if `keep_doubt` is less than ten times as long. Switching a
+//! function to `#[once]` doesn't change when an existing mark expires.
 
 mod first_write;
 mod gate;

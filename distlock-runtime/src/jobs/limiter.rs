@@ -9,6 +9,11 @@
 //! every run would be too late. To avoid this, each step first waits for a permit, which puts no
 //! load on the store. A step whose deadline passes during the wait gives up.
 //!
+//! Runs take priority over registrations. However, no job waits longer than 10 min to be
+//! registered, and a job that becomes due is registered immediately. Until a job has been
+//! registered, it doesn't catch up on a missed run, and a new job doesn't appear in the list of
+//! jobs.
+//!
 //! # The limit
 //!
 //! The limit stays below the number of concurrent store requests that admission control allows, so

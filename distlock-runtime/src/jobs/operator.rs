@@ -238,6 +238,9 @@ impl LockManager {
     }
 
     /// Removes the job with this key, and returns whether there was one.
+    ///
+    /// The job's state and history expire after 24 hours, or after a year if the job is paused. A
+    /// replica that is still scheduling the job adds it back, without repeating any runs.
     pub(crate) async fn forget_job(&self, key: &str) -> Result<bool, LockError> {
         match self.job_status(key).await {
             Ok(Some(_)) => {}

@@ -71,6 +71,13 @@ impl Schedule {
     /// meaning. To avoid the ambiguity, write weekdays by name. If you also set the day, write
     /// `+MON` to require both to match, or `|MON` to accept either one.
     ///
+    /// In a five-field expression, the day and the weekday must also both match if either is `*/1`,
+    /// or if the weekday is `*/7`. Unlike in Quartz, a step after a name isn't ignored, so `JAN/3`
+    /// means every third month starting in January.
+    ///
+    /// Particular years, AWS's six-field format, offsets such as `L-3`, `L` alone as the weekday,
+    /// and backward ranges such as `22-2` aren't supported.
+    ///
     /// If daylight saving time skips a fixed time, the job is due at the end of the gap. If a fixed
     /// time occurs twice, the job is due only the first time. These rules don't apply if the hour
     /// or minute field starts with `*`, because such an expression follows elapsed time.

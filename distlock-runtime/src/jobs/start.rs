@@ -16,6 +16,9 @@
 //! Once the next due time arrives, it is too late to start a scheduled run for the first time. A
 //! repeat is given longer, because the other replicas don't notice a crash until the `ttl` has
 //! passed.
+//!
+//! If the job's lock is busy, a run waits in the lock's queue like any other call, so a steady
+//! stream of readers can't starve it. If the store is emptied, the job waits for its next due time.
 
 use std::time::Duration;
 

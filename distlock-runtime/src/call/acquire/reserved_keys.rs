@@ -3,6 +3,11 @@
 //! For example, the job `report:acme` stores its state under `report:acme@status`. A call for the
 //! tenant `acme@status` would use the same key. The call's lock would block the job's writes, and
 //! the call's result would stop the job.
+//!
+//! If a call's keys look like a job's records, the call reads that job's state once, as part of its
+//! `wait`. The keys are accepted if that read fails, or if a call has already saved a result under
+//! them or left them in doubt. A program without the `cron` feature treats every second as a due
+//! time of a cron job, and one without the `idempotent` feature doesn't check at all.
 
 use std::time::Duration;
 

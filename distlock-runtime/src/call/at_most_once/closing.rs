@@ -10,6 +10,26 @@
 //! `CallResult::close_mark` → `Mark::close_after_save`. The cleanup task is only involved if the
 //! watchdog saves the result. If the guard's own release saves it, as is usual, the guard calls
 //! `close_mark` directly.
+//!
+//! If a write that has to precede the release fails, the lock can stay held for up to another
+//! `ttl`.
+//!
+//! # Marks that are left behind
+//!
+//! If a successful call leaves its mark behind, the key is wrongly in doubt once the result
+//! expires. This can happen when:
+//!
+//! - The process saves the result, and then crashes or exits while the store is down.
+//! - `resolve` or `LockManager::recover` saves the result, but fails or is cancelled before it
+//!   deletes the mark.
+//! - The request that creates the mark times out, but reaches the store after the result has been
+//!   saved. This also applies to the temporary mark that `resolve` writes to correct a result.
+//! - The application's transaction saves the result but can't delete the mark, and the process
+//!   exits just after the commit.
+//!
+//! A transaction can't delete the mark if it is `SERIALIZABLE`, took its snapshot before the mark
+//! was written, or saves the result with `save_parameter`. The mark is then deleted after the
+//! commit. `shutdown` waits for this deletion only if the locked function itself commits.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,6 +5,8 @@
 //! its only thread is parked here. Sockets and timers therefore belong to an I/O thread that the
 //! lock manager owns. This thread is separate from the watchdog's thread, because renewals must not
 //! be queued behind calls.
+//!
+//! In debug builds, each nested blocking call uses about 50 KB of stack.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};

@@ -8,6 +8,11 @@
 //! `serde_json::Value` isn't suitable for this. Its field order depends on a Cargo feature, it uses
 //! the same `null` for NaN, infinity, `None` and `Some(())`, and it can't distinguish a set from a
 //! list.
+//!
+//! A fingerprint depends on the names of fields and enum variants, and on the order and the null
+//! elements of lists and tuples. It doesn't depend on the names of types or on the type of a
+//! number, so `5_u8` equals `5.0`. Hashed fingerprints in format 1 also depend on the order of
+//! fields, and distinguish a null field from an absent one.
 
 mod serializer;
 

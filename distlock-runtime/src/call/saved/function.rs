@@ -1,4 +1,11 @@
 //! Decides whether a record was saved by the function that is being called.
+//!
+//! If the call and the record both have a `name`, the names are compared. Otherwise, their paths
+//! are compared, including type arguments. A name can also stand in for a path, so a call named
+//! `shop::pay` matches an unnamed record with that path, and vice versa.
+//!
+//! Paths match across compiler versions. In type arguments, `T` equals `&T`, and `String` equals
+//! `&str`. Calls made through `locks.lock(..)` all have the same, empty path.
 
 use std::borrow::Cow;
 

@@ -17,6 +17,16 @@
 //!    missing parameter is treated as null, unless either side skips it.
 //! 2. If the record has a name that the call doesn't, the parameter may have been renamed. The
 //!    comparison then falls back to the tuples, as it does for a record without `parameters`.
+//!
+//! A record with an explicit `fingerprint` is compared by position, ignoring parameters that appear
+//! in the key and extra parameters at the end that are `None`. For example, the parameters `cents`
+//! and `currency` match `fingerprint = (cents, currency)`. A function whose parameters all appear
+//! in the key matches a record that has no fingerprint.
+//!
+//! Secrets can't be compared separately. If a deployment skips only `cvc`, retries of earlier calls
+//! must still pass the same `card` and the same `cvc`.
+//!
+//! For a type whose name ends with `Decimal`, trailing zeros are ignored, so `1.50` equals `1.5`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,13 @@
 //! Checks, before a result is saved, that a replay would return the same value.
+//!
+//! A result can pass the check and still differ from the original when it is replayed:
+//!
+//! - The result has a `#[serde(skip)]` field.
+//! - A `Deserialize` implementation reorders a list.
+//! - An `untagged` enum nested inside the result has variants with identical fields.
+//! - A `Serialize` implementation isn't deterministic, so the values can't be compared.
+//! - The value passed to `postgres::save` has a different type from the function's result. We then
+//!   check only that the value can be read back.
 
 use std::any::type_name;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

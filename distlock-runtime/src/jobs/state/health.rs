@@ -8,6 +8,12 @@
 //!
 //! During a rolling deployment, a job has several schedules. The rule is applied to each schedule
 //! that might be in use, and a problem is reported only if all of them show a problem.
+//!
+//! A triggered run that fails appears in the history, but doesn't change the job's health.
+//!
+//! The gauges come from the replicas that schedule the job. If none is left, Prometheus never
+//! learns about a pause, so `DistlockJobOverdue` still fires. For that alert, an interrupted run
+//! that nobody takes over becomes overdue one period after it started.
 
 use std::time::Duration;
 

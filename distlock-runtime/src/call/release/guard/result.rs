@@ -3,6 +3,12 @@
 //! Normally, one request saves the result and releases the locks. If that request can't delete the
 //! call's mark, the call waits for a second request. If the locks were lost or can't be released
 //! yet, the watchdog saves the result.
+//!
+//! Until the store confirms or rejects a result, later calls in the same process return that result
+//! too. If the store rejects it with a permanent error, the watchdog keeps trying for one `ttl` or
+//! until `shutdown`, and then saves a tombstone. After a transient error, such as a full disk, the
+//! watchdog holds the lock and keeps trying for as long as the result would have been kept. With
+//! `replica_acks`, the lock is held until the replicas have confirmed the result.
 
 use std::pin::pin;
 use std::sync::atomic::Ordering;
