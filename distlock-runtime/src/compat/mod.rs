@@ -1,5 +1,5 @@
-//! The deprecated API, implemented on top of [`Store`](crate::store::Store). See
-//! `docs/upgrading.md` for the replacements.
+//! The deprecated API, implemented on top of [`Store`](crate::store::Store). Each item's
+//! deprecation note names its replacement.
 //!
 //! There is an adapter for each direction. `BackendStore` lets a lock manager use an application's
 //! `Backend`, and `StoreBackend` lets an application use a `Store` as a `Backend`.
