@@ -18,6 +18,12 @@
 //! If an outage lasts more than a third of an idempotent call's `ttl`, the call waits an extra
 //! 0.5 s afterwards, so that calls that finished during the outage can save their results first.
 //! This delay doesn't apply to requests that a paused server had already received.
+//!
+//! If the store doesn't respond at all, requests and pings fail only when they time out, so the
+//! breaker takes two to four times `command_timeout` to open.
+//!
+//! With Redis Cluster, each node has its own breaker. Redlock is treated as down when it has no
+//! quorum.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

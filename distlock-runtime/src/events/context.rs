@@ -1,4 +1,7 @@
 //! The per-call state that is shared by a call's log events and metrics.
+//!
+//! If a release has to be retried, the caller's span stays open until the retries are over, even if
+//! the call has already returned.
 
 use std::borrow::Cow;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,4 +1,7 @@
 //! Log events and metrics for scheduled jobs. All times are in seconds since 1970.
+//!
+//! A removed job's series stay in the exporter until the process exits, unless the exporter has an
+//! idle timeout.
 
 use std::time::Duration;
 

@@ -1,5 +1,11 @@
 //! Records metrics through the `metrics` facade. Lock keys are never used as labels, because their
 //! cardinality is unbounded.
+//!
+//! `distlock_acquires_total` and `distlock_wait_seconds` count each call once, even if it locks
+//! several keys. They don't count calls with an invalid key or option.
+//!
+//! Each version of `metrics` has its own global recorder. The features for both versions produce
+//! the same series, and can be enabled together.
 
 pub(super) mod recorders;
 

@@ -4,6 +4,12 @@
 //! first milestone, another line is logged when it ends. Each wait or hold therefore logs at most
 //! seven lines per key. A lock manager also has one rate limit for waits and one for holds, and
 //! lines that exceed the limit are logged at debug level.
+//!
+//! distlock checks for a slow holder only when the holder's lock is renewed, so the message can
+//! come later than its milestone. If several calls in a process are waiting for the same lock, only
+//! the first of those calls is logged.
+//!
+//! Leaders are never logged as slow, and time spent in `min_hold` doesn't count toward a slow hold.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;

@@ -17,6 +17,10 @@
 //!    sets, so that lock expires after its `ttl`.
 //!
 //! A shutdown waits for urgent cleanups, but not for the next retry of an unsettled one.
+//!
+//! When distlock releases a lock in the background, it always waits the full `command_timeout` for
+//! a reply. If the release request is lost and `ttl` is shorter than `command_timeout`, the lock
+//! expires before distlock can retry the release.
 
 use std::time::Duration;
 

@@ -78,6 +78,9 @@ impl Watchdog {
     }
 
     /// Fails in a forked child process, where nothing would renew the locks.
+    ///
+    /// This relies on a `pthread_atfork` handler, so it can't detect a child that was created by
+    /// `_Fork` or a raw system call.
     pub(crate) fn ensure_not_forked(&self) -> Result<(), LockError> {
         // `detected_fork` returns `true` only once per fork. Call it on a clone of the guard, so
         // that later checks detect the fork too.

@@ -1,4 +1,19 @@
 //! The API that operators use to inspect and revoke locks: `status`, `list` and `revoke`.
+//!
+//! A holder's `since` isn't reset when one call hands the lock directly to another. On PostgreSQL,
+//! it is reset while the lock is still held if a nested call needs a new fencing token.
+//!
+//! On etcd, ZooKeeper and Kubernetes, `remaining` is estimated by comparing the holder's wall clock
+//! with your machine's. A crashed holder whose lease has expired is still shown, with a `remaining`
+//! of 0, until its entry is deleted from the store. On Kubernetes, such a holder is shown for only
+//! a few seconds.
+//!
+//! On etcd, ZooKeeper and Kubernetes, `revoke` restarts the holder's lease, as a renewal would. If
+//! the holder doesn't release the lock, the next caller therefore has to wait for a full lease,
+//! counted from the revocation.
+//!
+//! On Redis, only the first 10,000 holders and waiters of a key are shown. `list` may miss a lock
+//! during a failover or a Redis Cluster slot migration.
 
 use std::fmt;
 use std::future::ready;

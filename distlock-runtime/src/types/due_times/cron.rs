@@ -2,6 +2,9 @@
 //!
 //! The expression is parsed by `distlock_duration::cron`, which the attribute also uses. The
 //! `croner` crate finds the matching times. All times are in seconds since 1970.
+//!
+//! `31W` means the working day nearest to the 31st. If the 31st is a Sunday, distlock runs the job
+//! on the Friday before, whereas Spring moves the run into the next month.
 
 use croner::JobType;
 use jiff::Timestamp;
