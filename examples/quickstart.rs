@@ -6,7 +6,7 @@
 //! directory, unless you set `DISTLOCK_URL` to use another store.
 //!
 //! This demo relies on `#[once]` alone. A real payment also looks up the charge first and sends an
-//! idempotency key, as `docs/recipes/charge-once.md` shows.
+//! idempotency key, as `docs/recipes/payments.md#charge-a-card-once` shows.
 
 use std::error::Error;
 use std::fs::{self, File};

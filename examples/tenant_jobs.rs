@@ -27,7 +27,7 @@ async fn main() -> Result<(), Error> {
     follow_table(&locks).await
 }
 
-// A run can repeat or write late. `docs/recipes/job-per-tenant.md` explains how to make that safe.
+// A run can repeat or write late. `docs/recipes/jobs.md#a-job-for-each-tenant` explains how to make that safe.
 #[scheduled(key = "report:<tenant>", every = period, due = due, ttl = "1m", max_hold = "10m")]
 async fn report(tenant: u64, period: Duration) -> Result<(), Error> {
     // The tenant may have been removed since this replica last read the table.

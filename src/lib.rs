@@ -57,7 +57,7 @@
 //! }
 //! ```
 //!
-//! `docs/recipes/charge-once.md` explains the functions that `pay` calls.
+//! `docs/recipes/payments.md#charge-a-card-once` explains the functions that `pay` calls.
 //!
 //! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion.
 //! Your database or payment provider must therefore reject late and repeated writes, as
@@ -170,7 +170,7 @@
 //! # The manual
 //!
 //! The manual starts at `docs/README.md`. It includes a getting-started guide, explanations of the
-//! concepts, and recipes such as `docs/recipes/deduplicate.md` and `docs/recipes/charge-once.md`.
+//! concepts, and recipes such as `docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages` and `docs/recipes/payments.md#charge-a-card-once`.
 //! For a complete service that you can use as a starting point, see `docs/start/service.md`.
 
 #![forbid(unsafe_code)]
@@ -260,7 +260,6 @@ mod documents {
     documents! {
         Readme: "README.md",
         Manual: "docs/README.md",
-        ComingFrom: "docs/start/coming-from.md",
         FirstLock: "docs/start/first-lock.md",
         Tutorial: "docs/start/tutorial.md",
     }

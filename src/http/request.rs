@@ -1,6 +1,6 @@
 //! Extracts the idempotency key, the body and the fingerprint from a request.
 //!
-//! The hashes are part of the storage format, which is described in `docs/reference/formats.md`.
+//! The hashes are part of the storage format, which is described in `FORMATS.md`.
 
 use std::error::Error;
 

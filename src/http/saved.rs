@@ -1,4 +1,4 @@
-//! The representation of a response in the store. See `docs/reference/formats.md` for the format.
+//! The representation of a response in the store. See `FORMATS.md` for the format.
 
 use std::fmt;
 

@@ -8,9 +8,7 @@
         ["recipes/", 1.05],
         ["concepts/", 1.1],
         ["reference/troubleshooting.", 1.15],
-        ["reference/formats.", 0.8],
         ["reference/command.", 0.8],
-        ["reference/edge-cases.", 0.7],
         ["benchmarks.", 0.7],
         ["upgrading.", 0.7],
         ["files/", 0.4],
@@ -23,7 +21,7 @@
     // A section on one of these subjects seldom answers a query that doesn't mention the subject.
     const SUBJECTS = [
         { url: /job|schedule|cron/, query: /job|task|schedul|cron|trigger|fire|interval|every|zone|recurr|period/i },
-        { url: /idempoten|once|result|response|http\./, query: /idempoten|once|result|respon|http|replay|pay|charge/i },
+        { url: /idempoten|once|payment|result|response|reference\/http\./, query: /idempoten|once|result|respon|http|replay|pay|charge/i },
         { url: /test/, query: /test|mock|fake/i },
         { url: /postgres|mysql/, query: /postgres|pg|sql|maria|table|schema|transaction/i },
         { url: /etcd|zookeeper|kubernetes/, query: /etcd|zookeeper|curator|kubernetes|k8s/i },

@@ -185,7 +185,7 @@ fn schedule(
     }
 }
 
-/// Saves a state with twenty past runs for each job, as `docs/reference/formats.md` describes it.
+/// Saves a state with twenty past runs for each job, as `FORMATS.md` describes it.
 async fn fill_histories(locks: &LockManager, jobs: usize, period: Duration) {
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let last = now - now % period.as_secs();

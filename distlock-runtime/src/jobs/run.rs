@@ -1,6 +1,6 @@
 //! The saved form of a run, which is used both in the job's state and as the outcome of an attempt.
 //!
-//! The JSON fields are described in `docs/reference/formats.md`.
+//! The JSON fields are described in `FORMATS.md`.
 
 use std::sync::Arc;
 use std::time::Duration;

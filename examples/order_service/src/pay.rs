@@ -2,7 +2,7 @@
 //!
 //! The order is charged once after a disconnect or a crash. It can be charged twice after a long
 //! pause, a failover or a partition, or if a charge takes longer than `settle` to appear. If your
-//! provider has idempotency keys, copy `docs/recipes/charge-once.md` instead.
+//! provider has idempotency keys, copy `docs/recipes/payments.md#charge-a-card-once` instead.
 //!
 //! Before the charge begins, distlock records the attempt in its store. If the attempt ends without
 //! a receipt, the order is *in doubt*: the card may or may not have been charged. The next call

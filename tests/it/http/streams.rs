@@ -239,7 +239,7 @@ async fn a_problem_links_to_the_documentation() {
     );
 }
 
-/// The recipe of `docs/recipes/limit-concurrency.md`.
+/// The recipe of `docs/recipes/shared-locks.md#limit-concurrency`.
 #[tokio::test]
 async fn a_permit_in_a_body_lasts_until_that_ends_or_is_dropped() {
     use futures_util::StreamExt as _;

@@ -1,6 +1,6 @@
 //! The contents of a node and their JSON encoding.
 //!
-//! The format is specified in `docs/reference/formats.md`.
+//! The format is specified in `FORMATS.md`.
 
 use std::time::Duration;
 

@@ -60,7 +60,7 @@ impl StoredBase {
         let damaged = || {
             StoreError::permanent(
                 "the stored base value for fencing tokens is not a valid number; restore or \
-                 delete that value (see docs/reference/formats.md for its location)",
+                 delete that value (see FORMATS.md for its location)",
             )
         };
         let number = |text: &str| text.trim().parse().map_err(|_| damaged());

@@ -1,4 +1,4 @@
-//! The text format of a record, which is described in `docs/reference/formats.md`.
+//! The text format of a record, which is described in `FORMATS.md`.
 //!
 //! A record consists of a version line, the last fencing token, one line for each holder and queue
 //! entry, and the saved result. The result comes last so that it doesn't need escaping.

@@ -1,4 +1,4 @@
-//! The format of a mark's key and value. Both are documented in `docs/reference/formats.md`.
+//! The format of a mark's key and value. Both are documented in `FORMATS.md`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,6 +1,6 @@
 //! The JSON record in which a result is stored.
 //!
-//! `docs/reference/formats.md` describes both versions of the format.
+//! `FORMATS.md` describes both versions of the format.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The JSON format of a job's state. The fields are described in `docs/reference/formats.md`.
+//! The JSON format of a job's state. The fields are described in `FORMATS.md`.
 //!
 //! The oldest versions of distlock write only the schedules, `reached`, `done`, `last` and
 //! `success`. Every version preserves fields that it doesn't recognize.

@@ -197,7 +197,7 @@ async fn a_record_without_names_is_compared_by_position() {
     assert!(is_other_request(&shifted));
 }
 
-/// The hashes were computed from `docs/reference/formats.md`, and must never change.
+/// The hashes were computed from `FORMATS.md`, and must never change.
 #[tokio::test]
 async fn a_stored_record_is_compared_by_name() {
     let record = r#"{"fingerprint":"6382ea50a3e4fc44608606ae7e607b2d05e2903910838d6ae4b907482db9bc67","format":2,"name":"pay","parameters":{"cents":"1005fb0ca9e6d40e","source":null,"card+cvc":"d26f5d0c2fa4f56e"},"result":7,"token":"t"}"#;

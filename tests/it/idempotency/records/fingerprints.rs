@@ -157,7 +157,7 @@ async fn rust_types_compare_by_value() {
     assert!(!are_equal(locks, u128::MAX, u128::MAX - 1).await);
 }
 
-/// The hash was computed apart from the library, by the rules in `docs/reference/formats.md`.
+/// The hash was computed apart from the library, by the rules in `FORMATS.md`.
 #[tokio::test]
 async fn the_hash_of_format_2_never_changes() {
     let hash = "9ed8e7b427681bef4a6142624098ce4606ce994a27d5b67e0e58f656eae3c11e";

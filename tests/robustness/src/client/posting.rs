@@ -82,7 +82,7 @@ async fn handle(
     Ok(Response::new(lease.token().to_owned().into()))
 }
 
-/// Returns the key that the layer locks for an order, as `docs/reference/formats.md` describes it.
+/// Returns the key that the layer locks for an order, as `FORMATS.md` describes it.
 pub(crate) fn lock_key(order: u32) -> String {
     let mut key = "order:".to_owned();
     for byte in Sha256::digest(format!("{SCOPE}\n{order}")) {
