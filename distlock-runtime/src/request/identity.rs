@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::OnceLock;
 
 use crate::LockError;
 use crate::types::error::invalid;
@@ -51,6 +52,8 @@ pub(crate) struct Fingerprint {
     /// The fingerprint as a format 1 record would store it. This is only used for comparisons, and
     /// is never written.
     pub(crate) in_format_1: Option<String>,
+    /// The first token that was used as a salt, and the JSON fields that identify the call with it.
+    pub(crate) salted_fields: OnceLock<(String, Vec<u8>)>,
 }
 
 /// A call's parameters, prepared for comparison by name.

@@ -254,21 +254,20 @@ impl fmt::Write for Encoder<'_> {
 /// keys.
 pub(crate) fn encode_hash_tag(key: &str) -> Cow<'_, str> {
     // Searching bytes is faster than searching characters. It is also safe, because `%` and `}`
-    // never occur inside a multi-byte character.
-    let find = |text: &str| text.bytes().position(|byte| matches!(byte, b'%' | b'}'));
-    let mut tag = String::new();
+    // never occur inside a multi-byte character. `fold` is vectorized, unlike `any`.
+    let is_special = |byte| byte == b'%' || byte == b'}';
+    if !key.bytes().fold(false, |found, it| found | is_special(it)) {
+        return Cow::Borrowed(key);
+    }
+
+    let mut tag = String::with_capacity(key.len() + 2);
     let mut rest = key;
-    while let Some(index) = find(rest) {
+    while let Some(index) = rest.bytes().position(is_special) {
         let (plain, special) = rest.split_at(index);
         let (special, after) = special.split_at(1);
-        tag.reserve(rest.len() + 2);
         tag.push_str(plain);
         tag.push_str(if special == "%" { "%25" } else { "%7D" });
         rest = after;
-    }
-
-    if tag.is_empty() {
-        return Cow::Borrowed(key);
     }
     Cow::Owned(tag + rest)
 }

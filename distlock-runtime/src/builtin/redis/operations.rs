@@ -8,6 +8,7 @@ pub(super) mod renew;
 mod results;
 pub(super) mod native;
 pub(super) mod eval;
+mod release;
 pub(super) mod diagnose;
 pub(super) mod inspect;
 mod heartbeats;

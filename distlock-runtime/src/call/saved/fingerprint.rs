@@ -3,6 +3,8 @@
 //! Two calls with the same key are only the same request if the arguments in their fingerprints are
 //! equal.
 
+use std::sync::OnceLock;
+
 use serde::Serialize;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
@@ -40,6 +42,10 @@ impl Fingerprint {
     /// Hashes a value's canonical form. `json` is the same value as JSON, or `None` if JSON can't
     /// represent it.
     pub(super) fn new(canonical: &[u8], json: Option<String>) -> Fingerprint {
+        Fingerprint::of_digest(Sha256::digest(canonical).into(), json)
+    }
+
+    pub(super) fn of_digest(digest: [u8; 32], json: Option<String>) -> Fingerprint {
         let in_format_1 = json.map(|json| match json.len() {
             ..=MAX_CLEAR_BYTES => json,
             _ => format!(
@@ -48,8 +54,9 @@ impl Fingerprint {
             ),
         });
         Fingerprint {
-            digest: Sha256::digest(canonical).into(),
+            digest,
             in_format_1,
+            salted_fields: OnceLock::new(),
         }
     }
 
@@ -72,12 +79,13 @@ impl Fingerprint {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 * bytes.len());
-    text.extend(hex_digits(bytes).map(char::from));
-    text
+    let mut digits = vec![0; 2 * bytes.len()];
+    for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
+        pair.copy_from_slice(&[byte >> 4, byte & 15].map(hex_digit));
+    }
+    String::from_utf8(digits).unwrap_or_default()
 }
 
-pub(super) fn hex_digits(bytes: &[u8]) -> impl Iterator<Item = u8> {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| digit + if digit < 10 { b'0' } else { b'a' - 10 })
+fn hex_digit(value: u8) -> u8 {
+    value + if value < 10 { b'0' } else { b'a' - 10 }
 }

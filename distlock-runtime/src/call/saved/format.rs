@@ -92,6 +92,26 @@ fn into_text(record: Vec<u8>) -> String {
 /// Appends the fields that distinguish a call from other calls with the same key. `token` is the
 /// salt for the fingerprint.
 pub(crate) fn identity_members(record: &mut Vec<u8>, request: &Request, token: &str) {
+    let Some(fingerprint) = &request.identity.fingerprint else {
+        return encode_identity(record, request, token);
+    };
+
+    // A call's mark and its result usually have the same token, so the hashes can be reused.
+    let (salt, object) = fingerprint.salted_fields.get_or_init(|| {
+        let mut object = Vec::with_capacity(256);
+        encode_identity(&mut object, request, token);
+        (token.to_owned(), object)
+    });
+    match object.strip_prefix(b"{") {
+        Some(fields) if salt == token => {
+            record.push(if record.is_empty() { b'{' } else { b',' });
+            record.extend_from_slice(fields);
+        }
+        _ => encode_identity(record, request, token),
+    }
+}
+
+fn encode_identity(record: &mut Vec<u8>, request: &Request, token: &str) {
     let identity = &request.identity;
     member(
         record,

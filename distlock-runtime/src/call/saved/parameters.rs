@@ -34,9 +34,8 @@ use serde::Serialize;
 use sha2::{Digest, Sha256};
 
 use super::canonical::{Form, encode};
-use super::fingerprint::{hex, hex_digits};
+use super::fingerprint::hex;
 use crate::LockError;
-use crate::base::erased::sort_by_key;
 use crate::request::{Fingerprint, Identity, Parameter, Parameters, Role};
 use crate::types::error::invalid;
 
@@ -142,19 +141,22 @@ impl Identity {
                 value => value.ok().flatten(),
             };
 
-            each.push(Parameter {
-                name,
-                role,
-                is_secret: argument.is_secret,
-                is_null: value.as_ref().is_some_and(Encoded::is_null),
-                digest: value.as_ref().map(|value| value.digest),
-            });
+            let index = each.partition_point(|earlier: &Parameter| earlier.name <= name);
+            each.insert(
+                index,
+                Parameter {
+                    name,
+                    role,
+                    is_secret: argument.is_secret,
+                    is_null: value.as_ref().is_some_and(Encoded::is_null),
+                    digest: value.as_ref().map(|value| value.digest),
+                },
+            );
             if role == Role::Compared {
                 tuple.extend(value);
             }
         }
 
-        sort_by_key(&mut each, |parameter| parameter.name);
         let parameters = Parameters {
             each,
             earlier: earlier_fingerprints(&tuple),
@@ -179,6 +181,10 @@ fn fingerprint(values: &[Encoded], is_tuple: bool) -> Option<Fingerprint> {
     match values {
         [] if is_tuple => Some(Fingerprint::new(b"null", Some("null".to_owned()))),
         [] => None,
+        // Without a dot, both forms are equal, so the value has been hashed already.
+        [only] if !is_tuple && !only.canonical.contains(&b'.') => {
+            Some(Fingerprint::of_digest(only.digest, only.json.clone()))
+        }
         [only] if !is_tuple => Some(Fingerprint::new(&only.canonical, only.json.clone())),
         several => {
             let canonical = array(several, |one| Some(&one.canonical))?;
@@ -371,7 +377,7 @@ fn write_hash(record: &mut Vec<u8>, name: &str, hash: Option<[u8; HASH_BYTES]>) 
     record.extend_from_slice(name.as_bytes());
     if let Some(hash) = hash {
         record.extend_from_slice(b"\":\"");
-        record.extend(hex_digits(&hash));
+        record.extend_from_slice(hex(&hash).as_bytes());
         record.extend_from_slice(b"\",");
     } else {
         record.extend_from_slice(b"\":null,");

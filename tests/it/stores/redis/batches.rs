@@ -180,3 +180,49 @@ async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
     );
     waiter.await.unwrap().unwrap().release().await.unwrap();
 }
+
+/// The client can't tell whether the failed batch deleted the lock that is gone.
+#[tokio::test]
+async fn a_failed_batch_reports_no_loss() {
+    let server = Server::options()
+        .user("locks on >password ~* &* +@all")
+        .start()
+        .await;
+    let manager = connect(&format!("redis://locks:password@{}", server.address())).await;
+    let guards = ["one", "other", "bad"].map(|key| hold(manager.lock(key).ttl(10 * LONG)));
+    let guards = join_all(guards).await;
+
+    let rights = ["SETUSER", "locks", "resetkeys", "~lock:{o*"];
+    server.query::<()>(cmd("ACL").arg(&rights)).await.unwrap();
+    server
+        .query::<()>(cmd("DEL").arg(redis_key("other")))
+        .await
+        .unwrap();
+
+    let outcomes = join_all(guards.into_iter().map(LockGuard::release)).await;
+    assert!(
+        matches!(
+            &outcomes[..],
+            [Ok(()), Err(LockError::Store { .. }), Err(_)]
+        ),
+        "{outcomes:?}"
+    );
+}
+
+#[tokio::test]
+async fn a_replay_or_a_refusal_in_a_batch_is_one_command() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    pay(&manager, "paid", 1).await.unwrap();
+    server.set_for(&redis_key("held"), ANOTHER, FOREVER).await;
+
+    let monitor = server.monitor().await;
+    let outcomes = join_all(["first", "paid", "held"].map(|key| pay(&manager, key, 7))).await;
+    let [Ok(7), Ok(1), Err(LockError::Busy { holder, .. })] = &outcomes[..] else {
+        panic!("{outcomes:?}")
+    };
+    assert_eq!(holder, "another-host/1");
+    for key in ["paid", "held"] {
+        assert_eq!(commands_for(&monitor, key).await.len(), 1, "{key}");
+    }
+}

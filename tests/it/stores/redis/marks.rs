@@ -310,3 +310,24 @@ async fn a_full_server_forgets_any_value() {
         assert!(server.keys().await.is_empty(), "{value:?}");
     }
 }
+
+/// The mark is only cleared if the store has recorded it as sent before the reply.
+#[tokio::test]
+async fn a_call_cancelled_before_its_grant_leaves_no_mark() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let locks = connect(&link.url()).await;
+    once(locks.lock("warm-up"))
+        .run(async { Ok(0) })
+        .await
+        .unwrap();
+
+    link.arm("{k}", 0, Trip::LateReply(FOREVER));
+    let call = tokio::spawn(once(locks.lock("k")).run(async { Ok(1) }));
+    let mark = "lock:{k%25distlock.mark}:result";
+    eventually("the mark", async || server.exists(mark).await).await;
+    call.abort();
+
+    let other = connect(&server.url()).await;
+    assert_eq!(once(other.lock("k")).run(async { Ok(2) }).await.unwrap(), 2);
+}

@@ -1,6 +1,7 @@
 //! Answers of the trait `Store` that a lock manager doesn't show.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, WaitEvent};
+use futures_util::FutureExt;
 
 use super::*;
 
@@ -251,4 +252,62 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     links[0].accept().await;
     assert!(released(&store, &locks).await[0].held);
     join_all(servers.iter().map(until_empty)).await;
+}
+
+/// The batch script leaves a lock with readers to the full script.
+#[tokio::test]
+async fn a_cancelled_member_is_not_resent() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let readers = ["cancelled", "awaited"].map(|key| hold(Read.lock(&manager, key).ttl(FOREVER)));
+    let _readers = join_all(readers).await;
+    let [first, cancelled, awaited] = ["first", "cancelled", "awaited"].map(|key| {
+        let mut lock = lock(key, OURS);
+        (lock.idempotent, lock.timeout) = (true, LONG);
+        [lock]
+    });
+
+    let (store, monitor) = (manager.store(), server.monitor().await);
+    assert!(store.acquire(&first).now_or_never().is_none());
+    assert!(store.acquire(&cancelled).now_or_never().is_none());
+    assert!(matches!(
+        store.acquire(&awaited).await,
+        Ok(Acquired::Refused(_))
+    ));
+
+    assert!(commands_for(&monitor, "awaited").await.len() > 1);
+    assert_eq!(commands_for(&monitor, "cancelled").await.len(), 1);
+}
+
+/// Nothing reads the replies or runs the timers of the idle runtime's connection.
+#[tokio::test]
+async fn a_release_behind_a_request_on_an_idle_runtime_times_out() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    warm_up(&manager).await;
+    server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
+
+    let store = manager.store();
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
+    let (note_sent, sent) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let idle = builder.enable_all().build().unwrap();
+        idle.block_on(async {
+            store.connect().await.unwrap();
+            assert!(store.acquire(&[hasty()]).now_or_never().is_none());
+        });
+        note_sent.send(()).unwrap();
+        finished.recv().unwrap_err();
+    });
+    sent.await.unwrap();
+
+    let (store, locks) = (manager.store(), [hasty()]);
+    let release = store.release(&locks, &|_, answer| {
+        assert!(!answer.is_ok_and(|it| it.settled))
+    });
+    tokio::time::timeout(LONG, release)
+        .await
+        .expect("the release hangs");
+    drop(finish);
 }

@@ -9,23 +9,21 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::eval::{RequestSize, too_few};
+use super::eval::too_few;
 use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::address::elements;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::errors::is_wrong_type;
-use crate::builtin::redis::protocol::name::Name;
+use crate::builtin::redis::protocol::errors::{is_cross_slot, is_wrong_type};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
-use crate::builtin::redis::protocol::scripts::{
-    ACQUIRE, ACQUIRE_ALL, SHARE, WAIT, acquire_all, acquire_marking, millis,
-};
+use crate::builtin::redis::protocol::scripts::{ACQUIRE, Eval, SHARE, WAIT, millis};
 use crate::builtin::redis::protocol::value::{
     OTHER_PROGRAM, is_bare_lock, is_revoked, is_value_of, owner,
 };
-use crate::builtin::redis::transport::connection::{Connection, since, timeout_of};
+use crate::builtin::redis::transport::connection::{Connection, Reply, since, timeout_of};
+use crate::builtin::redis::transport::socket::Outgoing;
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Boxed, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
 use crate::types::options::Options;
@@ -87,14 +85,27 @@ impl Connection {
         // is ours.
         let may_set = kind == AcquireKind::First
             || kind == AcquireKind::Retry && !self.link.capabilities.has_scripts;
-        match locks {
-            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => {
-                self.set(lock).await
-            }
-            // Box the slow paths to keep the future small.
-            [lock] => boxed(self.acquire_by_script(lock, kind)).await,
-            _ => boxed(self.acquire_all(locks)).await,
+        let lock = match locks {
+            [lock] if may_set && !lock.fenced && !lock.idempotent && !lock.mode.is_shared() => lock,
+            // Box the other paths to keep the future small.
+            [lock] => return boxed(self.acquire_by_script(lock, kind)).await,
+            _ => return boxed(self.acquire_all(locks)).await,
+        };
+
+        match self.set(lock).await.map_err(|error| self.explain(error))? {
+            Value::Okay => return Ok(AcquireReply::Granted(Grant::default())),
+            Value::Nil => {}
+            other => return Err(self.unexpected(&other)),
         }
+
+        // A caller that joins the queue next doesn't need the holder's name.
+        if lock.next_try == WILL_QUEUE {
+            return Ok(AcquireReply::Refused {
+                refusal: Refusal::by_another_caller(Duration::ZERO),
+                ahead: None,
+            });
+        }
+        boxed(self.query_holder(lock)).await
     }
 
     /// Checks with a single command whether a lock is held. Returns the time left on the lease
@@ -124,35 +135,22 @@ impl Connection {
     }
 
     /// Acquires a lock with a plain `SET`, so that it costs no more than a hand-written Redis lock.
-    async fn set(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
-        let name = self.identity().name_of(lock);
-        let mut set = Command::new("SET")
-            .name(&name, "")
+    fn set(&self, lock: &Lock<'_>) -> Reply<'_> {
+        let set = Command::new("SET")
+            .name(&self.identity().name_of(lock), "")
             .value(lock)
             .arg("NX")
             .arg("PX")
             .number(millis(lock.ttl));
-        set.is_deferrable = true;
-
-        match self.send(&set, lock.timeout).await {
-            Ok(Value::Okay) => Ok(AcquireReply::Granted(Grant::default())),
-            // The caller joins the queue next, so it doesn't need the holder's name.
-            Ok(Value::Nil) if lock.next_try == WILL_QUEUE => Ok(AcquireReply::Refused {
-                refusal: Refusal::by_another_caller(Duration::ZERO),
-                ahead: None,
-            }),
-            // Box the slow path to keep the future small.
-            Ok(Value::Nil) => boxed(self.query_holder(&name, lock)).await,
-            Ok(other) => Err(self.unexpected(&other)),
-            Err(error) => Err(self.explain(error)),
-        }
+        self.send_as(Outgoing::Deferred, &set, lock.timeout)
     }
 
     /// Reads the holder and the remaining ttl of a lock whose `SET` was refused.
     ///
     /// The holder may have changed since the `SET`. This is harmless, because the details are only
     /// used in messages and to choose the backoff before the next attempt.
-    async fn query_holder(&self, name: &Name<'_>, lock: &Lock<'_>) -> Result<AcquireReply> {
+    async fn query_holder(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
+        let name = &self.identity().name_of(lock);
         let begin = Time::now();
         // Read only the start of the value, because another program's value may be megabytes long.
         let holder = Command::new("GETRANGE")
@@ -219,21 +217,18 @@ impl Connection {
             _ => &ACQUIRE,
         };
 
-        let marking = match kind {
-            AcquireKind::First => self.eval_with_mark(script, acquire_marking, lock).await,
+        let mut mark = match kind {
+            AcquireKind::First => self.mark_to_send(lock),
             AcquireKind::Retry | AcquireKind::Wait => None,
         };
-        let reply = match marking {
-            Some(reply) => reply?,
-            None => {
-                self.eval(
-                    script,
-                    &Lock {
-                        mark: None,
-                        ..*lock
-                    },
-                )
-                .await?
+        let reply = loop {
+            match self
+                .execute(Eval::One(script, lock, mark), lock.timeout)
+                .await
+            {
+                // The mark is on another shard, so it needs its own request.
+                Err(error) if mark.is_some() && is_cross_slot(&error) => mark = None,
+                reply => break reply?,
             }
         };
 
@@ -253,19 +248,8 @@ impl Connection {
             return Ok(AcquireReply::Granted(Grant::default()));
         };
 
-        let has_result = locks.iter().any(|lock| lock.idempotent);
-        let command = |eval| {
-            let command = acquire_all(eval, first, locks, self.identity());
-            // Don't batch an idempotent request, because the batch script doesn't look for saved
-            // results.
-            if has_result {
-                command
-            } else {
-                self.batchable(command, &ACQUIRE_ALL, first, RequestSize::SeveralLocks)
-            }
-        };
-
-        let reply = self.call(&ACQUIRE_ALL, &command, timeout_of(locks)).await?;
+        let eval = Eval::AcquireAll(first, locks);
+        let reply = self.execute(eval, timeout_of(locks)).await?;
         self.parse_reply(&reply, locks, AcquireKind::Retry).await
     }
 

@@ -1,148 +1,164 @@
-//! Runs scripts over a connection, and implements releases and pings.
+//! Runs scripts over a connection.
 //!
-//! A script is first sent with `EVALSHA`. After a `NOSCRIPT` error, it is resent with `EVAL` within
-//! the same timeout.
+//! A script takes up to three forms, which share one timeout:
+//!
+//! 1. If it has a batch script and the connection is busy, it is sent as a member of a batch.
+//! 2. Otherwise, or if the batch couldn't handle it, the full script is sent with `EVALSHA`.
+//! 3. If the server doesn't know the script, for example after a restart, a failover or a
+//!    `SCRIPT FLUSH`, the full script is sent with `EVAL`.
+//!
+//! Only the caller's own future sends the next form. A cancelled acquisition is therefore never
+//! resent, which could otherwise set the lock again after its release.
 
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use redis::{RedisError, Value};
 
 use crate::base::clock::Time;
+use crate::base::erased::join_all;
 use crate::builtin::Result;
-use crate::builtin::redis::protocol::batches;
+use crate::builtin::redis::protocol::batches::{Member, RequestSize};
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::errors::{has_several_slots, is_cross_slot, is_noscript};
-use crate::builtin::redis::protocol::identity::Identity;
-use crate::builtin::redis::protocol::outcomes::Freed;
-use crate::builtin::redis::protocol::scripts::{self, RELEASE, Script, Source};
-use crate::builtin::redis::transport::connection::{Connection, left, since, timeout_of};
+use crate::builtin::redis::protocol::errors::{has_several_slots, is_noscript};
+use crate::builtin::redis::protocol::scripts::{Eval, Script, Source};
+use crate::builtin::redis::transport::connection::{Connection, Reply, left, timeout_of};
+use crate::builtin::redis::transport::socket::{Outgoing, Socket};
 use crate::store::{Lock, MarkChange, StoreError};
 
-/// The number of locks in the request that a command belongs to.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequestSize {
-    OneLock,
-    SeveralLocks,
-}
+/// How long batching is turned off after the server rejects a batch. For example, a proxy may
+/// reject a batch whose keys are on several shards.
+const BATCH_PAUSE: Duration = Duration::from_secs(10);
 
 impl Connection {
-    /// Releases a lock, and ensures that the release runs after every earlier command on this
-    /// connection.
-    pub(crate) async fn release_behind(&self, lock: &Lock<'_>) -> Result<Freed> {
-        // Close the batches first. Otherwise, a batched release would overtake an acquisition that
-        // is deferred or still in an open batch.
-        self.link.close_batches();
-        match &self.endpoint.primary {
-            // Writes to a former primary are lost, so there is nothing to release.
-            Some(primary) if primary.has_moved() => Err(StoreError::unanswered(format!(
-                "{} is no longer the primary",
-                self.address()
-            ))),
-            _ => self.release(lock).await,
+    /// Runs a script, in a batch if possible. It may be sent before the future is polled.
+    pub(crate) fn execute<'a>(&'a self, eval: Eval<'a>, timeout: Duration) -> Running<'a> {
+        let deadline = Time::after(timeout);
+
+        // On an idle connection the script is written immediately, so there is nothing to batch it
+        // with. A batch of one is no faster than the full script, and may need a second round trip.
+        if let Some(socket) = self.socket()
+            && !socket.is_idle()
+            && let Some(member) = self.member(eval, RequestSize::OneLock)
+        {
+            let reply = socket.send(Outgoing::Member(&member), timeout);
+            let reply = Reply::Socket(self, reply, timeout);
+            return Running::new(self, eval, Form::Member, reply, deadline);
         }
+
+        let reply = self.send(&self.full_script(eval, Form::Hash), timeout);
+        Running::new(self, eval, Form::Hash, reply, deadline)
     }
 
-    /// Releases a lock that may have waiters.
-    pub(crate) async fn release(&self, lock: &Lock<'_>) -> Result<Freed> {
-        // Queues need scripts, so on a server without scripts the lock can't have waiters.
-        if !self.link.capabilities.has_scripts {
-            return self.free_unwaited(lock).await;
-        }
+    /// Runs a script for one lock.
+    pub(crate) fn eval<'a>(&'a self, script: &'a Script, lock: &'a Lock<'a>) -> Running<'a> {
+        self.execute(Eval::One(script, lock, None), lock.timeout)
+    }
 
-        let (Some(mark), Some(_)) = (lock.mark, &lock.save) else {
-            return self.run(&RELEASE, lock).await.map(Freed::from_release);
-        };
-
-        match self
-            .eval_with_mark(&RELEASE, scripts::release_unmarking, lock)
-            .await
-        {
-            None => self.run(&RELEASE, lock).await.map(Freed::from_release),
-            Some(Err(error)) if error.is_foreign() => Ok(Freed::NotOurs),
-            Some(reply) => {
-                let freed = Freed::from_release(self.number(&reply?)?);
-                if freed == Freed::Released {
-                    mark.confirm();
-                }
-                Ok(freed)
-            }
-        }
+    /// Runs a script that is never batched. `command` adds the keys and arguments.
+    pub(crate) fn call<'a>(
+        &'a self,
+        script: &'a Source,
+        command: &'a (dyn Fn(Command) -> Command + Sync),
+        timeout: Duration,
+    ) -> Running<'a> {
+        self.execute(Eval::Other(script, command), timeout)
     }
 
     /// Runs a script that returns an integer. Returns 0 if the key contains something that isn't a
     /// lock.
     pub(crate) async fn run(&self, script: &'static Script, lock: &Lock<'_>) -> Result<i64> {
-        match self.eval(script, lock).await {
-            Err(error) if error.is_foreign() => Ok(0),
-            reply => self.number(&reply?),
-        }
+        self.int_reply(self.eval(script, lock).await)
     }
 
-    /// Runs a script that returns an integer for each lock, in one pipeline. The timeout counts
-    /// from `begin`.
+    /// Like [`run`](Self::run), but for each lock, in one pipeline. The timeout counts from `begin`.
     pub(crate) async fn run_all(
         &self,
         script: &(dyn Fn(&Lock<'_>) -> &'static Script + Sync),
         locks: &[Lock<'_>],
         begin: Time,
     ) -> Vec<Result<i64>> {
-        if let [lock] = locks {
-            return vec![self.run(script(lock), &since(begin, lock)).await];
-        }
-
-        let left = || left(timeout_of(locks), begin);
-        let command = |lock: &Lock<'_>, eval: fn(&Source) -> Command| {
-            let script = script(lock);
-            let command = script.command(eval(&script.source), lock, self.identity());
-            self.batchable(command, &script.source, lock, RequestSize::SeveralLocks)
+        let timeout = left(timeout_of(locks), begin);
+        let evals: Vec<_> = locks
+            .iter()
+            .map(|lock| Eval::One(script(lock), lock, None))
+            .collect();
+        let running = match self.socket() {
+            Some(socket) if evals.len() > 1 => self.execute_together(socket, &evals, timeout),
+            _ => evals.iter().map(|it| self.execute(*it, timeout)).collect(),
         };
 
-        let replies = async {
-            let commands: Vec<_> = locks
-                .iter()
-                .map(|lock| command(lock, Source::by_hash))
-                .collect();
-            let mut replies = self.send_all(&commands, left()).await?;
-
-            // Resend only the commands that failed with `NOSCRIPT`. The other commands may have run
-            // in a batch, and repeating a release would wrongly report the lock as lost.
-            let (missing, commands): (Vec<_>, Vec<_>) = replies
-                .iter_mut()
-                .zip(locks)
-                .filter(|(reply, _)| reply.as_ref().is_err_and(is_noscript))
-                .map(|(reply, lock)| (reply, command(lock, Source::by_text)))
-                .unzip();
-            if !missing.is_empty() {
-                let resent = self.send_all(&commands, left()).await?;
-                for (reply, again) in missing.into_iter().zip(resent) {
-                    *reply = again;
-                }
-            }
-
-            Ok(replies)
-        };
-
-        match replies.await {
-            Ok(replies) => replies
-                .into_iter()
-                .zip(locks)
-                .map(|(reply, lock)| self.int_reply(reply, script(lock)))
-                .collect(),
-            Err(error) => vec![Err(self.explain(error)); locks.len()],
-        }
+        let replies = join_all(running).await.into_iter();
+        replies.map(|reply| self.int_reply(reply)).collect()
     }
 
-    /// Converts a script's reply to an integer. Returns 0 if the key contains something that isn't
-    /// a lock.
-    pub(crate) fn int_reply(
-        &self,
-        reply: Result<Value, RedisError>,
-        script: &Script,
-    ) -> Result<i64> {
-        match reply.map_err(|error| self.endpoint.explain(error, Some(&script.source))) {
-            Ok(value) => self.number(&value),
+    /// Sends several scripts with one write, even if the connection is idle.
+    fn execute_together<'a>(
+        &'a self,
+        socket: &Socket,
+        evals: &[Eval<'a>],
+        timeout: Duration,
+    ) -> Vec<Running<'a>> {
+        let encode = |eval: &Eval<'_>| {
+            let member = self.member(*eval, RequestSize::SeveralLocks);
+            member.ok_or_else(|| self.full_script(*eval, Form::Hash))
+        };
+        let encoded: Vec<_> = evals.iter().map(encode).collect();
+        let (forms, outgoing): (Vec<_>, Vec<_>) = encoded
+            .iter()
+            .map(|encoded| match encoded {
+                Ok(member) => (Form::Member, Outgoing::Member(member)),
+                Err(command) => (Form::Hash, Outgoing::Command(command)),
+            })
+            .unzip();
+
+        let deadline = Time::after(timeout);
+        let replies = socket.send_all(&outgoing, timeout);
+        let mut running = Vec::with_capacity(evals.len());
+        for ((eval, form), reply) in evals.iter().zip(forms).zip(replies) {
+            let reply = Reply::Socket(self, reply, timeout);
+            running.push(Running::new(self, *eval, form, reply, deadline));
+        }
+        running
+    }
+
+    /// Encodes a script for a batch, if possible. Batches require a server with a single shard,
+    /// because they combine keys from several slots, and a proxy may route by the first key.
+    fn member(&self, eval: Eval<'_>, size: RequestSize) -> Option<Member> {
+        let setup = &self.endpoint.setup;
+        let failed_at = self.batch_failed_at.load(Ordering::Relaxed);
+        let is_paused = failed_at != 0 && Time::from_nanos(failed_at).age() < BATCH_PAUSE;
+        if is_paused || !setup.has_batches || !setup.has_one_shard() {
+            return None;
+        }
+
+        Member::of(eval, size, self.identity())
+    }
+
+    fn full_script(&self, eval: Eval<'_>, form: Form) -> Command {
+        let head = if form == Form::Text {
+            eval.source().by_text()
+        } else {
+            eval.source().by_hash()
+        };
+        eval.command(head, self.identity())
+    }
+
+    /// Returns the lock's mark, unless it may be on another server. The mark is recorded as sent
+    /// before the request, because the caller may be cancelled while it waits for the reply.
+    pub(crate) fn mark_to_send<'a>(&self, lock: &Lock<'a>) -> Option<&'a MarkChange> {
+        let mark = lock.mark.filter(|_| self.endpoint.setup.has_one_shard())?;
+        mark.note_sent();
+        Some(mark)
+    }
+
+    /// Converts a reply to an integer. Returns 0 if the key contains something that isn't a lock.
+    pub(crate) fn int_reply(&self, reply: Result<Value>) -> Result<i64> {
+        match reply {
             Err(error) if error.is_foreign() => Ok(0),
-            Err(error) => Err(error),
+            reply => self.number(&reply?),
         }
     }
 
@@ -165,88 +181,93 @@ impl Connection {
         }
         answer.map(drop)
     }
+}
 
-    /// Runs a script for one lock, in a batch if possible.
-    pub(crate) async fn eval(&self, script: &'static Script, lock: &Lock<'_>) -> Result<Value> {
-        let command = |eval| {
-            self.batchable(
-                script.command(eval, lock, self.identity()),
-                &script.source,
-                lock,
-                RequestSize::OneLock,
-            )
-        };
-        self.call(&script.source, &command, lock.timeout).await
-    }
+/// How a script was last sent. See the module docs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    Member,
+    Hash,
+    Text,
+}
 
-    /// Runs a script that changes both a lock and its mark. `command` adds the keys and arguments.
-    ///
-    /// Returns `None` without changing anything if the lock has no mark, or if the mark may be on
-    /// another server.
-    pub(crate) async fn eval_with_mark(
-        &self,
-        script: &'static Script,
-        command: fn(Command, &Lock<'_>, &MarkChange, &Identity) -> Command,
-        lock: &Lock<'_>,
-    ) -> Option<Result<Value>> {
-        let mark = lock.mark?;
-        if !self.endpoint.setup.has_one_shard() {
-            return None;
-        }
+/// A script that has been sent. Polling it resends the script if necessary, and returns its reply.
+pub(crate) struct Running<'a> {
+    connection: &'a Connection,
+    eval: Eval<'a>,
+    form: Form,
+    reply: Reply<'a>,
+    deadline: Time,
+    /// The error of a batch that may have run in part.
+    batch_error: Option<Box<RedisError>>,
+}
 
-        let command = |eval| {
-            let command = command(eval, lock, mark, self.identity());
-            self.batchable(command, &script.source, lock, RequestSize::OneLock)
-        };
-
-        // Record the mark as sent before sending it, because the caller may be cancelled during the
-        // request.
-        mark.note_sent();
-        match self.call(&script.source, &command, lock.timeout).await {
-            Err(error) if is_cross_slot(&error) => None,
-            reply => Some(reply),
+impl<'a> Running<'a> {
+    fn new(
+        connection: &'a Connection,
+        eval: Eval<'a>,
+        form: Form,
+        reply: Reply<'a>,
+        deadline: Time,
+    ) -> Running<'a> {
+        Running {
+            connection,
+            eval,
+            form,
+            reply,
+            deadline,
+            batch_error: None,
         }
     }
 
-    /// Runs a script by its hash. If the server doesn't know the script, for example after a
-    /// restart, a failover or a `SCRIPT FLUSH`, sends the script's text instead.
-    pub(crate) async fn call(
-        &self,
-        script: &Source,
-        command: &(dyn Fn(Command) -> Command + Sync),
-        timeout: Duration,
-    ) -> Result<Value> {
-        let begin = Time::now();
-        let mut reply = self.send(&command(script.by_hash()), timeout).await;
-        if reply.as_ref().is_err_and(is_noscript) {
-            let left = left(timeout, begin);
-            reply = self.send(&command(script.by_text()), left).await;
-        }
+    fn note_failed_batch(&mut self, error: RedisError) {
+        let failed_at = &self.connection.batch_failed_at;
+        failed_at.store(Time::now().as_nanos(), Ordering::Relaxed);
 
+        // The server checks slots before it runs a script.
+        if !has_several_slots(&error) {
+            self.batch_error = Some(Box::new(error));
+        }
+    }
+
+    fn explain(&self, error: RedisError) -> StoreError {
         // A `CROSSSLOT` error shows that there are several shards behind this endpoint, regardless
         // of what `HELLO` reported.
-        if reply.as_ref().is_err_and(has_several_slots) {
-            self.endpoint.setup.assume_shards();
+        let endpoint = &self.connection.endpoint;
+        if has_several_slots(&error) {
+            endpoint.setup.assume_shards();
         }
-        reply.map_err(|error| self.endpoint.explain(error, Some(script)))
+        endpoint.explain(error, Some(self.eval.source()))
     }
+}
 
-    /// Marks a script's command as batchable if this store can use batches. Batching requires a
-    /// server with a single shard, because a batch combines keys from several slots.
-    pub(crate) fn batchable(
-        &self,
-        mut command: Command,
-        script: &'static Source,
-        lock: &Lock<'_>,
-        size: RequestSize,
-    ) -> Command {
-        let setup = &self.endpoint.setup;
-        command.batch = if setup.has_one_shard() && setup.has_batches {
-            batches::of(script, lock, size == RequestSize::OneLock)
-        } else {
-            None
-        };
-        command
+impl Future for Running<'_> {
+    type Output = Result<Value>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<Value>> {
+        loop {
+            let reply = ready!(Pin::new(&mut self.reply).poll(cx));
+            self.form = match (self.form, reply) {
+                (Form::Member, Ok(Value::Nil)) => Form::Hash,
+                (Form::Member | Form::Hash, Err(error)) if is_noscript(&error) => Form::Text,
+                (Form::Member, Err(error)) if !error.is_io_error() => {
+                    self.note_failed_batch(error);
+                    Form::Hash
+                }
+                (_, Err(error)) => return Poll::Ready(Err(self.explain(error))),
+                (_, Ok(reply)) => {
+                    // A release that finds no lock returns 0. That doesn't prove a loss if the
+                    // failed batch may have released the lock.
+                    return Poll::Ready(match self.batch_error.take() {
+                        Some(error) if reply == Value::Int(0) => Err(self.explain(*error)),
+                        _ => Ok(reply),
+                    });
+                }
+            };
+
+            let command = self.connection.full_script(self.eval, self.form);
+            self.reply = self.connection.send(&command, self.deadline.remaining());
+        }
     }
 }
 

@@ -2,6 +2,7 @@
 //! newer servers. These commands cost the server a sixth as much as a script.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use redis::Value;
 
@@ -10,35 +11,41 @@ use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::is_unsupported;
 use crate::builtin::redis::protocol::outcomes::Freed;
-use crate::builtin::redis::protocol::scripts::{FREE_UNWAITED, millis};
-use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
+use crate::builtin::redis::protocol::scripts::{Eval, FREE_UNWAITED, millis};
+use crate::builtin::redis::transport::connection::{Connection, Reply, left, timeout_of};
 use crate::store::Lock;
 
 impl Connection {
     /// Releases an exclusive lock that has no waiters. Does nothing if the lock isn't ours, or if
     /// its value ends with the `+` that indicates waiters.
-    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>) -> Result<Freed> {
-        let name = self.identity().name_of(lock);
-        if !self.refuses_native.load(Ordering::Relaxed)
-            && let Some(delete) = self.link.capabilities.delete(&name, lock)
-        {
-            match self.send(&delete, lock.timeout).await {
+    pub(crate) async fn free_unwaited(&self, lock: &Lock<'_>, timeout: Duration) -> Result<Freed> {
+        if let Some(reply) = self.send_native_delete(lock, timeout) {
+            match reply.await {
                 // Our user may not have permission, or a proxy may not support the command. Use the
                 // script on this connection from now on.
                 Err(error) if is_unsupported(&error) => {
                     self.refuses_native.store(true, Ordering::Relaxed);
                 }
                 reply => {
-                    return self
-                        .int_reply(reply, &FREE_UNWAITED)
-                        .map(Freed::from_unwaited);
+                    let reply = reply.map_err(|error| self.explain(error));
+                    return self.int_reply(reply).map(Freed::from_unwaited);
                 }
             }
         }
 
-        self.run(&FREE_UNWAITED, lock)
-            .await
-            .map(Freed::from_unwaited)
+        let reply = self
+            .execute(Eval::One(&FREE_UNWAITED, lock, None), timeout)
+            .await;
+        self.int_reply(reply).map(Freed::from_unwaited)
+    }
+
+    fn send_native_delete(&self, lock: &Lock<'_>, timeout: Duration) -> Option<Reply<'_>> {
+        if self.refuses_native.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let delete = self.link.capabilities.delete(lock, self.identity())?;
+        Some(self.send(&delete, timeout))
     }
 
     /// Renews exclusive locks with `SET .. IFEQ` on a server without scripts. Such a server has no

@@ -232,7 +232,8 @@ fn are_held(
     let replies: Vec<_> = renewals.iter().zip(replies).collect();
 
     for ((script, _), renewed) in replies {
-        if connection.int_reply(renewed, script)? != 1 {
+        let explain = |error| connection.endpoint.explain(error, Some(&script.source));
+        if connection.int_reply(renewed.map_err(explain))? != 1 {
             let text = format!(
                 "a lock disappeared from {} before the replicas confirmed it",
                 connection.address()

@@ -3,7 +3,7 @@
 use redis::Value;
 
 use super::command::Command;
-use super::name::Name;
+use super::identity::Identity;
 use crate::store::Lock;
 
 /// The optional features of a server.
@@ -71,11 +71,12 @@ impl Capabilities {
 
     /// Returns the native command that deletes a lock if it contains our value, or `None` if the
     /// server has no such command and needs a script.
-    pub(crate) fn delete(self, name: &Name<'_>, lock: &Lock<'_>) -> Option<Command> {
+    pub(crate) fn delete(self, lock: &Lock<'_>, identity: &Identity) -> Option<Command> {
+        let on_lock = |command| Command::new(command).name(&identity.name_of(lock), "");
         match self.deletes {
             Deletes::ByScript => None,
-            Deletes::Valkey => Some(Command::new("DELIFEQ").name(name, "").value(lock)),
-            Deletes::Redis => Some(Command::new("DELEX").name(name, "").arg("IFEQ").value(lock)),
+            Deletes::Valkey => Some(on_lock("DELIFEQ").value(lock)),
+            Deletes::Redis => Some(on_lock("DELEX").arg("IFEQ").value(lock)),
         }
     }
 }

@@ -1,8 +1,21 @@
 //! Builds commands in RESP, the Redis wire format.
 
+use std::cell::Cell;
+use std::mem;
+
 use redis::Cmd;
 
-/// A command for a server.
+/// The capacity of a new command. It is usually enough for one lock, even with a mark or a short
+/// result.
+const CAPACITY: usize = 1_000;
+
+thread_local! {
+    /// The buffer of the last command that this thread dropped. A caller that drops its command
+    /// before it awaits the reply therefore doesn't allocate.
+    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
+
+/// A command for a server, or a part of one.
 ///
 /// This is cheaper than `redis::Cmd`, because each argument is written only once, directly in the
 /// wire format.
@@ -12,77 +25,20 @@ pub(crate) struct Command {
     arguments: usize,
     /// The arguments, each encoded as a bulk string: `$<length>\r\n<bytes>\r\n`.
     text: Vec<u8>,
-    /// Set for a script that may be sent in a batch.
-    pub(crate) batch: Option<&'static BatchScript>,
-    /// Whether this command can be held back so that batches are written ahead of it. Set for an
-    /// acquisition with a plain `SET`.
-    pub(crate) is_deferrable: bool,
-}
-
-/// A script that does the work of another script for each member of a batch.
-pub(crate) struct BatchScript {
-    pub(crate) text: String,
-    pub(crate) hash: String,
-    /// Whether the script releases locks. Such a batch is written before other open batches.
-    pub(crate) is_release: bool,
-    /// Returns whether the batch script needs a member's key at this index.
-    pub(crate) has_key: fn(usize) -> bool,
-    /// Returns whether the argument at this index may differ between members.
-    pub(crate) is_own: fn(usize) -> bool,
-}
-
-/// An iterator over a command's arguments, which stay encoded as bulk strings.
-#[derive(Clone)]
-pub(crate) struct Arguments<'a>(&'a [u8]);
-
-impl<'a> Iterator for Arguments<'a> {
-    type Item = &'a [u8];
-
-    fn next(&mut self) -> Option<&'a [u8]> {
-        let (digits, length) = match *self.0 {
-            [_, ones, b'\r', ..] => (1, usize::from(ones - b'0')),
-            [_, tens, ones, b'\r', ..] => (2, usize::from(10 * (tens - b'0') + (ones - b'0'))),
-            _ => decimal(self.0.get(1..)?),
-        };
-
-        let (first, rest) = self
-            .0
-            .split_at_checked("$\r\n\r\n".len() + digits + length)?;
-        self.0 = rest;
-        Some(first)
-    }
-}
-
-/// Returns the bytes of an encoded argument, without the length prefix and line endings.
-fn content(argument: &[u8]) -> Option<&[u8]> {
-    argument
-        .splitn(2, |byte| *byte == b'\n')
-        .nth(1)?
-        .strip_suffix(b"\r\n")
-}
-
-/// Returns the number of leading digits in `text`, and their value.
-fn decimal(text: &[u8]) -> (usize, usize) {
-    let digits = text.iter().take_while(|byte| byte.is_ascii_digit());
-    digits.fold((0, 0), |(count, number), digit| {
-        (count + 1, number * 10 + usize::from(digit - b'0'))
-    })
 }
 
 impl Command {
+    #[inline]
     pub(crate) fn new(name: &str) -> Command {
-        // This capacity is usually enough for one lock, even with a mark or a short result.
-        Command::with_capacity(name, 1_000)
+        Command::unnamed().arg(name)
     }
 
-    pub(crate) fn with_capacity(name: &str, bytes: usize) -> Command {
-        Command {
-            arguments: 0,
-            text: Vec::with_capacity(bytes),
-            batch: None,
-            is_deferrable: false,
-        }
-        .arg(name)
+    /// Returns an empty list of arguments, which will become part of another command.
+    pub(crate) fn unnamed() -> Command {
+        let mut text = SPARE.try_with(Cell::take).unwrap_or_default();
+        text.clear();
+        text.reserve_exact(CAPACITY);
+        Command { arguments: 0, text }
     }
 
     #[inline]
@@ -111,23 +67,14 @@ impl Command {
         self
     }
 
-    /// Adds an encoded argument from the [`Arguments`] of another command.
-    pub(crate) fn push(&mut self, argument: &[u8]) {
-        self.arguments += 1;
-        self.text.extend_from_slice(argument);
+    /// Returns the number of arguments.
+    pub(crate) fn count(&self) -> usize {
+        self.arguments
     }
 
-    /// Returns the length of the encoded arguments.
-    pub(crate) fn bytes(&self) -> usize {
-        self.text.len()
-    }
-
-    /// Splits an `EVAL` or `EVALSHA` command. Returns the number of keys, and an iterator over the
-    /// keys followed by the script's arguments.
-    pub(crate) fn of_script(&self) -> (usize, Arguments<'_>) {
-        let mut arguments = Arguments(&self.text);
-        let count = arguments.nth(2).and_then(content);
-        (decimal(count.unwrap_or_default()).1, arguments)
+    /// Returns the encoded arguments.
+    pub(crate) fn encoded(&self) -> &[u8] {
+        &self.text
     }
 
     /// Appends the encoded command to `out`.
@@ -139,16 +86,35 @@ impl Command {
     /// Converts the command to the `redis` crate's command type.
     pub(crate) fn for_redis(&self) -> Cmd {
         let mut command = Cmd::new();
-        for argument in Arguments(&self.text) {
-            command.arg(content(argument));
+        let mut rest = self.encoded();
+        while let Some((argument, next)) = split_argument(rest) {
+            command.arg(argument);
+            rest = next;
         }
         command
     }
 }
 
+impl Drop for Command {
+    fn drop(&mut self) {
+        // Don't retain a buffer that has grown for a large result.
+        if self.text.capacity() == CAPACITY {
+            let _ = SPARE.try_with(|spare| spare.set(mem::take(&mut self.text)));
+        }
+    }
+}
+
+/// Returns the content of the first encoded argument, and the arguments that follow it.
+fn split_argument(encoded: &[u8]) -> Option<(&[u8], &[u8])> {
+    let header = encoded.iter().position(|byte| *byte == b'\r')?;
+    let length = str::from_utf8(encoded.get(1..header)?).ok()?.parse().ok()?;
+    let (content, rest) = encoded.get(header + 2..)?.split_at_checked(length)?;
+    Some((content, rest.get(2..)?))
+}
+
 /// Appends the header of an array (`*`) or of a bulk string (`$`).
 #[inline]
-fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
+pub(crate) fn write_count(kind: u8, count: usize, out: &mut Vec<u8>) {
     // Nearly all counts have one or two digits. Write these as fixed-size arrays, which avoids a
     // call to `memcpy`.
     match u8::try_from(count) {
@@ -188,16 +154,12 @@ mod tests {
     #[test]
     fn arguments_of_any_length_are_read_back() {
         let texts: Vec<_> = (0..300).map(|length| "1".repeat(length)).collect();
-        let command = texts.iter().fold(
-            Command::new("EVAL").arg("return 1").number(12),
-            |all, text| all.arg(text),
-        );
-        let (keys, arguments) = command.of_script();
-        let expected: Vec<_> = texts
+        let ours = texts
             .iter()
-            .map(|text| format!("${}\r\n{text}\r\n", text.len()).into_bytes())
-            .collect();
-        assert_eq!(keys, 12);
-        assert_eq!(arguments.collect::<Vec<_>>(), expected);
+            .fold(Command::new("DEL"), |all, text| all.arg(text));
+        assert_eq!(
+            ours.for_redis().get_packed_command(),
+            redis::cmd("DEL").arg(texts).get_packed_command()
+        );
     }
 }

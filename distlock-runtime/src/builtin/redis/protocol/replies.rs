@@ -60,18 +60,23 @@ impl End {
 /// the `redis` crate.
 pub(crate) fn parse(reply: &[u8]) -> Result<Value, RedisError> {
     let frequent = match reply {
-        // A batch replies with an array of scalars.
-        [b'*', lines @ ..] => {
-            let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
-            let count = lines.next().and_then(number::<usize>);
-            count
-                .and_then(|_| lines.map(scalar).collect())
-                .map(Value::Array)
-        }
+        [b'*', lines @ ..] => scalars(lines).map(Value::Array),
         line => scalar(line),
     };
 
     frequent.map_or_else(|| parse_redis_value(reply), Ok)
+}
+
+/// Parses the length and the elements of an array of scalars, which is the usual reply to a batch.
+fn scalars(array: &[u8]) -> Option<Vec<Value>> {
+    let mut lines = array.split_inclusive(|byte| *byte == b'\n');
+    let count: usize = number(lines.next()?)?;
+
+    let mut values = Vec::with_capacity(count.min(array.len()));
+    for line in lines {
+        values.push(scalar(line)?);
+    }
+    Some(values)
 }
 
 /// Parses `OK`, nil or an integer. Returns `None` for anything else.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::command::Command;
 use super::identity::Identity;
-use super::name::RESULT;
+use super::name::{Name, RESULT};
 use crate::FencingToken;
 use crate::store::{Lock, LockMode, MarkChange, Replacement, Save};
 
@@ -103,11 +103,7 @@ pub(crate) static RELEASE: Script = Script {
     helpers: &[QUEUE, RESERVATION],
     has_result: |lock| lock.save.is_some(),
     arguments: |command, lock, identity| {
-        let name = if lock.waits {
-            identity.name.as_str()
-        } else {
-            ""
-        };
+        let name = store_name(lock, identity);
         match lock.save {
             Some(save) => command.arg(name).mode(lock.mode).result(save),
             None if lock.mode.is_shared() => command.arg(name).mode(lock.mode),
@@ -168,8 +164,8 @@ const PARTS: [(&str, &str); 8] = [
 
 // The suffixes of a lock's helper keys.
 const FENCE: &str = ":fence";
-const QUEUE: &str = ":line";
-const RESERVATION: &str = ":reserved";
+pub(super) const QUEUE: &str = ":line";
+pub(super) const RESERVATION: &str = ":reserved";
 
 /// The text of a script.
 pub(crate) struct Source {
@@ -239,6 +235,10 @@ pub(crate) struct Script {
 }
 
 impl Script {
+    pub(super) fn is(&self, other: &Script) -> bool {
+        std::ptr::eq(self, other)
+    }
+
     /// Adds the keys and arguments for a lock to `eval`, which is an `EVAL` or `EVALSHA`.
     pub(crate) fn command(&self, eval: Command, lock: &Lock<'_>, identity: &Identity) -> Command {
         let command = self.keys(eval, lock, identity, 0);
@@ -264,33 +264,56 @@ impl Script {
     }
 }
 
-/// Adds the keys and arguments of an `ACQUIRE` that also creates a mark.
-pub(crate) fn acquire_marking(
-    eval: Command,
-    lock: &Lock<'_>,
-    mark: &MarkChange,
-    identity: &Identity,
-) -> Command {
-    let name = &identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO));
-    let command = ACQUIRE
-        .keys(eval, lock, identity, 2)
-        .name(name, "")
-        .name(name, RESULT);
-    (ACQUIRE.arguments)(command.value(lock), lock, identity)
-        .arg(&mark.text)
-        .number(millis(mark.keep))
+/// A script and its operands, which haven't been encoded yet.
+#[derive(Clone, Copy)]
+pub(crate) enum Eval<'a> {
+    /// A script for one lock. If there is a mark, `ACQUIRE` creates it and `RELEASE` deletes it.
+    One(&'a Script, &'a Lock<'a>, Option<&'a MarkChange>),
+    /// `ACQUIRE_ALL`, with the first lock and all locks.
+    AcquireAll(&'a Lock<'a>, &'a [Lock<'a>]),
+    /// Any other script, with a function that adds its keys and arguments.
+    Other(&'a Source, &'a (dyn Fn(Command) -> Command + Sync)),
 }
 
-/// Adds the keys and arguments of a `RELEASE` that saves a result, and then deletes a mark.
-pub(crate) fn release_unmarking(
-    eval: Command,
-    lock: &Lock<'_>,
-    mark: &MarkChange,
-    identity: &Identity,
-) -> Command {
-    let name = &identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO));
-    let command = RELEASE.keys(eval, lock, identity, 1).name(name, RESULT);
-    (RELEASE.arguments)(command.value(lock), lock, identity)
+impl Eval<'_> {
+    pub(crate) fn source(&self) -> &Source {
+        match self {
+            Eval::One(script, ..) => &script.source,
+            Eval::AcquireAll(..) => &ACQUIRE_ALL,
+            Eval::Other(source, _) => source,
+        }
+    }
+
+    /// Adds the keys and arguments to `eval`, which is an `EVAL` or `EVALSHA`.
+    pub(crate) fn command(self, eval: Command, identity: &Identity) -> Command {
+        match self {
+            Eval::One(script, lock, None) => script.command(eval, lock, identity),
+            Eval::One(script, lock, Some(mark)) if script.is(&ACQUIRE) => {
+                let name = &mark_name(mark, identity);
+                let keys = script.keys(eval, lock, identity, 2);
+                let keys = keys.name(name, "").name(name, RESULT);
+                let command = (script.arguments)(keys.value(lock), lock, identity);
+                command.arg(&mark.text).number(millis(mark.keep))
+            }
+            Eval::One(script, lock, Some(mark)) => {
+                let name = &mark_name(mark, identity);
+                let keys = script.keys(eval, lock, identity, 1).name(name, RESULT);
+                (script.arguments)(keys.value(lock), lock, identity)
+            }
+            Eval::AcquireAll(first, locks) => acquire_all(eval, first, locks, identity),
+            Eval::Other(_, add) => add(eval),
+        }
+    }
+}
+
+/// Returns the name of the key whose result is the mark.
+pub(super) fn mark_name<'a>(mark: &'a MarkChange, identity: &'a Identity) -> Name<'a> {
+    identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO))
+}
+
+/// Returns this store's name if the caller may be in the lock's queue, or else an empty string.
+pub(super) fn store_name<'a>(lock: &Lock<'_>, identity: &'a Identity) -> &'a str {
+    if lock.waits { &identity.name } else { "" }
 }
 
 /// Adds the keys and arguments of `REPLACE`.
@@ -342,7 +365,7 @@ pub(crate) fn on_result(
 }
 
 /// Adds the keys and arguments of `ACQUIRE_ALL`. The options of `first` apply to all locks.
-pub(crate) fn acquire_all(
+fn acquire_all(
     eval: Command,
     first: &Lock<'_>,
     locks: &[Lock<'_>],
@@ -468,7 +491,7 @@ impl Command {
     }
 
     /// Adds a lock mode in the format that the scripts expect.
-    fn mode(self, mode: LockMode) -> Command {
+    pub(super) fn mode(self, mode: LockMode) -> Command {
         match mode {
             LockMode::Exclusive => self.arg(""),
             LockMode::Read => self.arg("r"),
@@ -479,7 +502,7 @@ impl Command {
 
 /// Returns the caller's backoff before its next attempt, in milliseconds, capped at [`PATIENCE`].
 /// Returns 0 if the caller won't retry, or joins the queue next.
-fn pause(lock: &Lock<'_>) -> u64 {
+pub(super) fn pause(lock: &Lock<'_>) -> u64 {
     lock.next_try
         .filter(|pause| !pause.is_zero())
         .map_or(0, |pause| millis(pause.min(PATIENCE)))

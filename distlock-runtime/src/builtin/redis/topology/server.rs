@@ -31,9 +31,7 @@ use crate::builtin::redis::protocol::outcomes::{Freed, RenewReply};
 use crate::builtin::redis::protocol::scripts::{KEEP, MINT, RAISE, Script, raise, renewal};
 use crate::builtin::redis::protocol::value::has_wait_flag;
 use crate::builtin::redis::transport::client::Setup;
-use crate::builtin::redis::transport::connection::{
-    Connection, since, time_to_connect, timeout_of,
-};
+use crate::builtin::redis::transport::connection::{Connection, left, time_to_connect, timeout_of};
 use crate::builtin::redis::transport::connector::{Connector, Target};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
@@ -104,18 +102,7 @@ impl Servers for Server {
         let begin = Time::now();
         // Hold the lock until enough replicas have confirmed the result.
         if let (Some(_), Some(replicas)) = (&lock.save, &self.replicas) {
-            return match boxed(self.save_confirmed(replicas, lock)).await? {
-                RenewReply::Extended => {
-                    let lock = Lock {
-                        save: None,
-                        ..*lock
-                    };
-                    boxed(self.release_by_script(&lock, Ok(()), begin)).await
-                }
-                RenewReply::Lost => Ok(released(Freed::NotOurs)),
-                // An earlier request already saved the result and released the lock.
-                RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
-            };
+            return boxed(self.release_once_saved(replicas, lock, begin)).await;
         }
 
         // Try a plain compare-and-delete first. If the lock has waiters, they have appended `+` to
@@ -124,7 +111,9 @@ impl Servers for Server {
         let mut fast_path = Ok(());
         if has_wait_flag(lock) && lock.save.is_none() {
             let connection = self.connection(lock.timeout).await?;
-            let answer = connection.free_unwaited(&since(begin, lock)).await;
+            let answer = connection
+                .free_unwaited(lock, left(lock.timeout, begin))
+                .await;
             if let Ok(freed) = answer
                 && (freed == Freed::Released || !connection.link.capabilities.has_scripts)
             {

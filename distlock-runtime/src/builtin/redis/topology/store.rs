@@ -63,38 +63,36 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Acquires locks that are in one slot. Retries once if the connection was closed.
-    async fn acquire_slot(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
-        match self.acquire_once(locks, kind).await {
-            Err(error) if error.is_interrupted() => {
-                let again = if kind == AcquireKind::Wait {
-                    kind
-                } else {
-                    AcquireKind::Retry
-                };
-                // Report any error as unanswered. Even if the retry had no effect, the first
-                // request may have set the lock.
-                boxed(self.acquire_once(locks, again))
-                    .await
-                    .map_err(StoreError::after_unanswered)
+    ///
+    /// Each request is recorded as unanswered if there is no reply or the future is dropped.
+    async fn acquire_slot(
+        &self,
+        locks: &[Lock<'_>],
+        mut kind: AcquireKind,
+    ) -> Result<AcquireReply> {
+        let mut is_retry = false;
+        loop {
+            let mut request = self.unanswered.begin(locks);
+            let reply = self
+                .servers
+                .acquire(locks, kind, &mut request.sent_on)
+                .await;
+            request.finish(&reply);
+
+            if let Ok(AcquireReply::Granted(grant)) = &reply {
+                self.setup.identity.observe(grant.fencing_token);
             }
-            reply => reply,
-        }
-    }
+            match reply {
+                // Even if the retry had no effect, the first request may have set the lock.
+                Err(error) if is_retry => return Err(error.after_unanswered()),
+                Err(error) if error.is_interrupted() => is_retry = true,
+                reply => return reply,
+            }
 
-    /// Sends one acquisition, and records it as unanswered if there is no reply or the future is
-    /// dropped.
-    async fn acquire_once(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
-        let mut request = self.unanswered.begin(locks);
-        let reply = self
-            .servers
-            .acquire(locks, kind, &mut request.sent_on)
-            .await;
-        request.finish(&reply);
-
-        if let Ok(AcquireReply::Granted(grant)) = &reply {
-            self.setup.identity.observe(grant.fencing_token);
+            if kind == AcquireKind::First {
+                kind = AcquireKind::Retry;
+            }
         }
-        reply
     }
 
     /// Acquires several locks in one command if the server allows that, or else slot by slot.

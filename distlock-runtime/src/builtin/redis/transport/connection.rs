@@ -6,9 +6,10 @@
 //! replies.
 
 use std::iter::from_fn;
-use std::slice::from_ref;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use redis::{RedisError, Value};
@@ -17,6 +18,7 @@ use super::ack_batch::AckBatch;
 use super::client::Setup;
 use super::link::Link;
 use super::sentinel::Primary;
+use super::socket::{self, Outgoing, Socket};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::builtin::Result;
@@ -27,7 +29,7 @@ use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{explain_with, is_demoted, spoils_connection};
 use crate::builtin::redis::protocol::identity::Identity;
 use crate::builtin::redis::protocol::scripts::Source;
-use crate::store::{Lock, StoreError, WILL_QUEUE};
+use crate::store::{Boxed, Lock, StoreError, WILL_QUEUE};
 
 /// When a renewal times out, its connection is replaced if no replies have arrived for this long.
 /// The threshold is capped at the renewal's timeout, because a short timeout means a short lease.
@@ -59,6 +61,8 @@ pub(crate) struct Connection {
     /// Whether the server rejected the native compare-and-delete command. If so, releases use a
     /// script instead.
     pub(crate) refuses_native: AtomicBool,
+    /// When the server last rejected a whole batch, in nanoseconds, or 0 if it never has.
+    pub(crate) batch_failed_at: AtomicU64,
     tolerance: Tolerance,
     opened: Time,
     pub(crate) endpoint: Arc<Endpoint>,
@@ -79,6 +83,7 @@ impl Connection {
         Connection {
             link,
             refuses_native: false.into(),
+            batch_failed_at: 0.into(),
             tolerance: Tolerance {
                 command_timeout: endpoint.setup.config.command_timeout(),
                 handshake,
@@ -158,20 +163,32 @@ impl Connection {
             .map_err(|error| self.explain(error))
     }
 
-    /// Sends a command, and returns its reply. An error reply becomes an `Err`.
-    pub(crate) async fn send(
+    /// Sends a command, and returns its reply. The command may be sent before the reply is polled.
+    pub(crate) fn send(&self, command: &Command, timeout: Duration) -> Reply<'_> {
+        self.send_as(Outgoing::Command, command, timeout)
+    }
+
+    /// Like [`send`](Self::send), but `kind` decides how our own socket queues the command.
+    pub(crate) fn send_as<'a>(
         &self,
-        command: &Command,
+        kind: fn(&'a Command) -> Outgoing<'a>,
+        command: &'a Command,
         timeout: Duration,
-    ) -> Result<Value, RedisError> {
-        if self.asking {
-            let mut replies = boxed(self.send_all(from_ref(command), timeout)).await?;
-            return replies.pop().unwrap_or(Ok(Value::Nil));
+    ) -> Reply<'_> {
+        if let Some(socket) = self.socket() {
+            return Reply::Socket(self, socket.send(kind(command), timeout), timeout);
         }
 
-        let reply = self.link.send(command, timeout).await;
-        self.update_health(reply.as_ref().err(), timeout);
-        reply
+        let commands = [command.clone()];
+        Reply::Other(boxed(async move {
+            let mut replies = self.send_all(&commands, timeout).await?;
+            replies.pop().unwrap_or(Ok(Value::Nil))
+        }))
+    }
+
+    /// Returns our own socket, if commands can be sent on it as they are.
+    pub(crate) fn socket(&self) -> Option<&Socket> {
+        self.link.socket().filter(|_| !self.asking)
     }
 
     /// Sends commands as a pipeline. The outer error is a timeout or a broken connection, and the
@@ -213,7 +230,7 @@ impl Connection {
 
     /// Marks the connection as broken if a command's outcome shows that it is no longer usable.
     /// This includes a long silence, because a connection can be dead before the kernel notices.
-    fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
+    pub(crate) fn update_health(&self, error: Option<&RedisError>, timeout: Duration) {
         let broken = match error {
             Some(error) if error.is_timeout() => {
                 let silence = self.link.silence();
@@ -238,6 +255,28 @@ impl Connection {
     pub(crate) fn retire_if_silent_for(&self, time: Duration) {
         if self.link.silence().record_timeout(time) >= MAX_RENEWAL_SILENCE.min(time) {
             self.link.broken.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// The reply to a command. An error reply becomes an `Err`, and updates the connection's health.
+pub(crate) enum Reply<'a> {
+    /// A command on our own socket, with its timeout.
+    Socket(&'a Connection, socket::Reply, Duration),
+    Other(Boxed<'a, Result<Value, RedisError>>),
+}
+
+impl Future for Reply<'_> {
+    type Output = Result<Value, RedisError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        match self.get_mut() {
+            Reply::Socket(connection, reply, timeout) => {
+                let reply = ready!(Pin::new(reply).poll(cx)).and_then(Value::extract_error);
+                connection.update_health(reply.as_ref().err(), *timeout);
+                Poll::Ready(reply)
+            }
+            Reply::Other(reply) => reply.as_mut().poll(cx),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A logged-in connection that uses either our own `Socket` or a connection from the `redis` crate.
 //! It sends commands, and knows nothing about locks.
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use redis::aio::{MultiplexedConnection, SendError};
 use redis::{AsyncConnectionConfig, Client, ConnectionInfo, PushInfo, PushKind, RedisError, Value};
 
 use super::login::log_in;
-use super::socket::Socket;
+use super::socket::{Outgoing, Socket};
 use super::stream::Stream;
 use crate::base::clock::MAX_TIMER;
 use crate::base::erased::boxed;
@@ -110,11 +111,11 @@ impl Link {
         }
     }
 
-    /// Ensures that later commands are written after all commands queued so far, including those
-    /// that are being held back for batching.
-    pub(crate) fn close_batches(&self) {
-        if let Transport::Socket(socket) = &self.transport {
-            socket.close_batches();
+    /// Returns our own socket, if the link uses it. Only this socket supports batches.
+    pub(crate) fn socket(&self) -> Option<&Socket> {
+        match &self.transport {
+            Transport::Socket(socket) => Some(socket),
+            Transport::Tls { .. } => None,
         }
     }
 
@@ -124,15 +125,8 @@ impl Link {
         command: &Command,
         timeout: Duration,
     ) -> Result<Value, RedisError> {
-        let reply = match &self.transport {
-            Transport::Socket(socket) => socket.send(command, timeout).await,
-            Transport::Tls { redis, silence, .. } => {
-                boxed(with_timeout(redis, timeout).send_packed_command(&command.for_redis()))
-                    .await
-                    .inspect(|_| silence.end())
-            }
-        };
-        reply.and_then(Value::extract_error)
+        let mut replies = self.send_all(from_ref(command), timeout).await?;
+        replies.pop().unwrap_or(Value::Nil).extract_error()
     }
 
     /// Sends commands as a pipeline. Returns a reply for each, which may be an error reply.
@@ -142,23 +136,27 @@ impl Link {
         timeout: Duration,
     ) -> Result<Vec<Value>, RedisError> {
         match &self.transport {
-            Transport::Socket(socket) => socket.send_all(commands, timeout).await,
+            Transport::Socket(socket) => {
+                let all: Vec<_> = commands.iter().map(Outgoing::Command).collect();
+                let mut values = Vec::with_capacity(all.len());
+                for reply in socket.send_all(&all, timeout) {
+                    values.push(reply.await?);
+                }
+                Ok(values)
+            }
             Transport::Tls { redis, silence, .. } => {
                 let mut pipeline = redis::pipe();
                 for command in commands {
                     pipeline.add_command(command.for_redis());
                 }
-                with_timeout(redis, timeout)
+
+                let mut redis = redis.clone();
+                redis.set_response_timeout(timeout);
+                redis
                     .send_packed_commands(&pipeline, 0, commands.len())
                     .await
                     .inspect(|_| silence.end())
             }
         }
     }
-}
-
-fn with_timeout(redis: &MultiplexedConnection, timeout: Duration) -> MultiplexedConnection {
-    let mut redis = redis.clone();
-    redis.set_response_timeout(timeout);
-    redis
 }

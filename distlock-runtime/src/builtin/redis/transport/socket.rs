@@ -1,7 +1,7 @@
 //! A pipelined connection shared by many callers.
 //!
-//! The `redis` crate offers this too, but it passes each command to a writer task, and that handoff
-//! dominates the time that a locked call takes. Here, callers write to the socket themselves.
+//! Unlike the `redis` crate's connection, it merges the scripts of concurrent callers into batches,
+//! and lets a lone caller write to the socket without waking another task.
 //!
 //! # Data
 //!
@@ -18,6 +18,8 @@
 //! 4. If a write returns `Pending`, only the reader writes until the socket has accepted
 //!    everything.
 //! 5. The reader passes each reply to the oldest entry in the queue.
+//! 6. A second task fails the callers whose deadline has passed. Both tasks run on the runtime that
+//!    opened the socket, so a caller on another runtime must add its own timeout.
 //!
 //! # Invariants
 //!
@@ -41,23 +43,25 @@ use std::{io, mem};
 
 use redis::{RedisError, Value};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::oneshot::{self, error::RecvError};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
 
-use self::queue::Queue;
+pub(crate) use self::queue::Outgoing;
+use self::queue::{Queue, Sender};
 use super::stream::Stream;
+use crate::base::clock::MAX_TIMER;
 use crate::base::erased::boxed;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::builtin::net::names::NameWatch;
 use crate::builtin::net::silence::Silence;
-use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::replies::{End, parse};
 
 /// The number of unsent bytes, about ten commands' worth, at which a caller writes immediately.
 /// Waiting for more would leave the server idle.
 ///
 /// To measure the effect of a different value, run
-/// `cargo xtask compare --only shared --only apart --only redlock`.
+/// `cargo xtask compare --only shared --only redlock`.
 const FLUSH_BYTES: usize = 1_200;
 
 /// The size of the buffer for one read.
@@ -67,8 +71,8 @@ const READ_BYTES: usize = 8 * 1024;
 #[derive(Clone)]
 pub(crate) struct Socket {
     shared: Arc<Shared>,
-    /// The reader's task, which is aborted when the last clone is dropped.
-    _reader: Arc<JoinSet<()>>,
+    /// The reader and the timer, which are aborted when the last clone is dropped.
+    _tasks: Arc<JoinSet<()>>,
 }
 
 /// The state that the callers and the reader share.
@@ -79,6 +83,10 @@ struct Shared {
     /// Tracks how long the server has been silent. The reader records every reply here, even if the
     /// caller has stopped waiting.
     silence: Silence,
+    /// A copy of [`Queue::is_idle`] that can be read without the mutex.
+    is_idle: AtomicBool,
+    /// Wakes the timer when [`SocketState::alarm`] has moved to an earlier time.
+    alarm_moved: Notify,
 }
 
 /// The write side of the connection.
@@ -94,6 +102,8 @@ struct SocketState {
     reader: Waker,
     /// Whether the reader has been woken to write the unsent commands.
     reader_writes: bool,
+    /// When the timer next looks for expired callers. No waiting caller has an earlier deadline.
+    alarm: Option<Instant>,
     has_ended: bool,
 }
 
@@ -105,8 +115,8 @@ struct Writer {
 }
 
 impl Socket {
-    /// Spawns the reader on the current runtime. When the connection ends, `broken` is set, and
-    /// `peer` is dropped.
+    /// Spawns the reader and the timer on the current runtime. When the connection ends, `broken`
+    /// is set, and `peer` is dropped.
     pub(super) fn new(
         Stream { reader, writer }: Stream,
         broken: Arc<AtomicBool>,
@@ -121,12 +131,15 @@ impl Socket {
             is_full: false,
             reader: Waker::noop().clone(),
             reader_writes: false,
+            alarm: None,
             has_ended: false,
         };
         let shared = Arc::new(Shared {
             state: Mutex::new(state),
             broken,
             silence: Silence::new(),
+            is_idle: true.into(),
+            alarm_moved: Notify::new(),
         });
 
         let reader = Reader {
@@ -134,65 +147,77 @@ impl Socket {
             chunk: Box::new([0; READ_BYTES]),
             received: Vec::new(),
             end: End::NEW,
+            replies: Vec::new(),
+            answered: Vec::new(),
             others_have_run: false,
             shared: shared.clone(),
             _peer: peer,
         };
 
-        let mut task = JoinSet::new();
-        task.spawn(boxed(reader));
+        let mut tasks = JoinSet::new();
+        tasks.spawn(boxed(reader));
+        tasks.spawn(boxed(shared.clone().enforce_deadlines()));
         Socket {
             shared,
-            _reader: Arc::new(task),
+            _tasks: Arc::new(tasks),
         }
     }
 
-    /// Sends a command, and returns its reply. The command may still run after a timeout, or after
-    /// the future is dropped.
-    pub(crate) async fn send(
-        &self,
-        command: &Command,
-        timeout: Duration,
-    ) -> Result<Value, RedisError> {
-        let reply = {
-            let mut state = self.shared.state.lock();
-            let is_alone = state.queue.is_idle();
-            // On an idle connection the command is written immediately, so there is nothing to
-            // batch it with.
-            let reply = state.add(command, !is_alone);
-            self.shared.send(state, is_alone);
-            reply
-        };
-
-        in_time(timeout, reply).await
+    /// Sends a command immediately, and returns a future for its reply. The command may still run
+    /// after a timeout, or after the future is dropped.
+    pub(crate) fn send(&self, outgoing: Outgoing<'_>, timeout: Duration) -> Reply {
+        let (sender, reply) = oneshot::channel();
+        self.submit(timeout, |queue, deadline| {
+            queue.add(outgoing, sender, deadline)
+        });
+        Reply(reply)
     }
 
-    /// Sends commands as a pipeline, and returns a reply for each.
-    pub(crate) async fn send_all(
-        &self,
-        commands: &[Command],
-        timeout: Duration,
-    ) -> Result<Vec<Value>, RedisError> {
-        let replies: Vec<_> = {
-            let mut state = self.shared.state.lock();
-            let is_alone = state.queue.is_idle();
-            let replies = commands
-                .iter()
-                .map(|command| state.add(command, /* may_batch */ true))
-                .collect();
-            self.shared.send(state, is_alone);
-            replies
-        };
-
-        // All commands are queued already, so their replies can be awaited in turn.
-        let all = async {
-            let mut values = Vec::with_capacity(replies.len());
-            for reply in replies {
-                values.push(reply.await?);
+    /// Like [`send`](Self::send), but sends several commands as a pipeline.
+    pub(crate) fn send_all(&self, all: &[Outgoing<'_>], timeout: Duration) -> Vec<Reply> {
+        let (senders, replies): (Vec<_>, Vec<_>) = all.iter().map(|_| oneshot::channel()).unzip();
+        self.submit(timeout, |queue, deadline| {
+            for (outgoing, sender) in all.iter().zip(senders) {
+                queue.add(*outgoing, sender, deadline);
             }
-            Ok(values)
-        };
-        in_time(timeout, all).await
+        });
+        replies.into_iter().map(Reply).collect()
+    }
+
+    /// Queues commands with `add`. Then either writes them or leaves them for the reader to write
+    /// (steps 1 to 3 in the module docs).
+    fn submit(&self, timeout: Duration, add: impl FnOnce(&mut Queue, Instant)) {
+        let shared = &*self.shared;
+        let deadline = Instant::now() + timeout.min(MAX_TIMER);
+        let mut state = shared.state.lock();
+        if state.has_ended {
+            // Returning drops the senders, so the callers fail immediately.
+            return;
+        }
+
+        let was_idle = state.queue.is_idle();
+        add(&mut state.queue, deadline);
+        shared.is_idle.store(false, Ordering::Relaxed);
+
+        // Most requests have the same timeout, so the alarm is usually early enough already.
+        if state.alarm.is_none_or(|alarm| deadline < alarm) {
+            state.alarm = Some(deadline);
+            shared.alarm_moved.notify_one();
+        }
+
+        if !state.is_full && (was_idle || state.queue.encoded_bytes() >= FLUSH_BYTES) {
+            shared.write(state, &mut Context::from_waker(Waker::noop()));
+        } else if !mem::replace(&mut state.reader_writes, true) {
+            let reader = state.reader.clone();
+            drop(state);
+            reader.wake();
+        }
+    }
+
+    /// Returns whether a command would be sent immediately. Other threads may change this at any
+    /// time, so it is only a hint.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.shared.is_idle.load(Ordering::Relaxed)
     }
 
     pub(crate) fn silence(&self) -> &Silence {
@@ -206,47 +231,50 @@ impl Socket {
     }
 }
 
-/// Waits for `reply`. Returns an I/O error after a timeout, or if the connection closes.
-async fn in_time<T>(
-    timeout: Duration,
-    reply: impl Future<Output = Result<T, RecvError>>,
-) -> Result<T, RedisError> {
-    let kind = match tokio::time::timeout(timeout, reply).await {
-        Ok(Ok(reply)) => return Ok(reply),
-        Ok(Err(_)) => io::ErrorKind::BrokenPipe,
-        Err(_) => io::ErrorKind::TimedOut,
-    };
-    Err(io::Error::from(kind).into())
-}
+/// The reply to a command. It fails with an I/O error after a timeout, or if the connection closes.
+pub(crate) struct Reply(oneshot::Receiver<Option<Value>>);
 
-impl SocketState {
-    /// Queues a command, and returns the receiver of its reply.
-    fn add(&mut self, command: &Command, may_batch: bool) -> oneshot::Receiver<Value> {
-        let (caller, reply) = oneshot::channel();
-        if self.has_ended {
-            // Returning drops the sender, so the caller fails immediately.
-            return reply;
-        }
+impl Future for Reply {
+    type Output = Result<Value, RedisError>;
 
-        if may_batch {
-            self.queue.add(command, caller);
-        } else {
-            self.queue.add_unbatched(command, caller);
-        }
-        reply
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let kind = match ready!(Pin::new(&mut self.0).poll(cx)) {
+            Ok(Some(reply)) => return Poll::Ready(Ok(reply)),
+            Ok(None) => io::ErrorKind::TimedOut,
+            Err(_) => io::ErrorKind::BrokenPipe,
+        };
+        Poll::Ready(Err(io::Error::from(kind).into()))
     }
 }
 
 impl Shared {
-    /// Writes the unsent commands now, or leaves them for the reader task to write (steps 2 and 3
-    /// in the module docs). `is_alone` is `true` if the connection was idle.
-    fn send(&self, mut state: MutexGuard<'_, SocketState>, is_alone: bool) {
-        if !state.is_full && (is_alone || state.queue.encoded_bytes() >= FLUSH_BYTES) {
-            self.write(state, &mut Context::from_waker(Waker::noop()));
-        } else if !mem::replace(&mut state.reader_writes, true) {
-            let reader = state.reader.clone();
-            drop(state);
-            reader.wake();
+    /// Fails each caller whose deadline has passed. This is cheaper than a timer for each request,
+    /// because on a healthy connection it wakes up only once per timeout.
+    async fn enforce_deadlines(self: Arc<Self>) {
+        loop {
+            let alarm = self.state.lock().alarm;
+            let Some(alarm) = alarm else {
+                self.alarm_moved.notified().await;
+                continue;
+            };
+            if timeout_at(alarm, self.alarm_moved.notified()).await.is_ok() {
+                continue;
+            }
+
+            // If this process has stalled, let the reader deliver the replies that arrived in time.
+            tokio::task::yield_now().await;
+            self.expire();
+        }
+    }
+
+    fn expire(&self) {
+        let mut state = self.state.lock();
+        let (expired, next) = state.queue.expire(Instant::now());
+        state.alarm = next;
+        drop(state);
+
+        for sender in expired {
+            let _ = sender.send(None);
         }
     }
 
@@ -327,6 +355,9 @@ struct Reader {
     received: Vec<u8>,
     /// Finds where the next reply ends in `received`.
     end: End,
+    /// The replies from one read, before and after they are matched to their callers.
+    replies: Vec<Value>,
+    answered: Vec<(Sender, Value)>,
     /// Whether the reader has already yielded for the pending write.
     others_have_run: bool,
     shared: Arc<Shared>,
@@ -374,9 +405,27 @@ impl Reader {
         }
     }
 
-    /// Passes all complete replies to their callers, and resends any batch member that didn't
-    /// receive its own reply. Fails if a reply is malformed, or if no command is waiting for it.
+    /// Passes all complete replies to their callers. Fails if a reply is malformed, or if no
+    /// command is waiting for it.
     fn dispatch(&mut self) -> Result<(), RedisError> {
+        let parsed = self.parse_replies();
+
+        let mut state = self.shared.state.lock();
+        let answer = |reply| state.queue.answer(reply, &mut self.answered);
+        let matched = self.replies.drain(..).try_for_each(answer);
+        let is_idle = state.queue.is_idle();
+        self.shared.is_idle.store(is_idle, Ordering::Relaxed);
+
+        // Unlock first, because sending a reply runs the caller's waker.
+        drop(state);
+        for (sender, reply) in self.answered.drain(..) {
+            let _ = sender.send(Some(reply));
+        }
+        parsed.and(matched)
+    }
+
+    /// Moves the complete replies from `received` to `replies`.
+    fn parse_replies(&mut self) -> Result<(), RedisError> {
         let mut rest = self.received.as_slice();
         while let Some((reply, next)) = self
             .end
@@ -384,24 +433,10 @@ impl Reader {
             .and_then(|length| rest.split_at_checked(length))
         {
             rest = next;
-            let reply = parse(reply)?;
-
-            // A RESP3 push message isn't a reply to a command.
-            if !matches!(reply, Value::Push { .. }) {
-                let callers = self.shared.state.lock().queue.next_callers();
-                let failed = callers
-                    .ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?
-                    .deliver(reply);
-
-                if !failed.members.is_empty() {
-                    let mut state = self.shared.state.lock();
-                    // A failed write on another thread may have ended the connection since the
-                    // queue was last locked.
-                    if !state.has_ended {
-                        state.queue.resend(failed);
-                        self.shared.send(state, /* is_alone */ false);
-                    }
-                }
+            match parse(reply)? {
+                // A RESP3 push message isn't a reply to a command.
+                Value::Push { .. } => {}
+                reply => self.replies.push(reply),
             }
         }
 

@@ -9,9 +9,10 @@
 use super::Server;
 use crate::base::clock::Time;
 use crate::builtin::Result;
-use crate::builtin::redis::protocol::outcomes::Freed;
+use crate::builtin::redis::operations::replicas::Replicas;
+use crate::builtin::redis::protocol::outcomes::{Freed, RenewReply};
 use crate::builtin::redis::protocol::scripts::{FREE, RELEASE};
-use crate::builtin::redis::transport::connection::since;
+use crate::builtin::redis::transport::connection::{left, since};
 use crate::store::{Answer, Lock, Released, StoreError};
 
 impl Server {
@@ -51,6 +52,27 @@ impl Server {
         }
     }
 
+    /// Saves a result, waits for the replicas to confirm it, and then releases the lock.
+    pub(super) async fn release_once_saved(
+        &self,
+        replicas: &Replicas,
+        lock: &Lock<'_>,
+        begin: Time,
+    ) -> Result<Released> {
+        match self.save_confirmed(replicas, lock).await? {
+            RenewReply::Extended => {
+                let lock = Lock {
+                    save: None,
+                    ..*lock
+                };
+                self.release_by_script(&lock, Ok(()), begin).await
+            }
+            RenewReply::Lost => Ok(released(Freed::NotOurs)),
+            // An earlier request already saved the result and released the lock.
+            RenewReply::OnlySaved | RenewReply::Revoked => Ok(released(Freed::Released)),
+        }
+    }
+
     /// Releases a lock that may have waiters.
     ///
     /// `fast_path` is the outcome of the plain compare-and-delete that is tried first. It is `Ok`
@@ -66,16 +88,16 @@ impl Server {
             Ok(()) => {
                 self.connection(lock.timeout)
                     .await?
-                    .release(&since(begin, lock))
+                    .release(lock, left(lock.timeout, begin))
                     .await
             }
             Err(error) => Err(error),
         };
 
         if answer.as_ref().is_err_and(StoreError::is_interrupted) {
-            let lock = since(begin, lock);
-            if let Ok(connection) = self.connection(lock.timeout).await
-                && let Ok(Freed::Released) = connection.release(&lock).await
+            let timeout = left(lock.timeout, begin);
+            if let Ok(connection) = self.connection(timeout).await
+                && let Ok(Freed::Released) = connection.release(lock, timeout).await
             {
                 answer = Ok(Freed::Released);
             }

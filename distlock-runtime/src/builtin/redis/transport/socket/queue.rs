@@ -3,51 +3,57 @@
 //!
 //! # Data
 //!
-//! [`Queue`] holds the encoded commands that haven't been sent, a FIFO with the [`Callers`] of each
-//! encoded command, and the open batches, which aren't encoded yet. *Deferred* commands wait behind
-//! the open batches.
+//! [`Queue`] holds the encoded commands that haven't been sent, a FIFO of their [`Caller`]s, and
+//! the open batches. *Deferred* commands wait behind the open batches.
 //!
 //! # Steps
 //!
-//! 1. A batchable command joins the open batch that has the same script, number of keys and common
-//!    arguments. If there is none, it opens a new batch.
-//! 2. All open batches close at the next write, when one of them is full, and before any command
-//!    that isn't batchable. This means that no command waits for a batch to fill. A plain `SET`
-//!    doesn't close the batches, but is deferred until they close. Busy callers alternate between
-//!    `SET` and release, so release batches would otherwise have only about two members.
-//! 3. A batch with one member is sent as that member's own command. A larger batch is sent as a
-//!    batch script, which returns an array with a reply for each member.
-//! 4. A member whose reply is nil is resent on its own. If the whole batch fails, all members are
-//!    resent, and batching stops for [`PAUSE`] unless the error is `NOSCRIPT`.
+//! 1. A member is appended to the open batch that has the same script and common arguments. If
+//!    there is none, it opens a new batch.
+//! 2. All open batches close at the next write, when one of them is full, and before any other
+//!    command. This means that no command waits for a batch to fill. A plain `SET` doesn't close
+//!    the batches, but is deferred until they close. Busy callers alternate between `SET` and
+//!    release, so release batches would otherwise have only about two members.
+//! 3. A batch returns an array with a reply for each member. If the whole batch fails, each member
+//!    receives the error. The queue never resends anything (see `operations/eval.rs`).
 //!
 //! # Invariants
 //!
-//! - `callers` has one entry for each encoded command that is awaiting a reply, in wire order.
+//! - `callers` has one entry for each command and each member of a closed batch that is awaiting a
+//!   reply, in wire order. A caller that has timed out keeps its entry.
 //! - When batches close together, the releases go first, and the deferred commands follow all of
 //!   the batches. An acquisition can therefore overtake a release only if the release has to be
 //!   resent.
-//! - A member whose caller has gone is not resent.
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::{io, ptr};
 
-use redis::Value;
-use tokio::sync::oneshot::Sender;
+use redis::{RedisError, Value, parse_redis_value};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use crate::base::clock::Time;
-use crate::builtin::redis::protocol::command::{BatchScript, Command};
-use crate::builtin::redis::protocol::errors::{has_several_slots, is_noscript};
+use crate::builtin::redis::protocol::batches::{BatchScript, Member};
+use crate::builtin::redis::protocol::command::{Command, write_count};
 
 /// The maximum number of members in a batch. Larger batches would leave the server idle while they
 /// fill.
 const MAX_BATCH_LEN: usize = 16;
 
-/// The maximum size of a command in a batch. Larger commands gain nothing from batching.
-const MAX_MEMBER_BYTES: usize = 4 << 10;
+/// The maximum number of closed batches whose buffers are retained.
+const MAX_SPARE_BATCHES: usize = 4;
 
-/// How long batching is turned off after the server rejects a batch. For example, a proxy may
-/// reject a batch whose keys are on several shards.
-const PAUSE: Duration = Duration::from_secs(10);
+/// Something to send, which receives one reply.
+#[derive(Clone, Copy)]
+pub(crate) enum Outgoing<'a> {
+    /// A command that is written after everything that was queued before it.
+    Command(&'a Command),
+    /// An acquisition with a plain `SET`, which later members of the open batches may overtake.
+    Deferred(&'a Command),
+    Member(&'a Member),
+}
+
+/// Sends a caller its reply, or `None` after a timeout. Dropping it reports a closed connection.
+pub(super) type Sender = oneshot::Sender<Option<Value>>;
 
 /// The commands of a socket, from their submission to their reply.
 #[derive(Default)]
@@ -55,55 +61,42 @@ pub(super) struct Queue {
     /// The encoded commands that aren't written yet.
     pub(super) unsent: Vec<u8>,
     /// The recipients of the replies, in the order of the commands.
-    callers: VecDeque<Callers>,
+    callers: VecDeque<Caller>,
     /// The batches that still accept members, releases first.
     open: Vec<Batch>,
-    /// The encoded commands that are held back until the open batches close, and are then written
-    /// after them.
+    spare: Vec<Buffers>,
+    /// The encoded commands that are held back until the open batches close.
     deferred: Vec<u8>,
-    /// The caller of each deferred command.
-    deferred_callers: Vec<Sender<Value>>,
+    deferred_callers: Vec<Caller>,
     /// The batch scripts that were already sent with `EVAL`, and should now work with `EVALSHA`.
     loaded: Vec<&'static BatchScript>,
-    /// When a whole batch last failed with an error other than `NOSCRIPT`.
-    refused_at: Option<Time>,
 }
 
-/// The recipients of one reply. Dropping a sender gives its caller an error.
-pub(super) enum Callers {
-    /// A single caller.
-    ///
-    /// The second field is set if the command is a release that was resent after its batch failed,
-    /// and contains the batch's error. The batch may have released the lock before failing. If the
-    /// resent release finds no lock, the caller therefore receives that error instead of a false
-    /// report that the lock was lost.
-    One(Sender<Value>, Option<Value>),
-    Batch(Batch),
+/// The recipient of one reply.
+struct Caller {
+    /// `None` once the caller has timed out.
+    sender: Option<Sender>,
+    deadline: Instant,
+    /// The number of members, if this caller is the first in a closed batch.
+    batch_len: Option<usize>,
 }
 
-/// Commands that differ only in their keys and their per-member arguments.
-pub(super) struct Batch {
+/// Members that differ only in their keys and their own arguments.
+struct Batch {
     script: &'static BatchScript,
-    /// The number of keys of each member.
-    keys: usize,
-    /// The encoded arguments that all members have in common.
-    common: Vec<u8>,
-    members: Vec<BatchedCommand>,
+    key_count: usize,
+    /// The number of keys and arguments together.
+    count: usize,
+    buffers: Buffers,
 }
 
-/// One member of a batch: the original command, and its caller.
-pub(super) struct BatchedCommand {
-    command: Command,
-    caller: Sender<Value>,
-}
-
-/// The members of a batch that must be resent individually.
+/// The encoded parts of a batch, and its callers.
 #[derive(Default)]
-pub(super) struct Retries {
-    pub(super) members: Vec<BatchedCommand>,
-    /// The server's reply to the batch. Set only if the whole batch failed.
-    refusal: Option<Value>,
-    are_releases: bool,
+struct Buffers {
+    keys: Vec<u8>,
+    common: Vec<u8>,
+    own: Vec<u8>,
+    callers: Vec<Caller>,
 }
 
 impl Queue {
@@ -121,228 +114,161 @@ impl Queue {
         self.unsent.len() + self.deferred.len()
     }
 
-    /// Queues a command, or adds it to a batch. `caller` gets the reply.
-    pub(super) fn add(&mut self, command: &Command, caller: Sender<Value>) {
-        if command.is_deferrable {
-            command.write_to(&mut self.deferred);
-            return self.deferred_callers.push(caller);
+    pub(super) fn add(&mut self, outgoing: Outgoing<'_>, sender: Sender, deadline: Instant) {
+        let caller = Caller {
+            sender: Some(sender),
+            deadline,
+            batch_len: None,
+        };
+
+        match outgoing {
+            Outgoing::Command(command) => {
+                self.close_batches();
+                command.write_to(&mut self.unsent);
+                self.callers.push_back(caller);
+            }
+            Outgoing::Deferred(command) => {
+                command.write_to(&mut self.deferred);
+                self.deferred_callers.push(caller);
+            }
+            Outgoing::Member(member) => self.add_member(member, caller),
         }
+    }
 
-        let Some(script) = command.batch else {
-            return self.add_unbatched(command, caller);
-        };
-        if command.bytes() > MAX_MEMBER_BYTES || self.is_paused() {
-            return self.add_unbatched(command, caller);
-        }
-
-        let (keys, mut arguments) = command.of_script();
-        // Skip the keys once here, instead of once for each open batch below.
-        arguments.by_ref().take(keys).for_each(drop);
-        let common = arguments
-            .enumerate()
-            .filter(|(index, _)| !(script.is_own)(*index))
-            .map(|(_, argument)| argument);
-
-        // Compare the common arguments piece by piece, which needs no allocation.
-        let fits = |batch: &&mut Batch| {
-            std::ptr::eq(batch.script, script)
-                && batch.keys == keys
-                && common
-                    .clone()
-                    .try_fold(&*batch.common, <[u8]>::strip_prefix)
-                    .is_some_and(<[u8]>::is_empty)
-        };
-
-        let member = BatchedCommand {
-            command: command.clone(),
-            caller,
-        };
+    fn add_member(&mut self, member: &Member, caller: Caller) {
+        let script = member.script;
+        let [_, common, _] = member.parts();
+        let fits =
+            |batch: &&mut Batch| ptr::eq(batch.script, script) && batch.buffers.common == common;
         if let Some(batch) = self.open.iter_mut().find(fits) {
-            batch.members.push(member);
-            if batch.members.len() == MAX_BATCH_LEN {
+            batch.push(member, caller);
+            if batch.buffers.callers.len() == MAX_BATCH_LEN {
                 self.close_batches();
             }
+            return;
+        }
+
+        let mut batch = Batch {
+            script,
+            key_count: 0,
+            count: member.common_count,
+            buffers: self.spare.pop().unwrap_or_default(),
+        };
+        batch.buffers.common.extend_from_slice(common);
+        batch.push(member, caller);
+
+        let index = if script.is_release {
+            0
         } else {
-            let index = if script.is_release {
-                0
-            } else {
-                self.open.len()
-            };
-            let batch = Batch {
-                script,
-                keys,
-                common: common.collect::<Vec<_>>().concat(),
-                members: vec![member],
-            };
-            self.open.insert(index, batch);
-        }
+            self.open.len()
+        };
+        self.open.insert(index, batch);
     }
 
-    /// Queues a command behind all open batches. `caller` gets the reply.
-    pub(super) fn add_unbatched(&mut self, command: &Command, caller: Sender<Value>) {
-        self.close_batches();
-        self.add_alone(command, caller, None);
-    }
-
-    /// Encodes a command without batching it. For `batch_error`, see [`Callers::One`].
-    fn add_alone(&mut self, command: &Command, caller: Sender<Value>, batch_error: Option<Value>) {
-        command.write_to(&mut self.unsent);
-        self.callers.push_back(Callers::One(caller, batch_error));
-    }
-
-    fn is_paused(&self) -> bool {
-        self.refused_at.is_some_and(|time| time.age() < PAUSE)
-    }
-
-    /// Encodes all open batches into `unsent`, followed by the deferred commands.
+    /// Moves all open batches to `unsent`, followed by the deferred commands.
     pub(super) fn close_batches(&mut self) {
-        for mut batch in std::mem::take(&mut self.open) {
-            if batch.members.len() > 1 {
-                let is_loaded = self
-                    .loaded
-                    .iter()
-                    .any(|known| std::ptr::eq(*known, batch.script));
-                if !is_loaded {
-                    self.loaded.push(batch.script);
-                }
+        for mut batch in self.open.drain(..) {
+            let script = batch.script;
+            let eval = if self.loaded.iter().any(|known| ptr::eq(*known, script)) {
+                Command::new("EVALSHA").arg(&script.hash)
+            } else {
+                self.loaded.push(script);
+                Command::new("EVAL").arg(&script.text)
+            };
+            let head = eval.number(batch.key_count as u64);
 
-                batch.command(is_loaded).write_to(&mut self.unsent);
-                self.callers.push_back(Callers::Batch(batch));
-            } else if let Some(BatchedCommand { command, caller }) = batch.members.pop() {
-                self.add_alone(&command, caller, None);
+            let Buffers {
+                keys,
+                common,
+                own,
+                callers,
+            } = &mut batch.buffers;
+            write_count(b'*', head.count() + batch.count, &mut self.unsent);
+            self.unsent.extend_from_slice(head.encoded());
+            for part in [keys, common, own] {
+                self.unsent.append(part);
+            }
+
+            if let [first, rest @ ..] = callers.as_mut_slice() {
+                first.batch_len = Some(1 + rest.len());
+            }
+            self.callers.extend(callers.drain(..));
+
+            if self.spare.len() < MAX_SPARE_BATCHES {
+                self.spare.push(batch.buffers);
             }
         }
 
-        self.unsent.append(&mut self.deferred);
-        let callers = self.deferred_callers.drain(..);
-        self.callers
-            .extend(callers.map(|caller| Callers::One(caller, None)));
+        if !self.deferred.is_empty() {
+            self.unsent.append(&mut self.deferred);
+            self.callers.extend(self.deferred_callers.drain(..));
+        }
     }
 
-    /// Removes and returns the recipients of the next reply.
-    pub(super) fn next_callers(&mut self) -> Option<Callers> {
-        self.callers.pop_front()
+    /// Removes the callers of the oldest command, and adds those that are still waiting to
+    /// `answered`, each with its part of `reply`. Fails if no command is awaiting a reply.
+    pub(super) fn answer(
+        &mut self,
+        reply: Value,
+        answered: &mut Vec<(Sender, Value)>,
+    ) -> Result<(), RedisError> {
+        let Some(&Caller { batch_len, .. }) = self.callers.front() else {
+            return Err(io::Error::from(io::ErrorKind::InvalidData).into());
+        };
+        let mut answer_next = |reply| {
+            if let Some(sender) = self.callers.pop_front().and_then(|caller| caller.sender) {
+                answered.push((sender, reply));
+            }
+        };
+
+        match (batch_len, reply) {
+            (None, reply) => answer_next(reply),
+            (Some(len), Value::Array(replies)) if replies.len() == len => {
+                replies.into_iter().for_each(answer_next);
+            }
+            (Some(len), failure) => {
+                // The server may have lost its scripts, so send the next batches with `EVAL`.
+                self.loaded.clear();
+
+                let error = match failure {
+                    Value::ServerError(_) => failure,
+                    _ => parse_redis_value(b"-ERR unexpected reply to a batch\r\n")?,
+                };
+                std::iter::repeat_n(error, len).for_each(answer_next);
+            }
+        }
+        Ok(())
     }
 
-    /// Queues each member of a failed batch again as an individual command.
-    pub(super) fn resend(&mut self, failed: Retries) {
-        let mut batch_error = None;
-        match failed.refusal.clone().map(Value::extract_error) {
-            // The server lost its script cache, so the batch didn't run. Send the next batch with
-            // `EVAL`.
-            Some(Err(error)) if is_noscript(&error) => self.loaded.clear(),
-            Some(refusal) => {
-                self.refused_at = Some(Time::now());
-                // The server checks slots before it runs a script, so a batch that failed with
-                // `CROSSSLOT` can't have released anything.
-                let may_have_run = !refusal.is_err_and(|error| has_several_slots(&error));
-                if failed.are_releases && may_have_run {
-                    batch_error = failed.refusal;
-                }
-            }
-            None => {}
-        }
+    /// Returns the callers whose deadline has passed, and the earliest deadline of the others.
+    pub(super) fn expire(&mut self, now: Instant) -> (Vec<Sender>, Option<Instant>) {
+        let members = self.open.iter_mut().flat_map(|it| &mut it.buffers.callers);
+        let all = members
+            .chain(&mut self.callers)
+            .chain(&mut self.deferred_callers);
 
-        // Skip callers that were cancelled or timed out. Such a caller may have sent a release
-        // already, and resending its acquisition would set the lock again.
-        for BatchedCommand { command, caller } in failed.members {
-            if !caller.is_closed() {
-                self.add_alone(&command, caller, batch_error.clone());
+        let mut expired = Vec::new();
+        let mut earliest = None;
+        for caller in all {
+            if caller.deadline <= now {
+                expired.extend(caller.sender.take());
+            } else if earliest.is_none_or(|earliest| caller.deadline < earliest) {
+                earliest = Some(caller.deadline);
             }
         }
+        (expired, earliest)
     }
 }
 
 impl Batch {
-    /// Builds the batch's command: the keys of all members, the number of keys per member, the
-    /// common arguments, and each member's own arguments.
-    fn command(&self, is_loaded: bool) -> Command {
-        let BatchScript {
-            text,
-            hash,
-            has_key,
-            is_own,
-            ..
-        } = self.script;
-        let (name, script) = if is_loaded {
-            ("EVALSHA", hash)
-        } else {
-            ("EVAL", text)
-        };
+    fn push(&mut self, member: &Member, caller: Caller) {
+        let [keys, _, own] = member.parts();
+        self.buffers.keys.extend_from_slice(keys);
+        self.buffers.own.extend_from_slice(own);
+        self.buffers.callers.push(caller);
 
-        let bytes = self
-            .members
-            .iter()
-            .map(|member| member.command.bytes())
-            .sum();
-        let count = (0..self.keys).filter(|index| has_key(*index)).count();
-        let mut command = Command::with_capacity(name, bytes)
-            .arg(script)
-            .number((count * self.members.len()) as u64);
-
-        let mut others = Vec::with_capacity(self.members.len());
-        for member in &self.members {
-            let mut arguments = member.command.of_script().1;
-            pick(&mut command, arguments.by_ref().take(self.keys), has_key);
-            others.push(arguments);
-        }
-
-        command = command.number(count as u64);
-        if let Some(first) = others.first() {
-            pick(&mut command, first.clone(), |index| !is_own(index));
-        }
-        for arguments in others {
-            pick(&mut command, arguments, is_own);
-        }
-
-        command
-    }
-}
-
-/// Appends to `command` each argument whose index satisfies `is_wanted`.
-fn pick<'a>(
-    command: &mut Command,
-    arguments: impl Iterator<Item = &'a [u8]>,
-    is_wanted: impl Fn(usize) -> bool,
-) {
-    for (index, argument) in arguments.enumerate() {
-        if is_wanted(index) {
-            command.push(argument);
-        }
-    }
-}
-
-impl Callers {
-    /// Passes a reply to the callers that are still waiting for it. Returns the members to resend.
-    pub(super) fn deliver(self, reply: Value) -> Retries {
-        let mut failed = Retries::default();
-        match (self, reply) {
-            (Callers::One(caller, Some(error)), Value::Int(0)) => {
-                let _ = caller.send(error);
-            }
-            (Callers::One(caller, _), reply) => {
-                let _ = caller.send(reply);
-            }
-            (Callers::Batch(batch), Value::Array(replies))
-                if replies.len() == batch.members.len() =>
-            {
-                for (member, reply) in batch.members.into_iter().zip(replies) {
-                    if let Value::Nil = reply {
-                        failed.members.push(member);
-                    } else {
-                        let _ = member.caller.send(reply);
-                    }
-                }
-            }
-            (Callers::Batch(batch), refusal) => {
-                failed = Retries {
-                    members: batch.members,
-                    refusal: Some(refusal),
-                    are_releases: batch.script.is_release,
-                }
-            }
-        }
-        failed
+        self.key_count += member.key_count;
+        self.count += member.all.count() - member.common_count;
     }
 }
 
@@ -357,26 +283,35 @@ mod tests {
             text: "text".to_owned(),
             hash: "hash".to_owned(),
             is_release,
-            has_key: |_| true,
-            is_own: |index| index == 0,
         }))
     }
 
-    fn add(queue: &mut Queue, script: Option<&'static BatchScript>, key: &str) -> Receiver<Value> {
-        let (mut command, (caller, answer)) = (
-            Command::new("EVALSHA")
-                .arg("one")
-                .number(1)
-                .arg(key)
-                .arg("v"),
-            channel(),
-        );
-        command.batch = script;
-        queue.add(&command, caller);
-        answer
+    fn add(queue: &mut Queue, outgoing: Outgoing<'_>) -> Receiver<Option<Value>> {
+        let (sender, reply) = channel();
+        queue.add(outgoing, sender, Instant::now());
+        reply
     }
 
-    /// The arguments that are written next.
+    fn join(
+        queue: &mut Queue,
+        script: &'static BatchScript,
+        key: &str,
+        common: &[&str],
+    ) -> Receiver<Option<Value>> {
+        let common = |keys| common.iter().copied().fold(keys, Command::arg);
+        let member = Member::new(script, Command::new(key), common, |own| own.arg("v"));
+        add(queue, Outgoing::Member(&member))
+    }
+
+    fn answer(queue: &mut Queue, reply: Value) {
+        let mut answered = Vec::new();
+        queue.answer(reply, &mut answered).unwrap();
+        for (sender, reply) in answered {
+            sender.send(Some(reply)).unwrap();
+        }
+    }
+
+    /// Returns the arguments that are written next.
     fn written(queue: &mut Queue) -> String {
         queue.close_batches();
         let text = String::from_utf8(std::mem::take(&mut queue.unsent)).unwrap();
@@ -388,42 +323,34 @@ mod tests {
 
     #[test]
     fn only_a_release_overtakes_and_only_a_batch() {
-        let (mut queue, acquire, release) =
-            (Queue::default(), Some(script(false)), Some(script(true)));
-        for (script, key) in [
-            (acquire, "a"),
-            (release, "b"),
-            (acquire, "c"),
-            (None, "d"),
-            (release, "e"),
-        ] {
-            add(&mut queue, script, key);
-        }
+        let (mut queue, acquire, release) = (Queue::default(), script(false), script(true));
+        join(&mut queue, acquire, "a", &[]);
+        join(&mut queue, release, "b", &[]);
+        join(&mut queue, acquire, "c", &[]);
+        add(&mut queue, Outgoing::Command(&Command::new("PING")));
+        join(&mut queue, release, "e", &[]);
+
         assert_eq!(
             written(&mut queue),
-            "EVALSHA one 1 b v EVAL text 2 a c 1 v v EVALSHA one 1 d v EVALSHA one 1 e v"
+            "EVAL text 1 b v EVAL text 2 a c v v PING EVALSHA hash 1 e v"
         );
     }
 
     #[test]
     fn releases_share_a_batch_across_a_plain_acquisition() {
-        let (mut queue, release) = (Queue::default(), Some(script(true)));
-        let mut set = Command::new("SET").arg("b");
-        set.is_deferrable = true;
-        let (caller, acquired) = channel();
-        let first = add(&mut queue, release, "a");
-        queue.add(&set, caller);
-        let [second, other] = [(release, "c"), (None, "d")].map(|(s, key)| add(&mut queue, s, key));
-        assert_eq!(
-            written(&mut queue),
-            "EVAL text 2 a c 1 v v SET b EVALSHA one 1 d v"
-        );
+        let (mut queue, release) = (Queue::default(), script(true));
+        let first = join(&mut queue, release, "a", &[]);
+        let acquired = add(&mut queue, Outgoing::Deferred(&Command::new("SET")));
+        let second = join(&mut queue, release, "c", &[]);
+        let other = add(&mut queue, Outgoing::Command(&Command::new("PING")));
+        assert_eq!(written(&mut queue), "EVAL text 2 a c v v SET PING");
+
         let released = Value::Array(vec![Value::Int(1), Value::Int(2)]);
         for reply in [released, Value::Int(3), Value::Int(4)] {
-            queue.next_callers().unwrap().deliver(reply);
+            answer(&mut queue, reply);
         }
         assert_eq!(
-            [first, second, acquired, other].map(|mut reply| reply.try_recv().unwrap()),
+            [first, second, acquired, other].map(|mut reply| reply.try_recv().unwrap().unwrap()),
             [1, 2, 3, 4].map(Value::Int)
         );
     }
@@ -431,64 +358,47 @@ mod tests {
     /// Otherwise a member would get another's ttl.
     #[test]
     fn members_share_a_batch_only_if_their_common_arguments_are_equal() {
-        let (mut queue, script) = (Queue::default(), Some(script(false)));
-        for (key, common) in [
-            ("a", &["30"][..]),
-            ("b", &["300"]),
-            ("c", &[]),
-            ("d", &["30", "1"]),
-            ("e", &["30"]),
-        ] {
-            let command = Command::new("EVALSHA")
-                .arg("one")
-                .number(1)
-                .arg(key)
-                .arg("v");
-            let mut command = common
-                .iter()
-                .fold(command, |command, argument| command.arg(argument));
-            command.batch = script;
-            queue.add(&command, channel().0);
-        }
-        let alone = "EVALSHA one 1 b v 300 EVALSHA one 1 c v EVALSHA one 1 d v 30 1";
+        let (mut queue, script) = (Queue::default(), script(false));
+        join(&mut queue, script, "a", &["30"]);
+        join(&mut queue, script, "b", &["300"]);
+        join(&mut queue, script, "c", &[]);
+        join(&mut queue, script, "d", &["30", "1"]);
+        join(&mut queue, script, "e", &["30"]);
+
+        let alone = "EVALSHA hash 1 b 300 v EVALSHA hash 1 c v EVALSHA hash 1 d 30 1 v";
         assert_eq!(
             written(&mut queue),
-            format!("EVAL text 2 a e 1 30 v v {alone}")
+            format!("EVAL text 2 a e 30 v v {alone}")
         );
     }
 
     #[test]
-    fn a_failed_member_is_repeated_unless_its_caller_has_gone() {
-        let (mut queue, script) = (Queue::default(), Some(script(false)));
-        let [mut answered, _failed, gone] = ["a", "b", "c"].map(|key| add(&mut queue, script, key));
-        written(&mut queue);
-        drop(gone);
-        let failed = queue.next_callers().unwrap().deliver(Value::Array(vec![
-            Value::Int(1),
-            Value::Nil,
-            Value::Nil,
-        ]));
-        queue.resend(failed);
-        assert_eq!(
-            (answered.try_recv(), written(&mut queue).as_str()),
-            (Ok(Value::Int(1)), "EVALSHA one 1 b v")
-        );
-    }
+    fn a_failed_batch_fails_each_member_and_resends_nothing() {
+        for failure in ["-ERR upstream\r\n", ":1\r\n", "*1\r\n:1\r\n"] {
+            let (mut queue, script) = (Queue::default(), script(true));
+            let replies = ["a", "b"].map(|key| join(&mut queue, script, key, &[]));
+            written(&mut queue);
 
-    #[test]
-    fn a_release_that_may_have_run_is_not_reported_as_lost() {
-        let (mut queue, script) = (Queue::default(), Some(script(true)));
-        let answers = ["a", "b"].map(|key| add(&mut queue, script, key));
-        written(&mut queue);
-        let error = redis::parse_redis_value(b"-ERR upstream\r\n").unwrap();
-        let failed = queue.next_callers().unwrap().deliver(error.clone());
-        queue.resend(failed);
-        for freed in [0, 1] {
-            queue.next_callers().unwrap().deliver(Value::Int(freed));
+            answer(&mut queue, parse_redis_value(failure.as_bytes()).unwrap());
+            for mut reply in replies {
+                assert!(matches!(reply.try_recv(), Ok(Some(Value::ServerError(_)))));
+            }
+            assert!(queue.is_idle());
         }
-        assert_eq!(
-            answers.map(|mut answer| answer.try_recv().unwrap()),
-            [error, Value::Int(1)]
-        );
+    }
+
+    #[test]
+    fn callers_expire_wherever_they_wait_and_keep_their_place() {
+        let (mut queue, script) = (Queue::default(), script(true));
+        add(&mut queue, Outgoing::Command(&Command::new("PING")));
+        add(&mut queue, Outgoing::Deferred(&Command::new("SET")));
+        join(&mut queue, script, "a", &[]);
+        assert_eq!(queue.expire(Instant::now()).0.len(), 3);
+
+        let mut later = join(&mut queue, script, "b", &[]);
+        written(&mut queue);
+        answer(&mut queue, Value::Okay);
+        answer(&mut queue, Value::Array(vec![Value::Int(1), Value::Int(2)]));
+        assert_eq!(later.try_recv(), Ok(Some(Value::Int(2))));
     }
 }

@@ -1,10 +1,11 @@
 //! Over streams in memory, which are full, slow or broken at will.
 
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 
 use super::*;
+use crate::builtin::redis::protocol::command::Command;
 
 const PATIENT: Duration = Duration::from_secs(60);
 
@@ -53,7 +54,10 @@ async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full(
         let calls = (0..200).map(|number| {
             let socket = socket.clone();
             tokio::spawn(async move {
-                let answer = socket.send(&ask(number), PATIENT).await.unwrap();
+                let answer = socket
+                    .send(Outgoing::Command(&ask(number)), PATIENT)
+                    .await
+                    .unwrap();
                 assert_eq!(
                     answer,
                     Value::Int(i64::try_from(number).unwrap()),
@@ -71,12 +75,28 @@ async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full(
 async fn several_commands_have_their_answers_in_order() {
     let (socket, _, server) = share(64);
     tokio::spawn(echo(server));
-    let answers = socket
-        .send_all(&[0, 1, 2, 3, 4, 5, 6, 7, 8].map(ask), PATIENT)
-        .await
-        .unwrap();
+    let commands = [0, 1, 2, 3, 4, 5, 6, 7, 8].map(ask);
+    let replies = socket.send_all(&commands.each_ref().map(Outgoing::Command), PATIENT);
+    let answers = try_join_all(replies).await.unwrap();
     assert_eq!(answers, (0..9).map(Value::Int).collect::<Vec<_>>());
-    assert_eq!(socket.send_all(&[], PATIENT).await.unwrap(), []);
+    assert!(socket.send_all(&[], PATIENT).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_caller_times_out_at_its_own_deadline() {
+    let (socket, _, _server) = share(1);
+
+    // In the second round, the timer has gone to sleep without an alarm.
+    for _ in 0..2 {
+        let begin = Instant::now();
+        let calls = [(0, 60), (1, 2), (2, 30), (10, 1)].map(async |(start, timeout)| {
+            tokio::time::sleep(Duration::from_secs(start)).await;
+            let reply = socket.send(Outgoing::Command(&ask(1)), Duration::from_secs(timeout));
+            assert!(reply.await.unwrap_err().is_timeout());
+            begin.elapsed().as_secs()
+        });
+        assert_eq!(join_all(calls).await, [60, 3, 32, 11]);
+    }
 }
 
 #[tokio::test]
@@ -84,14 +104,14 @@ async fn a_late_answer_goes_to_nobody_else() {
     let (socket, _, mut server) = share(1_000);
     assert!(
         socket
-            .send(&ask(1), Duration::from_millis(1))
+            .send(Outgoing::Command(&ask(1)), Duration::from_millis(1))
             .await
             .unwrap_err()
             .is_timeout()
     );
     let next = tokio::spawn({
         let socket = socket.clone();
-        async move { socket.send(&ask(2), PATIENT).await }
+        async move { socket.send(Outgoing::Command(&ask(2)), PATIENT).await }
     });
     server.write_all(b":1\r\n:2\r\n").await.unwrap();
     assert_eq!(next.await.unwrap().unwrap(), Value::Int(2));
@@ -100,7 +120,9 @@ async fn a_late_answer_goes_to_nobody_else() {
 #[tokio::test]
 async fn when_the_connection_ends_all_callers_get_an_error_and_later_ones_too() {
     let (socket, broken, mut server) = share(1_000);
-    let calls = join_all((0..9).map(async |number| socket.send(&ask(number), PATIENT).await));
+    let calls = join_all(
+        (0..9).map(async |number| socket.send(Outgoing::Command(&ask(number)), PATIENT).await),
+    );
     let end = async {
         server.write_all(b":0\r\n$9\r\nhalf").await.unwrap();
         drop(server);
@@ -114,7 +136,7 @@ async fn when_the_connection_ends_all_callers_get_an_error_and_later_ones_too() 
     assert!(broken.load(Ordering::Acquire));
     assert!(
         socket
-            .send(&ask(9), PATIENT)
+            .send(Outgoing::Command(&ask(9)), PATIENT)
             .await
             .unwrap_err()
             .is_connection_dropped()
@@ -128,7 +150,10 @@ async fn a_lone_command_gets_through_a_socket_that_is_full() {
     // When the first one is sent, the reader hasn't run yet.
     for number in [1, 2] {
         assert_eq!(
-            socket.send(&ask(number), PATIENT).await.unwrap(),
+            socket
+                .send(Outgoing::Command(&ask(number)), PATIENT)
+                .await
+                .unwrap(),
             Value::Int(i64::try_from(number).unwrap())
         );
     }
@@ -149,7 +174,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Busy<S> {
         let other = self.other.lock().take();
         if let Some((socket, command)) = other {
             // This sends the command, and doesn't wait.
-            assert!(socket.send(&command, PATIENT).now_or_never().is_none());
+            assert!(
+                socket
+                    .send(Outgoing::Command(&command), PATIENT)
+                    .now_or_never()
+                    .is_none()
+            );
         }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
@@ -185,7 +215,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     ask(1).write_to(&mut commands);
     large.write_to(&mut commands);
     *other.lock() = Some((socket.clone(), large));
-    let first = tokio::spawn(async move { socket.send(&ask(1), PATIENT).await });
+    let first = tokio::spawn(async move { socket.send(Outgoing::Command(&ask(1)), PATIENT).await });
     let received = tokio::time::timeout(PATIENT, server.read_exact(&mut commands)).await;
     received
         .expect("the second command was left behind")
@@ -234,7 +264,7 @@ async fn a_command_that_can_not_be_written_ends_the_connection() {
     for number in 0..3 {
         assert!(
             socket
-                .send(&ask(number), PATIENT)
+                .send(Outgoing::Command(&ask(number)), PATIENT)
                 .await
                 .unwrap_err()
                 .is_connection_dropped()

@@ -1,24 +1,46 @@
--- `acquire.lua` for idempotent calls that find a result or a free lock.
+-- `acquire.lua` for idempotent calls that find a result, a free lock or an exclusive holder.
 --
--- KEYS     for each member: its lock and its saved result
--- ARGV[2]  the ttl in milliseconds
--- ARGV[6]  the first member's value, and so on
+-- KEYS     for each member: its lock and its saved result. In a batch with marks, also the lock of
+--          the mark's key, and the mark
+-- ARGV[1]  the ttl in milliseconds
+-- ARGV[2]  in a batch without marks: the first member's value, and so on
+-- ARGV[2]  in a batch with marks: their ttl in milliseconds, followed by each member's value and
+--          mark
 --
 -- Returns one reply for each member. Nil means that the member must be resent on its own.
 
-local call, keys, arguments, answers, results = redis.pcall, KEYS, ARGV, {}, {}
--- Usually no member has a result, which a single `EXISTS` can confirm.
-for i = 1, #keys / 2 do
-  results[i] = keys[2 * i]
+local call, keys, arguments, answers = redis.pcall, KEYS, ARGV, {}
+local has_marks = #arguments == 2 + #keys / 2
+local step = has_marks and 4 or 2
+
+-- Usually no member has a result and no mark's key is locked, which a single `EXISTS` can confirm.
+local obstacles, count = {}, #keys / step
+for member = 1, count do
+  obstacles[member] = keys[2 + (member - 1) * step]
 end
-local are_new = call('EXISTS', unpack(results)) == 0
-for i = 1, #results do
-  local result = not are_new and call('GET', results[i])
+for member = 1, has_marks and count or 0 do
+  obstacles[count + member] = keys[4 * member - 1]
+end
+local are_new = call('EXISTS', unpack(obstacles)) == 0
+
+for member = 1, count do
+  local i, own = 1 + (member - 1) * step, 1 + member * step / 2
+  local result = not are_new and call('GET', keys[i + 1])
+  local set = not result and call('SET', keys[i], arguments[own], 'NX', 'PX', arguments[1])
   if result then
-    answers[i] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
+    answers[member] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
+  elseif not set then
+    -- Leave shared locks, and values that may be our own, to the full script.
+    local holder, remaining = call('GET', keys[i]), call('PTTL', keys[i])
+    answers[member] = type(holder) == 'string' and type(remaining) == 'number'
+      and string.sub(holder, 1, 8) ~= string.sub(arguments[own], 1, 8)
+      and {0, string.sub(holder, 1, 400), remaining, 0, 0}
+  elseif set.ok then
+    local marked = has_marks and (are_new or call('PTTL', keys[i + 2]) == -2)
+      and call('SET', keys[i + 3], arguments[own + 1], 'NX', 'PX', arguments[2])
+    answers[member] = marked and marked.ok and 3 or 1
   else
-    local set = call('SET', keys[2 * i - 1], arguments[5 + i], 'NX', 'PX', arguments[2])
-    answers[i] = set and set.ok and 1 or false
+    answers[member] = false
   end
 end
 return answers

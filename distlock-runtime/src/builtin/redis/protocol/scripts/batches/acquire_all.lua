@@ -3,7 +3,7 @@
 -- KEYS     the locks of all members
 -- ARGV[1]  how many locks a member has
 -- ARGV[2]  the ttl in milliseconds
--- ARGV[8]  the value of the first lock, and so on
+-- ARGV[3]  the value of the first lock, and so on
 --
 -- Returns one reply for each member. Nil means that the member must be resent on its own.
 
@@ -11,7 +11,7 @@ local call, keys, arguments, count, answers = redis.call, KEYS, ARGV, tonumber(A
 for first = 1, #keys, count do
   local is_free = call('EXISTS', unpack(keys, first, first + count - 1)) == 0
   for i = first, is_free and first + count - 1 or 0 do
-    call('SET', keys[i], arguments[7 + i], 'PX', arguments[2])
+    call('SET', keys[i], arguments[2 + i], 'PX', arguments[2])
   end
   answers[#answers + 1] = is_free and 1
 end
