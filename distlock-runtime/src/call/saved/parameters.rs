@@ -98,9 +98,7 @@ impl Argument {
 
     pub(crate) fn with_value<T: Serialize>(self, value: &T) -> Argument {
         let encoded = encode(value, Form::Fingerprint).and_then(|canonical| {
-            // The `Parameter` and `Fingerprint` forms only differ for decimal fractions, so only
-            // encode the value again if it contains a dot.
-            let digest = if canonical.contains(&b'.') {
+            let digest = if forms_may_differ(&canonical) {
                 Sha256::digest(encode(value, Form::Parameter)?)
             } else {
                 Sha256::digest(&canonical)
@@ -176,13 +174,19 @@ impl Encoded {
     }
 }
 
+/// Returns whether a value's `Parameter` form may differ from its `Fingerprint` form. They only
+/// differ for decimal fractions.
+fn forms_may_differ(canonical: &[u8]) -> bool {
+    canonical.contains(&b'.')
+}
+
 /// Returns the fingerprint that an explicit `fingerprint = (..)` would produce for these values.
 fn fingerprint(values: &[Encoded], is_tuple: bool) -> Option<Fingerprint> {
     match values {
         [] if is_tuple => Some(Fingerprint::new(b"null", Some("null".to_owned()))),
         [] => None,
-        // Without a dot, both forms are equal, so the value has been hashed already.
-        [only] if !is_tuple && !only.canonical.contains(&b'.') => {
+        // If both forms are equal, the value has been hashed already.
+        [only] if !is_tuple && !forms_may_differ(&only.canonical) => {
             Some(Fingerprint::of_digest(only.digest, only.json.clone()))
         }
         [only] if !is_tuple => Some(Fingerprint::new(&only.canonical, only.json.clone())),

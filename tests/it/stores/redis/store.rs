@@ -279,6 +279,32 @@ async fn a_cancelled_member_is_not_resent() {
     assert_eq!(commands_for(&monitor, "cancelled").await.len(), 1);
 }
 
+#[tokio::test]
+async fn a_member_that_is_polled_late_still_gets_its_answer() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = connect(&link.url()).await;
+    warm_up(&manager).await;
+    let _reader = hold(Read.lock(&manager, "k").ttl(FOREVER)).await;
+    let mut locks = [hasty()];
+    (locks[0].idempotent, locks[0].timeout) = (true, 4 * TIMEOUT);
+
+    let store = manager.store();
+    assert!(
+        store
+            .acquire(&[lock("first", OURS)])
+            .now_or_never()
+            .is_none()
+    );
+    let mut member = store.acquire(&locks);
+    assert!(member.as_mut().now_or_never().is_none());
+    sleep(5 * TIMEOUT).await;
+
+    link.arm("{k}", 0, Trip::LateReply(TIMEOUT / 10));
+    let answer = member.await;
+    assert!(matches!(answer, Ok(Acquired::Refused(_))), "{answer:?}");
+}
+
 /// Nothing reads the replies or runs the timers of the idle runtime's connection.
 #[tokio::test]
 async fn a_release_behind_a_request_on_an_idle_runtime_times_out() {

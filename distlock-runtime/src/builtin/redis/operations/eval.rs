@@ -73,7 +73,7 @@ impl Connection {
         self.int_reply(self.eval(script, lock).await)
     }
 
-    /// Like [`run`](Self::run), but for each lock, in one pipeline. The timeout counts from `begin`.
+    /// Like [`run`](Self::run), but for all locks concurrently. The timeout counts from `begin`.
     pub(crate) async fn run_all(
         &self,
         script: &(dyn Fn(&Lock<'_>) -> &'static Script + Sync),
@@ -192,6 +192,7 @@ enum Form {
 }
 
 /// A script that has been sent. Polling it resends the script if necessary, and returns its reply.
+#[must_use = "a script is only resent while it is polled"]
 pub(crate) struct Running<'a> {
     connection: &'a Connection,
     eval: Eval<'a>,
@@ -256,14 +257,23 @@ impl Future for Running<'_> {
                 }
                 (_, Err(error)) => return Poll::Ready(Err(self.explain(error))),
                 (_, Ok(reply)) => {
-                    // A release that finds no lock returns 0. That doesn't prove a loss if the
-                    // failed batch may have released the lock.
+                    // Only a release that finds no lock returns 0. That doesn't prove a loss if
+                    // the failed batch may have released the lock.
                     return Poll::Ready(match self.batch_error.take() {
                         Some(error) if reply == Value::Int(0) => Err(self.explain(*error)),
                         _ => Ok(reply),
                     });
                 }
             };
+
+            // The batch replied in time, so if the deadline has passed, the caller wasn't polled for
+            // a while. Don't blame the server for that.
+            if let Reply::Socket(.., timeout) = self.reply
+                && self.form == Form::Hash
+                && self.deadline < Time::now()
+            {
+                self.deadline = Time::after(timeout);
+            }
 
             let command = self.connection.full_script(self.eval, self.form);
             self.reply = self.connection.send(&command, self.deadline.remaining());

@@ -128,16 +128,19 @@ fn acquire(lock: &Lock<'_>, mark: Option<&MarkChange>, identity: &Identity) -> O
     }
 
     let keys = keys(lock, &["", RESULT], identity);
-    let ttl = |common: Command| common.number(millis(lock.ttl));
+    let key_count = if mark.is_some() { 4 } else { 2 };
+    let settings = |common: Command| common.number(key_count).number(millis(lock.ttl));
     let Some(mark) = mark else {
-        return Some(Member::new(&ACQUIRING, keys, ttl, |own| own.value(lock)));
+        return Some(Member::new(&ACQUIRING, keys, settings, |own| {
+            own.value(lock)
+        }));
     };
 
     let name = &mark_name(mark, identity);
     Some(Member::new(
         &ACQUIRING,
         keys.name(name, "").name(name, RESULT),
-        |common| ttl(common).number(millis(mark.keep)),
+        |common| settings(common).number(millis(mark.keep)),
         |own| own.value(lock).arg(&mark.text),
     ))
 }

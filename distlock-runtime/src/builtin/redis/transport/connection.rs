@@ -260,6 +260,7 @@ impl Connection {
 }
 
 /// The reply to a command. An error reply becomes an `Err`, and updates the connection's health.
+#[must_use = "the command may not be sent until this is polled"]
 pub(crate) enum Reply<'a> {
     /// A command on our own socket, with its timeout.
     Socket(&'a Connection, socket::Reply, Duration),

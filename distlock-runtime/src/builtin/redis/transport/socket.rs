@@ -163,7 +163,7 @@ impl Socket {
         }
     }
 
-    /// Sends a command immediately, and returns a future for its reply. The command may still run
+    /// Queues a command right away, and returns a future for its reply. The command may still run
     /// after a timeout, or after the future is dropped.
     pub(crate) fn send(&self, outgoing: Outgoing<'_>, timeout: Duration) -> Reply {
         let (sender, reply) = oneshot::channel();
@@ -262,14 +262,15 @@ impl Shared {
             }
 
             // If this process has stalled, let the reader deliver the replies that arrived in time.
+            let now = Instant::now();
             tokio::task::yield_now().await;
-            self.expire();
+            self.expire(now);
         }
     }
 
-    fn expire(&self) {
+    fn expire(&self, now: Instant) {
         let mut state = self.state.lock();
-        let (expired, next) = state.queue.expire(Instant::now());
+        let (expired, next) = state.queue.expire(now);
         state.alarm = next;
         drop(state);
 

@@ -2,16 +2,16 @@
 --
 -- KEYS     for each member: its lock and its saved result. In a batch with marks, also the lock of
 --          the mark's key, and the mark
--- ARGV[1]  the ttl in milliseconds
--- ARGV[2]  in a batch without marks: the first member's value, and so on
--- ARGV[2]  in a batch with marks: their ttl in milliseconds, followed by each member's value and
---          mark
+-- ARGV[1]  how many keys a member has
+-- ARGV[2]  the ttl in milliseconds
+-- ARGV[3]  the first member's value, and so on. In a batch with marks, their ttl in milliseconds
+--          comes first, and each value is followed by its mark
 --
 -- Returns one reply for each member. Nil means that the member must be resent on its own.
 
 local call, keys, arguments, answers = redis.pcall, KEYS, ARGV, {}
-local has_marks = #arguments == 2 + #keys / 2
-local step = has_marks and 4 or 2
+local step = tonumber(arguments[1])
+local has_marks = step == 4
 
 -- Usually no member has a result and no mark's key is locked, which a single `EXISTS` can confirm.
 local obstacles, count = {}, #keys / step
@@ -24,20 +24,20 @@ end
 local are_new = call('EXISTS', unpack(obstacles)) == 0
 
 for member = 1, count do
-  local i, own = 1 + (member - 1) * step, 1 + member * step / 2
+  local i, own = 1 + (member - 1) * step, has_marks and 2 + 2 * member or 2 + member
   local result = not are_new and call('GET', keys[i + 1])
-  local set = not result and call('SET', keys[i], arguments[own], 'NX', 'PX', arguments[1])
+  local set = not result and call('SET', keys[i], arguments[own], 'NX', 'PX', arguments[2])
   if result then
     answers[member] = type(result) == 'string' and {2, #result > 8192 and #result or result, 0}
   elseif not set then
-    -- Leave shared locks, and values that may be our own, to the full script.
+    -- Leave shared locks, and values that may be our own (see `state_of`), to the full script.
     local holder, remaining = call('GET', keys[i]), call('PTTL', keys[i])
     answers[member] = type(holder) == 'string' and type(remaining) == 'number'
       and string.sub(holder, 1, 8) ~= string.sub(arguments[own], 1, 8)
       and {0, string.sub(holder, 1, 400), remaining, 0, 0}
   elseif set.ok then
     local marked = has_marks and (are_new or call('PTTL', keys[i + 2]) == -2)
-      and call('SET', keys[i + 3], arguments[own + 1], 'NX', 'PX', arguments[2])
+      and call('SET', keys[i + 3], arguments[own + 1], 'NX', 'PX', arguments[3])
     answers[member] = marked and marked.ok and 3 or 1
   else
     answers[member] = false
