@@ -13,5 +13,7 @@ mod coordination;
 mod batches;
 #[cfg(feature = "redis")]
 mod fleet;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod statements;
 mod clock_steps;
 mod custom_backend;

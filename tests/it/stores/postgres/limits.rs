@@ -9,7 +9,7 @@ use rstest::rstest;
 
 use super::{client, locks};
 use crate::calls::{FOREVER, hold, lock_and_release};
-use crate::fixture::{LONG, connect_fail_fast};
+use crate::fixture::{LONG, TIMEOUT, connect_fail_fast};
 
 #[rstest]
 #[case::locked_row(
@@ -149,4 +149,35 @@ async fn a_key_with_nul_is_invalid() {
         assert_eq!(error.http_status(), 400, "{error}");
     }
     lock_and_release(&locks, "a\u{1}b").await;
+}
+
+/// A short `wait` leaves short timeouts on the session, which the next request may exceed.
+#[tokio::test]
+async fn a_request_gets_its_own_time_after_a_short_wait() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let slow = "CREATE TABLE seen (timeout interval);
+        CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO seen VALUES (current_setting('statement_timeout')::interval);
+            PERFORM pg_sleep(1) WHERE NEW.key = 'slow'; RETURN NULL; END $$;
+        CREATE TRIGGER slow AFTER INSERT ON distlock_locks FOR EACH ROW EXECUTE FUNCTION slow()";
+    database.run(slow).await;
+    lock_and_release(&locks, "long").await;
+
+    // The first attempt has half of `wait`, and the server must give up before that.
+    eventually("a call with short timeouts", async || {
+        let request = locks
+            .lock(uuid::Uuid::new_v4().to_string())
+            .wait(2 * TIMEOUT);
+        let called = request.run(async { Ok::<_, LockError>(()) }).await;
+        let short = database
+            .query("SELECT FROM seen WHERE timeout < '1s'")
+            .await;
+        called.is_ok() && !short.is_empty()
+    })
+    .await;
+
+    drop(locks.lock("slow").acquire().await.unwrap());
+    let unlimited = "SELECT FROM seen WHERE timeout NOT BETWEEN '1ms' AND '45s'";
+    assert_eq!(database.query(unlimited).await.len(), 0);
 }

@@ -1,7 +1,7 @@
 //! A single connection to a PostgreSQL server, or to a pooler in front of it.
 //!
 //! A *direct* connection has its own session, so it prepares statements and changes its timeouts
-//! only when a request needs different ones. Behind a pooler, each transaction may run on a
+//! only when a request can't use the old ones. Behind a pooler, each transaction may run on a
 //! different backend process. In that case, each query is sent unprepared, and is pipelined with
 //! `BEGIN`, `SET LOCAL` and `COMMIT`.
 //!
@@ -29,7 +29,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
 use super::health::{BackendId, Health};
-use super::limits::{Limits, settings};
+use super::limits::{Limits, ServerTimeouts, settings};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
@@ -85,8 +85,8 @@ struct Session {
     backend: Option<BackendId>,
     /// The statements prepared so far, indexed by [`Query::index`].
     prepared: [OnceCell<Statement>; PREPARED],
-    /// The timeouts that were set last, or `None` if they are unknown.
-    limits: Mutex<Option<Limits>>,
+    /// The timeouts that were set last, or `None` if the next request must set its own.
+    timeouts: Mutex<Option<ServerTimeouts>>,
 }
 
 impl Connection {
@@ -163,7 +163,7 @@ impl Connection {
             connection.session = Some(Session {
                 backend,
                 prepared: Default::default(),
-                limits: Mutex::default(),
+                timeouts: Mutex::default(),
             });
         }
 
@@ -231,7 +231,7 @@ impl Connection {
         self.is_saving.store(query.saves_results, Ordering::Relaxed);
         let rows = async {
             let Some(session) = &self.session else {
-                let set = limits.commands("LOCAL", self.statement_timeout);
+                let set = limits.on_server(self.statement_timeout).commands("LOCAL");
                 let begin = format!("BEGIN; {set}; {}", settings("LOCAL"));
                 let commit = self.client.batch_execute("COMMIT");
                 let (started, rows, committed) = join3(
@@ -243,23 +243,61 @@ impl Connection {
                 return started.and(rows).and_then(|rows| committed.map(|()| rows));
             };
 
-            // The session usually has the right timeouts already.
-            if session.limits.lock().replace(limits) == Some(limits) {
-                return self.send(query, values).await;
-            }
-
-            let set = limits.commands("SESSION", self.statement_timeout);
-            let (is_set, rows) = join(
-                self.client.batch_execute(&set),
-                boxed(self.send(query, values)),
-            )
-            .await;
-            if is_set.is_err() {
-                *session.limits.lock() = None;
-            }
-            rows
+            self.send_in_session(session, query, values, limits).await
         };
         self.timed(rows, limits.time).await
+    }
+
+    /// Sends a query over a direct connection.
+    ///
+    /// With `wait`, an acquisition has a shorter timeout than its release. To avoid switching back
+    /// and forth, the session keeps the shorter timeouts until a statement needs more time. The
+    /// server rolls that statement back, so it is safe to send it again.
+    async fn send_in_session(
+        &self,
+        session: &Session,
+        query: &Query,
+        values: Values<'_>,
+        limits: Limits,
+    ) -> Result<Vec<Row>, Error> {
+        let wanted = limits.on_server(self.statement_timeout);
+        let current = *session.timeouts.lock();
+        let Some(current) = current.filter(|current| current.can_serve(wanted)) else {
+            *session.timeouts.lock() = Some(wanted);
+            return boxed(self.set_and_send(session, query, values, wanted)).await;
+        };
+
+        let deadline = Time::after(limits.time);
+        let error = match self.send(query, values).await {
+            Err(error) if current.expired_early(wanted, &error) => error,
+            rows => return rows,
+        };
+
+        // The retry has only the rest of this request's time, which may be too short for the next.
+        *session.timeouts.lock() = None;
+        let time = deadline.remaining();
+        if time.is_zero() {
+            return Err(error);
+        }
+
+        let rest = Limits { time, ..limits }.on_server(self.statement_timeout);
+        boxed(self.set_and_send(session, query, values, rest)).await
+    }
+
+    /// Sets the session's timeouts and sends a query, in one round trip.
+    async fn set_and_send(
+        &self,
+        session: &Session,
+        query: &Query,
+        values: Values<'_>,
+        timeouts: ServerTimeouts,
+    ) -> Result<Vec<Row>, Error> {
+        let set = timeouts.commands("SESSION");
+        let (is_set, rows) = join(self.client.batch_execute(&set), self.send(query, values)).await;
+        if is_set.is_err() {
+            *session.timeouts.lock() = None;
+        }
+        rows
     }
 
     /// Sends a query inside an open transaction, which has set its own server-side timeouts.

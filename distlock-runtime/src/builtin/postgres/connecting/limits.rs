@@ -6,6 +6,9 @@
 
 use std::time::Duration;
 
+use tokio_postgres::Error;
+use tokio_postgres::error::SqlState;
+
 /// The default `lock_timeout`. It is short because a statement holds its other row locks while it
 /// waits. A statement that times out is retried.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -24,7 +27,7 @@ pub(crate) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_STALL_MILLIS: u32 = 5_000;
 
 /// The timeouts of one request.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// How long the client waits for the reply.
     pub(crate) time: Duration,
@@ -40,13 +43,47 @@ impl Limits {
         }
     }
 
-    /// Returns the `SET` commands for a `scope`: `SESSION` or `LOCAL`. `user_max` is the user's own
-    /// `statement_timeout`, which is never exceeded.
-    pub(crate) fn commands(self, scope: &str, user_max: Option<Duration>) -> String {
-        // Both timeouts are shorter than the client's, so that the server gives up first.
-        let statement = millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX)));
-        let lock = millis(self.lock_timeout.min(self.time / 2));
+    /// Returns the server's timeouts, which are shorter than the client's so that the server gives
+    /// up first. `user_max` is the user's own `statement_timeout`, which is never exceeded.
+    pub(super) fn on_server(self, user_max: Option<Duration>) -> ServerTimeouts {
+        ServerTimeouts {
+            statement: millis((self.time * 3 / 4).min(user_max.unwrap_or(Duration::MAX))),
+            lock: millis(self.lock_timeout.min(self.time / 2)),
+        }
+    }
+}
+
+/// A `statement_timeout` and a `lock_timeout`, in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct ServerTimeouts {
+    statement: u128,
+    lock: u128,
+}
+
+impl ServerTimeouts {
+    /// Returns the `SET` commands for a `scope`: `SESSION` or `LOCAL`.
+    pub(super) fn commands(self, scope: &str) -> String {
+        let ServerTimeouts { statement, lock } = self;
         format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
+    }
+
+    /// Returns whether a session with these timeouts can try a request that has `wanted`.
+    ///
+    /// Shorter timeouts will do, unless the request has to outwait others, as a renewal does.
+    pub(super) fn can_serve(self, wanted: ServerTimeouts) -> bool {
+        if wanted.lock > LOCK_TIMEOUT.as_millis() {
+            return self == wanted;
+        }
+        self.statement <= wanted.statement && self.lock <= wanted.lock
+    }
+
+    /// Returns whether `error` comes from one of these timeouts that is shorter than in `wanted`.
+    pub(super) fn expired_early(self, wanted: ServerTimeouts, error: &Error) -> bool {
+        match error.code() {
+            Some(&SqlState::QUERY_CANCELED) => self.statement < wanted.statement,
+            Some(&SqlState::LOCK_NOT_AVAILABLE) => self.lock < wanted.lock,
+            _ => false,
+        }
     }
 }
 
