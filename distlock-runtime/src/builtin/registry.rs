@@ -174,32 +174,30 @@ fn open_url(url: &str, config: StoreConfig) -> Opened {
     }
 
     // The error doesn't quote the URL, because it may have a password.
-    let known: Vec<_> = schemes
-        .keys()
-        .map(|scheme| format!("`{scheme}://`"))
-        .collect();
     let fix = match url.split_once(':') {
-        Some(("jdbc", _)) => "; remove `jdbc:`",
+        Some(("jdbc", _)) => "remove `jdbc:` from the start of the URL",
         Some((scheme, _)) if scheme.starts_with("mysql") || scheme.starts_with("mariadb") => {
-            "; use `mysql://` without a driver name"
+            "use `mysql://` without a driver name"
         }
         Some((scheme, _)) if scheme.starts_with("postgres") => {
-            "; use `postgres://` without a driver name"
+            "use `postgres://` without a driver name"
         }
-        Some((drive, _)) if drive.len() == 1 => {
-            "; to use a directory, put `file://` before its path"
-        }
-        _ if url.starts_with('/') => "; to use a directory, put `file://` before its path",
+        Some((drive, _)) if drive.len() == 1 => "to use a directory, put `file://` before its path",
+        _ if url.starts_with('/') => "to use a directory, put `file://` before its path",
         _ if is_connection_string(url) => {
-            "; use a URL such as `postgres://user@host/database?prefix=billing&sslmode=require` \
+            "use a URL such as `postgres://user@host/database?prefix=billing&sslmode=require` \
              instead of `name=value` pairs"
         }
-        _ => "",
+        _ => {
+            let known: Vec<_> = schemes
+                .keys()
+                .map(|scheme| format!("`{scheme}://`"))
+                .collect();
+            let reason = format!("the URL must begin with one of {}", known.join(", "));
+            return Err(invalid("url", reason));
+        }
     };
-    Err(invalid(
-        "url",
-        format!("the URL must begin with one of {}{fix}", known.join(", ")),
-    ))
+    Err(invalid("url", fix))
 }
 
 /// Returns the scheme of a URL in lower case, or an empty string if it has none.

@@ -43,6 +43,18 @@ pub(super) fn explain_connect(
         return StoreError::permanent(text).with_source(error);
     }
 
+    // Some clients decode `+` as a space. Like libpq, we don't, because a value may contain a `+`.
+    if let Some(reply) = error.as_db_error()
+        && reply.message().contains('+')
+        && config.get_options().is_some_and(|text| text.contains('+'))
+        && let rejection = classify(reply, address)
+        && !rejection.is_transient()
+    {
+        let text =
+            format!("{rejection}; in the URL's `options`, write a space as `%20` instead of `+`");
+        return StoreError::permanent(text).with_source(error);
+    }
+
     let cause = error.source().map(ToString::to_string);
     // If no user is given, the driver looks up the process's user name, and passes on any error
     // from that lookup.
