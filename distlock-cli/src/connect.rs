@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use distlock::{LockManager, LockManagerBuilder};
+use distlock::{LockManager, LockManagerBuilder, ServerCheck};
 
 use crate::arguments::{Store, prefix_setting, unquoted};
 use crate::failure::{Failure, USAGE, note};
@@ -47,6 +47,9 @@ impl Store {
     /// precedence.
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
+
+        // `doctor` reports the replicas. The other subcommands would have to query them on each run.
+        builder = builder.skip_check(ServerCheck::Replication);
 
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {

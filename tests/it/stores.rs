@@ -13,6 +13,8 @@ mod coordination;
 mod batches;
 #[cfg(feature = "redis")]
 mod fleet;
+#[cfg(feature = "redis")]
+mod replica_warning;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod statements;
 mod clock_steps;

@@ -9,6 +9,7 @@
     reason = "a panic says what broke"
 )]
 
+mod advice;
 mod doctor;
 mod drain;
 mod folders;

@@ -1,6 +1,7 @@
 //! The configuration used to create a store: its URL and the builder's settings.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tracing::warn;
@@ -9,7 +10,7 @@ use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::take_parameters;
 use super::paste;
-use crate::store::StoreError;
+use crate::store::{ReplicaWarning, StoreError};
 use crate::types::error::{LockError, invalid};
 use crate::types::options::COMMAND_TIMEOUT;
 
@@ -40,6 +41,7 @@ pub struct StoreConfig {
     pub(crate) pool_size: Option<usize>,
     pub(crate) replica_acks: u32,
     pub(crate) skipped_checks: Vec<ServerCheck>,
+    pub(crate) replica_warning: Arc<ReplicaWarning>,
 }
 
 impl StoreConfig {
@@ -263,7 +265,8 @@ impl StoreConfig {
             self.pool_size.map(|_| (Setting::PoolSize, "pool_size")),
             (self.replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
             self.skipped_checks
-                .first()
+                .iter()
+                .find(|check| **check != ServerCheck::Replication)
                 .map(|_| (Setting::SkipCheck, "skip_check")),
         ];
 
@@ -341,12 +344,12 @@ impl KeyLayout {
     }
 }
 
-/// A check of a Redis setting, which the lock manager runs when it connects.
+/// A check of a server's settings. All checks but `Replication` apply only to Redis.
 ///
 /// If the setting is dangerous, the lock manager logs a warning once. Use
 /// [`skip_check`](crate::LockManagerBuilder::skip_check) to turn a check off.
 ///
-/// The first four checks need the `+info` permission, and can't detect anything without it.
+/// On Redis, all checks but `Scripts` need the `+info` permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerCheck {
@@ -367,6 +370,12 @@ pub enum ServerCheck {
     /// Such a server supports only exclusive locks, without fencing tokens or `idempotent`. A call
     /// with `wait` fails if the lock is busy, so use `retry` instead.
     Scripts,
+    /// Checks whether Redis, PostgreSQL or MySQL has asynchronous replicas, which can lose a saved
+    /// result in a failover.
+    ///
+    /// The warning appears only after a `#[once]` or `at_most_once` call. You can skip this check
+    /// on any store.
+    Replication,
 }
 
 /// A setting of the builder that only some stores support.
@@ -402,7 +411,7 @@ impl Setting {
                 "the option only applies to Redis replicas (on PostgreSQL, use \
                  `synchronous_standby_names`)"
             }
-            Setting::SkipCheck => "server checks only apply to Redis",
+            Setting::SkipCheck => "server checks only apply to Redis, except for `Replication`",
         }
     }
 }

@@ -78,10 +78,11 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
     let found = "locks are stored in a temporary directory, which the system may clear or make \
         private to each service";
     let fix = if cfg!(windows) {
-        "use a directory under `AppData\\Local`, or one under `C:\\ProgramData` that every user \
-         who shares the locks can modify"
+        "stop all processes and move the directory, with its saved results, to `AppData\\Local`, \
+         or to a place under `C:\\ProgramData` that every user who shares the locks can modify"
     } else {
-        "use a directory under `/var/lib` or `~/.local/state`"
+        "stop all processes and move the directory, with its saved results, to `/var/lib` or \
+         `~/.local/state`"
     };
     Some(Finding::warning("persistence", found, fix))
 }

@@ -38,7 +38,11 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         &[PoolSize],
     )?;
 
-    let table = Table::new(Pool::new(url::read(config)?), config.short_prefix()?);
+    let table = Table::new(
+        Pool::new(url::read(config)?),
+        config.short_prefix()?,
+        config.replica_warning.clone(),
+    );
     // Allow one `connect_timeout` for each round trip that a login may need. If the server doesn't
     // respond at all, a connection attempt still fails after a single `connect_timeout`.
     Ok(Arc::new(RecordStore::new(

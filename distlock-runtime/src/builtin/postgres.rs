@@ -34,7 +34,7 @@ use super::expiring_map::ExpiringMap;
 use super::wait::waiters::Waiters;
 use crate::LockError;
 use crate::builtin::leases::Leases;
-use crate::store::Store;
+use crate::store::{ReplicaWarning, Store};
 use crate::types::error::invalid;
 
 /// A store that holds locks in PostgreSQL tables.
@@ -45,6 +45,7 @@ struct PostgresStore {
     waiters: Waiters,
     transaction_watch: TransactionWatch,
     checks: Checks,
+    replica_warning: Arc<ReplicaWarning>,
     cleaning: Cleaning,
     leases: Leases,
     /// How many upcoming acquisitions should call the SQL function directly, instead of first
@@ -109,6 +110,7 @@ pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
         waiters,
         transaction_watch: TransactionWatch::default(),
         checks: Checks::new(chosen.is_none()),
+        replica_warning: config.replica_warning.clone(),
         cleaning: Cleaning::default(),
         leases: Leases::default(),
         inserts_to_skip: AtomicU8::new(0),

@@ -142,7 +142,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         return Err(invalid(
             "url",
             "`zookeepers://` requires a CA certificate to verify the server; add `?cacert=` to \
-             the URL, or call `root_certificates`",
+             the URL, or use `root_certificates`",
         ));
     }
 

@@ -35,7 +35,9 @@ use crate::events::{CallContext, FailureLog, Listener, ShownKeys};
 use crate::lease::Watchdog;
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
-use crate::store::{Lock, MAX_RESULT_BYTES, Store, StoreError, Unsupported, result_tail};
+use crate::store::{
+    Lock, MAX_RESULT_BYTES, ReplicaWarning, Store, StoreError, Unsupported, result_tail,
+};
 use crate::types::error::{RetryPause, invalid};
 use crate::types::key::{self, Key, Keys};
 use crate::types::options::{Defaults, Options};
@@ -61,6 +63,9 @@ pub(crate) struct Engine {
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
+    /// `None` if the application skips this check.
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    pub(crate) replica_warning: Option<Arc<ReplicaWarning>>,
     /// The tasks that are treated as holders during a shutdown because they have a guard.
     pub(super) guards: Arc<Guards>,
     pub(crate) order: LockOrder,
@@ -105,6 +110,7 @@ impl Engine {
             failures,
             listener: None,
             shown_keys: ShownKeys::default(),
+            replica_warning: None,
             guards: Arc::default(),
             order: LockOrder::default(),
             kept_locks: KeptLocks::default(),

@@ -27,7 +27,7 @@ const PINGS: usize = 9;
 const PROBE_TTL: Duration = Duration::from_secs(20);
 
 /// The names of the checks whose failure is enough to explain why locks can't be acquired.
-const ROOT_CAUSES: [&str; 3] = ["version", "tables", "replicas"];
+const ROOT_CAUSES: [&str; 5] = ["version", "tables", "replicas", "settings", "compaction"];
 
 /// The name of a feature, and the outcome of its probe.
 type Probed = (&'static str, Result<(), StoreError>);
@@ -48,6 +48,22 @@ impl LockManager {
     ///
     /// If the future is dropped, the test keys may remain in the store for 20 seconds.
     pub async fn diagnose(&self) -> Vec<Finding> {
+        let mut findings = self.run_checks().await;
+
+        // Several checks look at the replicas, and one that passes must not contradict the others.
+        let troubled: Vec<_> = findings
+            .iter()
+            .filter(|finding| finding.check == "replicas" && finding.severity >= Severity::Warning)
+            .map(|finding| finding.server.clone())
+            .collect();
+        findings.retain(|finding| {
+            let is_all_clear = finding.check == "replicas" && finding.severity == Severity::Ok;
+            !(is_all_clear && (troubled.contains(&finding.server) || troubled.contains(&None)))
+        });
+        findings
+    }
+
+    async fn run_checks(&self) -> Vec<Finding> {
         let store = &*self.engine.store;
         let timeout = self.operator_timeout();
 
@@ -323,4 +339,5 @@ fn refused(severity: Severity, what: &str, error: &StoreError) -> Finding {
         format!("{what} don't work: {error}"),
         fix,
     )
+    .unless_outage(error)
 }

@@ -64,6 +64,8 @@ pub(crate) enum Cause {
     Forbidden,
     /// The server has reached a quota, and can't create anything new.
     Full,
+    /// Too few replicas confirmed a write in time.
+    Unreplicated,
 }
 
 impl StoreError {

@@ -1,7 +1,13 @@
 //! The findings returned by `LockManager::diagnose`, and the checks that several stores share.
 
-use super::StoreError;
+use std::fmt::Display;
+
+use super::{Cause, StoreError};
 use crate::base::text::OneLine;
+
+/// The end of a finding about replicas that no write waits for.
+const ASYNCHRONOUS: &str =
+    "replication is asynchronous, so locks and results can be lost in a failover";
 
 /// The outcome of one check performed by [`LockManager::diagnose`](crate::LockManager::diagnose).
 ///
@@ -95,6 +101,48 @@ impl Finding {
         vec![Finding::error("connection", error.to_string(), fix)]
     }
 
+    /// Relabels a finding that blames a permission or a setting, if `error` is in fact an outage.
+    pub(crate) fn unless_outage(self, error: &StoreError) -> Finding {
+        let (check, fix) = if error.is(Cause::Unreplicated) {
+            (
+                "replicas",
+                "check that the replicas are running and can reach the primary",
+            )
+        } else if error.is_transient() {
+            (
+                "availability",
+                "fix the cause named in the error; after a timeout, check the network, the \
+                 server's load and any replicas that the server waits for",
+            )
+        } else {
+            return self;
+        };
+        Finding::problem(self.severity, check, self.found, fix)
+    }
+
+    /// Returns the finding for a server that no replica is connected to.
+    pub(crate) fn of_no_replicas() -> Finding {
+        Finding::ok("replicas", "no replicas are connected")
+    }
+
+    /// Warns that a failover can lose writes. `fix` says how to prevent that on this store.
+    pub(crate) fn of_lossy_failover(found: impl Into<String>, fix: &str) -> Finding {
+        let fix = format!(
+            "{fix}; or make a second run harmless, with an idempotency key for external services \
+             and a fencing token for your own writes"
+        );
+        Finding::warning("replicas", found, fix)
+    }
+
+    /// Warns that a server has `count` replicas, and waits for none of them.
+    pub(crate) fn of_asynchronous_replicas(count: &dyn Display, fix: &str) -> Finding {
+        Finding::of_lossy_failover(format!("{count} connected, but {ASYNCHRONOUS}"), fix)
+    }
+
+    pub(super) fn is_of_asynchronous_replicas(&self) -> bool {
+        self.found.ends_with(ASYNCHRONOUS)
+    }
+
     /// Compares a server's version, such as `v1.34.2-gke.7`, with the oldest version that is safe.
     #[cfg(any(
         feature = "mysql",
@@ -127,9 +175,14 @@ impl Finding {
 
     /// Checks whether a cluster with this many voting `members` still has a quorum after one member
     /// fails. Also checks that the URL doesn't list more `hosts` than the cluster has members in
-    /// total (`all_members`).
+    /// total (`all_members`). `growth` says how to add members safely.
     #[cfg(any(feature = "etcd", feature = "zookeeper"))]
-    pub(crate) fn of_quorum(members: usize, all_members: usize, hosts: usize) -> Finding {
+    pub(crate) fn of_quorum(
+        members: usize,
+        all_members: usize,
+        hosts: usize,
+        growth: &str,
+    ) -> Finding {
         match members {
             _ if hosts > all_members => Finding::unknown(
                 "replicas",
@@ -146,7 +199,7 @@ impl Finding {
                     "the cluster can't tolerate the failure of any member (voting members: \
                          {members})"
                 ),
-                "run a cluster of three or five voting members",
+                format!("grow the cluster to three or five voting members; {growth}"),
             ),
             _ => Finding::ok(
                 "replicas",

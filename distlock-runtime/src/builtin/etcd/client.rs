@@ -326,12 +326,14 @@ impl Failure {
         let fixes = [
             (
                 "space exceeded",
-                "run etcd with `--auto-compaction-retention`, then compact the history, \
-                 defragment the database and disarm the alarm",
+                "run etcd with `--auto-compaction-retention=1h` (all clients lose access to \
+                 compacted revisions), then compact the history, defragment the database and \
+                 disarm the alarm",
             ),
             (
                 "permission denied",
-                "grant the etcd user `readwrite` permission on distlock's key prefix",
+                "grant the etcd user `readwrite` permission on distlock's key prefix, with \
+                 `etcdctl role grant-permission --prefix`",
             ),
             (
                 "user name is empty",

@@ -21,7 +21,9 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         .await;
     let members = members.map(|Members { members }| {
         let voters = members.iter().filter(|one| !one.is_learner).count();
-        Finding::of_quorum(voters, members.len(), client.target.hosts.len())
+        let growth = "add each with `etcdctl member add --learner`, and promote it once it runs, \
+            because adding a voter directly can block all writes";
+        Finding::of_quorum(voters, members.len(), client.target.hosts.len(), growth)
     });
 
     let checked = [
@@ -61,7 +63,8 @@ fn version(Status { version }: Status) -> Finding {
 /// flags, so we detect compaction by reading the first revision. That read fails once the history
 /// has been compacted.
 async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
-    let fix = "run etcd with `--auto-compaction-retention=1h`";
+    let fix = "run etcd with `--auto-compaction-retention=1h` (all clients lose access to \
+        compacted revisions)";
 
     // Ignore errors, because newer versions of etcd allow only root to list alarms. An alarm would
     // still show up in the error of an acquisition.

@@ -15,8 +15,8 @@ const MAX_SAMPLES: usize = 100;
 
 const CHECK: &str = "file system";
 
-const FIX: &str =
-    "use a local disk or a named volume; to share locks between machines, use a different store";
+const FIX: &str = "stop all processes and move the directory, with its saved results, to a local disk or a \
+     named volume; to share locks between machines, use a different store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [
@@ -83,8 +83,8 @@ fn rights(tree: &Tree) -> Option<Finding> {
         });
 
     let (severity, who, path) = problems.max()?;
-    let fix = "add every user who shares the locks to the directory's group, then run \
-        `chgrp -R <group>` and `chmod -R g+rwX` on the directory";
+    let fix = "add every user who shares the locks to the directory's group, then run `chgrp -R \
+        <group>` and `chmod -R g+rwX` on the directory, which also shares any other files in it";
     Some(Finding::problem(
         severity,
         "permissions",
@@ -115,7 +115,8 @@ fn file_system(_: &Path) -> Finding {
 /// Returns the finding for a file system, given its magic number from `statfs(2)`.
 #[cfg(target_os = "linux")]
 fn judge(magic: i128) -> Finding {
-    let keep = "use a directory on a local disk or a container volume";
+    let keep = "stop all processes and move the directory, with its saved results, to a local \
+        disk or a container volume";
     let shared = match magic {
         0x6969 => "NFS",
         0x517B | 0xFF53_4D42 | 0xFE53_4D42 => "SMB",

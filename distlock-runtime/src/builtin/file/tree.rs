@@ -78,8 +78,9 @@ impl Tree {
             create_all(&self.root, 0o700)?;
             let root = self.root.metadata()?;
             if !root.is_dir() || root.mode() & 0o002 != 0 {
-                let fix = "the path must be a directory that is not world-writable; if you \
-                    specify a path that doesn't exist yet, distlock creates a suitable directory";
+                let fix = "the path must be a directory that is not world-writable; if it already \
+                    contains saved results, run `chmod o-w` on it; if you specify a path that \
+                    doesn't exist yet, distlock creates a suitable directory";
                 return Err(io::Error::new(ErrorKind::InvalidInput, fix));
             }
             self.has_seen_root.store(true, Ordering::Relaxed);

@@ -410,10 +410,9 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
             with_fix("this operation requires a Role that grants `list` on `leases`")
         }
         403 if message.contains("cannot") => with_fix(ROLE).because(Cause::Forbidden),
-        403 if message.contains("exceeded quota") => with_fix(
-            "raise the namespace's ResourceQuota for Leases, or delete saved results with `forget`",
-        )
-        .because(Cause::Full),
+        403 if message.contains("exceeded quota") => {
+            with_fix("raise the namespace's ResourceQuota for Leases").because(Cause::Full)
+        }
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
         400..500 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),

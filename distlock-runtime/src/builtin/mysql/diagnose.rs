@@ -5,8 +5,10 @@
 use std::collections::HashMap;
 
 use futures_util::future::try_join;
+use tokio::sync::Mutex;
 
 use super::connection::{Endpoint, Rows};
+use super::errors::explain;
 use super::servers::{FIX, Servers};
 use super::url::Address;
 use crate::builtin::Result;
@@ -22,9 +24,10 @@ const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE variable_name IN ('version'
     'group_replication_group_name', 'group_replication_unreachable_majority_timeout', \
     'rpl_semi_sync_master_wait_for_slave_count', 'rpl_semi_sync_source_wait_for_replica_count')";
 
-/// Queries the current status of semi-synchronous replication. Checking the settings isn't enough,
-/// because a server can automatically fall back to asynchronous replication.
-const SEMI_SYNC: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_%'";
+/// Queries the current status of replication. Checking the settings isn't enough, because a server
+/// can automatically fall back to asynchronous replication.
+const REPLICATION: &str = "SHOW GLOBAL STATUS \
+    WHERE variable_name LIKE 'Rpl_semi_sync_%' OR variable_name = 'Slaves_connected'";
 
 /// The server's settings and status variables, by name.
 type Variables = HashMap<String, String>;
@@ -34,19 +37,9 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     servers: &Servers,
     query: impl Fn(&'static str) -> F,
 ) -> Vec<Finding> {
-    let text = |cell: Option<&Vec<u8>>| {
-        cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
-            .unwrap_or_default()
-    };
-    let variables: Variables = match try_join(query(VARIABLES), query(SEMI_SYNC)).await {
-        Ok((settings, state)) => settings
-            .iter()
-            .chain(&state)
-            .map(|row| (text(row.first()), text(row.last())))
-            .collect(),
-        Err(error) => {
-            return Finding::of_connection(&error);
-        }
+    let (variables, count) = match inspect(&query).await {
+        Ok(inspected) => inspected,
+        Err(error) => return Finding::of_connection(&error),
     };
 
     let table = match query(ENGINE)
@@ -73,15 +66,6 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
             "check manually that the `distlock_records` table exists",
         ),
     };
-
-    let list = if is_mariadb(&variables) {
-        "SHOW REPLICA HOSTS"
-    } else {
-        "SHOW REPLICAS"
-    };
-    // Our user may not have permission to list replicas. In that case, `replicas` treats their
-    // number as unknown.
-    let count = query(list).await.ok().map(|rows| rows.len());
 
     let target = &servers.dialer.address.target;
     let tls = transport(&servers.dialer.address);
@@ -110,6 +94,48 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     findings
 }
 
+/// Checks only the replicas. This uses its own connection, so that no call has to wait for one.
+pub(super) async fn check_replicas(servers: &Servers) -> Result<Finding> {
+    let connection = &Mutex::new(servers.connect().await?);
+    let query = |sql: &'static str| async move {
+        let mut connection = connection.lock().await;
+        let sets = connection.query(sql.to_owned()).await;
+        let sets = sets.map_err(|error| explain(error, &connection.server))?;
+        Ok(sets.first().map(|set| set.rows.clone()).unwrap_or_default())
+    };
+
+    let (variables, count) = inspect(&query).await?;
+    Ok(replicas(
+        &variables,
+        count,
+        servers.dialer.address.target.hosts.len(),
+    ))
+}
+
+/// Returns the server's variables and, if our user may see it, the number of replicas.
+async fn inspect<F: Future<Output = Result<Rows>>>(
+    query: &impl Fn(&'static str) -> F,
+) -> Result<(Variables, Option<usize>)> {
+    let (settings, state) = try_join(query(VARIABLES), query(REPLICATION)).await?;
+    let variables: Variables = settings
+        .iter()
+        .chain(&state)
+        .map(|row| (text(row.first()), text(row.last())))
+        .collect();
+
+    // Only MariaDB has this variable, which needs no privilege.
+    let count = match variables.get("Slaves_connected") {
+        Some(count) => count.parse().ok(),
+        None => query("SHOW REPLICAS").await.ok().map(|rows| rows.len()),
+    };
+    Ok((variables, count))
+}
+
+fn text(cell: Option<&Vec<u8>>) -> String {
+    cell.map(|cell| String::from_utf8_lossy(cell).into_owned())
+        .unwrap_or_default()
+}
+
 /// Checks that the connections are encrypted, and that the server is verified.
 fn transport(address: &Address) -> Finding {
     let Address {
@@ -118,7 +144,8 @@ fn transport(address: &Address) -> Finding {
         is_tls_optional,
         ..
     } = address;
-    let fix = "set `ssl-mode=VERIFY_IDENTITY` in the URL";
+    let fix = "set `ssl-mode=VERIFY_IDENTITY` in the URL, and `ssl-ca` if the CA is private; the \
+        server's certificate must name the URL's host, which an auto-generated one doesn't";
     let required = target.tls.as_ref().filter(|_| !is_tls_optional);
     if let Some(warning) = required.and_then(|tls| tls.trust.warning(fix)) {
         return warning;
@@ -162,12 +189,14 @@ fn settings(variables: &Variables) -> Vec<Finding> {
         Finding::error(
             "persistence",
             found,
-            "set `innodb_flush_log_at_trx_commit = 1`",
+            "set `innodb_flush_log_at_trx_commit = 1`, which makes every client's commits wait \
+             for the disk",
         )
     } else if has_log && get("sync_binlog") != "1" {
         let found = "the binary log isn't synced on every commit, so locks and results can be \
             lost in a power failure";
-        Finding::warning("persistence", found, "set `sync_binlog = 1`")
+        let fix = "set `sync_binlog = 1`, which makes every client's commits wait for the disk";
+        Finding::warning("persistence", found, fix)
     } else {
         Finding::ok(
             "persistence",
@@ -214,14 +243,16 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
         .get("group_replication_group_name")
         .is_some_and(|name| !name.is_empty());
 
-    let fix = "turn on semi-synchronous replication, or use fencing tokens";
+    let fix = "turn on semi-synchronous replication on the replicas and then on the primary, \
+        although losing the replicas then stalls every client's writes (for 10 s by default)";
     match count {
         _ if is("wsrep_on", "ON") || is("group_replication_single_primary_mode", "OFF") => {
             Finding::warning(
                 "replicas",
                 "the server uses Galera or multi-primary Group Replication, so two processes can \
                  hold the same lock if they write to different nodes",
-                "connect all processes to the same node, and use fencing tokens",
+                "connect all processes to the same node, and send external services an \
+                 idempotency key",
             )
         }
         _ if is_group && is("group_replication_unreachable_majority_timeout", "0") => {
@@ -245,10 +276,7 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
             semi_sync(awaited.unwrap_or(1), count, semi_sync_replicas)
         }
         _ if is("log_bin", "OFF") || count == Some(0) => match hosts {
-            0 | 1 => Finding::ok(
-                "replicas",
-                "there are no replicas, so locks can't be lost in a failover",
-            ),
+            0 | 1 => Finding::of_no_replicas(),
             _ => Finding::warning(
                 "replicas",
                 "the server has no replicas, so the other hosts in the URL may not have any of \
@@ -256,14 +284,7 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
                 "list only the primary and its replicas in the URL",
             ),
         },
-        Some(count) => Finding::warning(
-            "replicas",
-            format!(
-                "{count} connected, but replication is asynchronous, so locks and results can be \
-                 lost in a failover"
-            ),
-            fix,
-        ),
+        Some(count) => Finding::of_asynchronous_replicas(&count, fix),
         None => Finding::unknown(
             "replicas",
             "the database user doesn't have permission to list replicas",
@@ -278,13 +299,12 @@ fn replicas(variables: &Variables, count: Option<usize>, hosts: usize) -> Findin
 /// replicas that the server reports, and `semi_sync` is how many of them are semi-synchronous.
 fn semi_sync(awaited: usize, all: Option<usize>, semi_sync: Option<usize>) -> Finding {
     match all.max(semi_sync) {
-        Some(replicas) if replicas > awaited => Finding::warning(
-            "replicas",
+        Some(replicas) if replicas > awaited => Finding::of_lossy_failover(
             format!(
                 "only {awaited} of the {replicas} replicas must confirm each write, so locks and \
                  results can be lost in a failover to a replica that is behind"
             ),
-            "promote only the most up-to-date replica, or use fencing tokens",
+            "promote only the most up-to-date replica",
         ),
         _ if all.is_none() => Finding::unknown(
             "replicas",

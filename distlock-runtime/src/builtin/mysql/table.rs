@@ -25,9 +25,11 @@ use super::sql::{
 use super::sweep::{PAGE_ROWS, Position};
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::builtin::Result;
+use crate::builtin::net::dial::MAX_ROUND_TRIPS;
 use crate::builtin::record::backend::{Backend, Change, Found, Page, Search, damaged};
-use crate::store::{Cause, Finding, StoreError};
+use crate::store::{Cause, Finding, ReplicaWarning, StoreError};
 
 /// Statements that test every write privilege that a lock needs, without changing anything.
 /// `INSERT` comes first, because the other privileges don't matter if the user can't acquire a lock
@@ -44,6 +46,8 @@ pub(super) struct Table {
     cache: Mutex<Cache>,
     /// Whether [`RIGHTS`] has succeeded once.
     has_rights: AtomicBool,
+    /// `None` once a task is in charge of the warning.
+    replica_warning: Mutex<Option<Arc<ReplicaWarning>>>,
     /// The position at which the sweep resumes, even after an error. `None` before the first page.
     sweep: Mutex<Option<Position>>,
     /// The key prefix, as an SQL literal.
@@ -63,7 +67,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn new(pool: Pool, prefix: &str) -> Table {
+    pub(super) fn new(pool: Pool, prefix: &str, replica_warning: Arc<ReplicaWarning>) -> Table {
         let pool = Arc::new(pool);
         let prefix = literal(prefix);
         let batcher = |max_len, reserved, kind, compose| {
@@ -81,6 +85,7 @@ impl Table {
             pool,
             cache: Mutex::default(),
             has_rights: false.into(),
+            replica_warning: Mutex::new(Some(replica_warning)),
             sweep: Mutex::default(),
             prefix,
         }
@@ -124,6 +129,26 @@ impl Table {
             tokio::spawn(async move { pool.servers.probe(period).await }),
         )
         .await;
+    }
+
+    /// Starts the task that checks the replicas once, after the first at-most-once call has
+    /// acquired its lock.
+    fn warn_of_replicas(&self) {
+        let Some(warning) = self.replica_warning.lock().take() else {
+            return;
+        };
+
+        let pool = Arc::downgrade(&self.pool);
+        task::spawn(async move {
+            warning.enabled().await;
+            let Some(pool) = pool.upgrade() else { return };
+
+            let target = &pool.address().target;
+            let time = target.connect_timeout * MAX_ROUND_TRIPS;
+            if let Ok(Ok(finding)) = timeout(time, diagnose::check_replicas(&pool.servers)).await {
+                warning.report(&target.to_string(), finding);
+            }
+        });
     }
 
     /// Scans one page in primary key order, and returns the keys that pass `test`, which compares a
@@ -225,7 +250,7 @@ impl Backend for Table {
         } = change;
 
         // Derive the stamp from a UUID, because `fastrand` may have the same seed in two processes.
-        let (high, low) = crate::base::task::uuid().as_u64_pair();
+        let (high, low) = task::uuid().as_u64_pair();
         // A stamp must not be 0. A duplicate insert reports the existing row's stamp as its insert
         // ID, and 0 would look like no insert ID at all.
         let new = (high ^ low).max(1);
@@ -333,6 +358,7 @@ impl Backend for Table {
     async fn connect(&self) -> Result<()> {
         self.query("DO 0").await.map_err(StoreError::nothing_done)?;
         self.probe(PROBE_PERIOD, PROBE_WAIT).await;
+        self.warn_of_replicas();
 
         // Fail only if the user could acquire a lock but not renew or release it. Ignore other
         // errors, because the table may not have been created yet, and a read-only user can still

@@ -151,15 +151,20 @@ impl Certificates {
     }
 }
 
-/// Returns advice to append to a rustls error about a certificate that OpenSSL would accept.
-/// Returns an empty string for other errors.
+/// Returns advice to append to a rustls error about a certificate, or an empty string if we have
+/// none.
 pub(crate) fn hint(error: &str) -> &'static str {
     if error.contains("UnsupportedCertVersion") {
         "; X.509 version 1 certificates are not supported, so issue a version 3 certificate with \
          a `subjectAltName`"
     } else if error.contains("CaUsedAsEndEntity") {
         "; the server is using a CA certificate as its server certificate, so issue a new one \
-         with `basicConstraints=CA:FALSE`"
+         with `basicConstraints=CA:FALSE` and a `subjectAltName`"
+    } else if error.contains("UnknownIssuer") {
+        "; set `?cacert=` to the certificate of the CA that signed the server's certificate"
+    } else if error.contains("not valid for name") {
+        "; connect to a name in the certificate's `subjectAltName`, or issue a certificate that \
+         names this host"
     } else {
         ""
     }

@@ -202,10 +202,6 @@ impl Target {
         let why = error.to_string();
         let fix = match error.kind() {
             io::ErrorKind::UnexpectedEof => "; check whether the server uses TLS on this port",
-            _ if why.contains("UnknownIssuer") => {
-                "; set `?cacert=` to the certificate of the CA that signed the server's \
-                 certificate"
-            }
             _ => hint(&why),
         };
 

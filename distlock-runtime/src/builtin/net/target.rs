@@ -154,7 +154,7 @@ impl Target {
     /// Returns the `doctor` finding that reports whether connections are encrypted.
     pub(crate) fn transport(&self) -> Finding {
         let fix = format!(
-            "enable TLS on the servers, and use `{}s://` in the URL",
+            "add a TLS port to the servers, and use that port and `{}s://` in the URL",
             self.store.to_ascii_lowercase()
         );
         Finding::of_transport(

@@ -16,7 +16,7 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join5;
+use futures_util::future::{join, join5};
 use futures_util::{FutureExt, TryFutureExt};
 
 use super::PostgresStore;
@@ -25,7 +25,7 @@ use super::pooling::batch::MAX_BATCH_LEN;
 use super::pooling::pools::Purpose;
 use super::queries::Values;
 use super::queries::rows::{MaybeRow, column};
-use super::setup::diagnose::diagnose;
+use super::setup::diagnose::{diagnose, replicas};
 use super::setup::index;
 use super::setup::migrate::migrate;
 use crate::FencingToken;
@@ -267,11 +267,24 @@ impl Store for PostgresStore {
                 subscription,
                 watch,
                 self.waiters.send_heartbeats(self),
-                cleaning,
+                join(cleaning, boxed(self.warn_of_replicas())),
                 self.pools.stay_connected(&self.leases),
             )
             .map(drop),
         )
+    }
+}
+
+impl PostgresStore {
+    /// Checks the standbys once, after the first at-most-once call has acquired its lock.
+    async fn warn_of_replicas(&self) {
+        self.replica_warning.enabled().await;
+
+        let target = &self.pools.target;
+        let findings = replicas(&self.pools, &self.schema, target.connect_timeout).await;
+        for finding in findings.unwrap_or_default() {
+            self.replica_warning.report(&target.address(), finding);
+        }
     }
 }
 

@@ -384,8 +384,8 @@ impl Ensemble {
             warn!(
                 target: "distlock", ?asked, ?granted,
                 "ZooKeeper granted a shorter session timeout than requested, which lowers the \
-                 maximum `ttl`; raise the server's `maxSessionTimeout`, or lower \
-                 `?session_timeout=` in the URL"
+                 maximum `ttl`; raise the server's `maxSessionTimeout` (in milliseconds), or \
+                 lower `?session_timeout=` in the URL and keep each `ttl` at least 5s below it"
             );
         }
 

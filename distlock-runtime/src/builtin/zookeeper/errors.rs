@@ -33,7 +33,8 @@ pub(super) fn explain(error: Error, name: &str) -> StoreError {
         ),
         Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => StoreError::permanent(format!(
             "{name} doesn't allow this session to create ephemeral znodes; if the server uses \
-             `localSessionsEnabled`, also set `localSessionsUpgradingEnabled=true`"
+             `localSessionsEnabled`, also set `localSessionsUpgradingEnabled=true`, and use the \
+             same settings on all servers"
         )),
         Error::InvalidAcl => with_fix(
             "the session is not authenticated, so check the URL's `auth` parameter and the \

@@ -75,6 +75,8 @@ pub(super) async fn diagnose(
                 count(":participant"),
                 count("server."),
                 ensemble.target.hosts.len(),
+                "back up the data, reconfigure the existing servers first, and start one new \
+                 server at a time, because empty servers that form a quorum erase all znodes",
             )
         }
         _ => Finding::unknown(
@@ -94,7 +96,8 @@ pub(super) async fn diagnose(
         Finding::warning(
             "session",
             found,
-            "raise the server's `maxSessionTimeout`, or lower `?session_timeout=` in the URL",
+            "raise the server's `maxSessionTimeout` (in milliseconds), or lower \
+             `?session_timeout=` in the URL and keep each `ttl` at least 5s below it",
         )
     } else {
         Finding::ok("session", format!("the session timeout is {granted:?}"))

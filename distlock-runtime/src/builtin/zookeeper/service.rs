@@ -186,7 +186,7 @@ impl Service for ZooKeeper {
         let reason = format!(
             "`ttl` can be at most {:?}, because a lock must expire before the ZooKeeper session \
              timeout of {session:?}; raise both `?session_timeout=` in the URL and the server's \
-             `maxSessionTimeout`",
+             `maxSessionTimeout` (in milliseconds), or lower `ttl`",
             session.saturating_sub(MARGIN)
         );
         Err(Unsupported {

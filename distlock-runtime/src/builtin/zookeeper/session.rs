@@ -181,9 +181,9 @@ impl Session {
         }
 
         Err(StoreError::permanent(format!(
-            "ZooKeeper granted a session timeout of {granted:?}, but the timeout must be at \
-             least {MARGIN:?} longer than the `ttl` of {ttl:?}; raise the server's \
-             `maxSessionTimeout`, or lower `ttl`"
+            "ZooKeeper granted a session timeout of {granted:?}, but the timeout must be at least \
+             {MARGIN:?} longer than the `ttl` of {ttl:?}; raise the server's `maxSessionTimeout` \
+             (in milliseconds), or lower `ttl`"
         )))
     }
 

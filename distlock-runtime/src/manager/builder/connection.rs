@@ -284,7 +284,7 @@ impl LockManagerBuilder {
         self
     }
 
-    /// Disables one of the warnings about the Redis server's settings.
+    /// Disables one of the warnings about the server's settings.
     ///
     /// Call this method once for each warning that you want to disable.
     ///

@@ -23,7 +23,8 @@ pub(crate) const VERSION: u32 = 1;
 
 /// The advice for a table that can't be repaired automatically.
 pub(crate) const BEYOND_REPAIR: &str = "an automatic repair could lose data, so fix or drop the \
-    table manually, or choose another schema with `.schema()`";
+    table manually, or choose another schema with `.schema()`; work can run again if you drop its \
+    saved result or leave it behind";
 
 /// How to repair a function whose body differs.
 #[derive(Clone, Copy, PartialEq, Eq)]

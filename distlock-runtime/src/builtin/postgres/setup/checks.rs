@@ -67,8 +67,9 @@ impl Checks {
             && self.search_path.swap(false, Ordering::Relaxed)
         {
             let text = "distlock ignores `search_path` and uses the `public` schema, so locks and \
-                results are shared with all users of this database; call `.schema()` on the \
-                builder to choose another schema, or `.schema(\"public\")` to silence this warning";
+                results are shared with all users of this database; call `.schema(\"public\")` on \
+                the builder to silence this warning. If you choose another schema with \
+                `.schema()`, locks and saved results stay behind, so finished work can run again";
             warn!(target: "distlock", search_path, "{text}");
         }
 
@@ -76,7 +77,9 @@ impl Checks {
             && self.roles.swap(false, Ordering::Relaxed)
         {
             let text = "public roles can read or change saved results; revoke their privileges on \
-                distlock's tables, or choose a private schema with `.schema()` on the builder";
+                distlock's tables, after granting them to distlock's own user. If you instead \
+                choose a private schema with `.schema()` on the builder, saved results stay \
+                behind, so finished work can run again";
             warn!(target: "distlock", schema, roles, "{text}");
         }
 
@@ -176,4 +179,5 @@ pub(crate) fn unchecked(check: &'static str, what: &str, error: &StoreError) -> 
         "allow the database user to read the system catalog named in the error, or run the check \
          as another user",
     )
+    .unless_outage(error)
 }

@@ -95,13 +95,15 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
     let exposure = MaybeRow(exposure.as_ref());
     findings.extend(persistence(&settings, &exposure)?);
     findings.extend(unchecked);
-    findings.extend([replicas(&settings)?, pooler, vacuum(&settings)?]);
+    findings.extend(replicas(pools, schema, time).await?);
+    findings.extend([pooler, vacuum(&settings)?]);
 
     if let Some(roles) = exposure.get::<String>("roles")? {
         findings.push(Finding::warning(
             "permissions",
             format!("these roles can read or change saved results: {roles}"),
-            "revoke these roles' privileges on distlock's tables, or choose a private schema",
+            "revoke these roles' privileges on distlock's tables, after granting them to \
+             distlock's own user",
         ));
     }
     Ok(findings)
@@ -185,38 +187,59 @@ fn persistence(settings: &MaybeRow<'_>, exposure: &MaybeRow<'_>) -> Result<Vec<F
 }
 
 /// Checks whether a failover can lose locks and results.
-fn replicas(settings: &MaybeRow<'_>) -> Result<Finding> {
-    let count: i64 = settings.get("replicas")?.unwrap_or_default();
+pub(crate) async fn replicas(
+    pools: &Arc<Pools>,
+    schema: &str,
+    time: Duration,
+) -> Result<Vec<Finding>> {
+    let query = Query::new(include_str!("../sql/standbys.sql"), schema, &[]);
+    let rows = pools.query(Purpose::Other, &query, &[], time).await?;
 
-    // Whether a commit waits for a standby.
-    let waits = settings
-        .get::<String>("synchronous_commit")?
-        .is_some_and(|level| level != "off" && level != "local")
-        && settings.get("has_synchronous_standbys")? == Some(true);
+    let row = MaybeRow(rows.first());
+    let count = |name| row.get::<i64>(name).map(Option::unwrap_or_default);
+    let awaited = count("awaited")?;
+    let following = count("following")?;
+    let confirming = count("confirming")?;
+    let stalled = count("stalled")?;
 
-    Ok(match (count, waits) {
-        (0, false) => Finding::ok(
-            "replicas",
-            "there are no replicas, so locks can't be lost in a failover",
-        ),
-        (0, true) => Finding::error(
-            "replicas",
-            "commits are waiting for a synchronous standby, but no standby is connected",
-            "connect a standby, or clear `synchronous_standby_names`",
-        ),
-        (_, true) => Finding::ok(
-            "replicas",
-            format!("{count} connected, with synchronous replication"),
-        ),
-        (_, false) => Finding::warning(
+    let mut findings = vec![match (following, awaited) {
+        _ if confirming < awaited => Finding::error(
             "replicas",
             format!(
-                "{count} connected, but replication is asynchronous, so locks and results can be \
-                 lost in a failover"
+                "commits wait for {awaited} synchronous standby(s), but {confirming} can confirm"
             ),
-            "set `synchronous_standby_names` and `synchronous_commit = on`, or use fencing tokens",
+            "connect the standbys in `synchronous_standby_names`, or clear that setting, after \
+             which a failover can lose any client's commits",
         ),
-    })
+        (0, _) => Finding::of_no_replicas(),
+        (_, 0) => Finding::of_asynchronous_replicas(
+            &following,
+            "set `synchronous_standby_names` and `synchronous_commit = on`, although your \
+             application's own writes then hang while those standbys are down",
+        ),
+        _ if awaited < following => Finding::of_lossy_failover(
+            format!(
+                "{following} connected, but only {awaited} must confirm each commit, so a \
+                 failover to another standby can lose locks and results"
+            ),
+            "promote only a standby that has confirmed every commit, as Patroni's \
+             `synchronous_mode` does",
+        ),
+        _ => Finding::ok(
+            "replicas",
+            format!("{following} connected, with synchronous replication"),
+        ),
+    }];
+
+    if stalled > 0 {
+        findings.push(Finding::warning(
+            "replicas",
+            format!("{stalled} standby(s) logged in without replicating, and may have diverged"),
+            "check the standby's log, and don't promote it; if it has diverged, rebuild it, which \
+             loses any data that only that standby has",
+        ));
+    }
+    Ok(findings)
 }
 
 fn pooler(is_direct: bool) -> Finding {
@@ -248,7 +271,8 @@ fn vacuum(settings: &MaybeRow<'_>) -> Result<Finding> {
 
 /// Checks that TLS is required and that the server's certificate is verified.
 fn transport(target: &Target) -> Finding {
-    let fix = "set `sslmode=verify-full` in the URL";
+    let fix = "set `sslmode=verify-full` in the URL, and `sslrootcert` if the CA is private; the \
+        server's certificate must name the URL's host";
     let trust = target.tls.trust;
     let is_required = target.config.get_ssl_mode() == SslMode::Require;
 

@@ -132,8 +132,9 @@ fn explain(error: StoreError) -> StoreError {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
             "{message}; to run `migrate`, the database user must own distlock's tables and \
              functions, and needs CREATE on the schema (or on the database, if the schema is \
-             new). Grant these privileges, choose another schema with `.schema()`, or have the \
-             owner run the SQL from `distlock::postgres::migration`"
+             new). Grant these privileges, choose another schema with `.schema()` (any saved \
+             results stay behind), or have the owner run the SQL from \
+             `distlock::postgres::migration`"
         )),
         SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
             "{message}; an open transaction is using a table that needs repair, so try again \

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::builtin::ServerCheck;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::transport::checks::Info;
+use crate::builtin::redis::transport::checks::{AWAIT_REPLICAS, Info};
 use crate::builtin::redis::transport::connection::Connection;
 use crate::builtin::redis::transport::connector::waiters_poll;
 use crate::store::{Finding, Severity};
@@ -37,7 +37,7 @@ impl Connection {
             Err(error) => {
                 let fix = "grant `+info` to the Redis user so that distlock can check the \
                     server's version, eviction policy, persistence and replicas";
-                vec![Finding::unknown("settings", error.to_string(), fix)]
+                vec![Finding::unknown("settings", error.to_string(), fix).unless_outage(&error)]
             }
         };
 
@@ -53,7 +53,7 @@ impl Connection {
 
 /// Returns four findings: version, eviction, persistence and replicas.
 fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
-    let problems = info.problems();
+    let problems = info.problems(matches!(replication, Replication::Acks(1..)));
     let judged = |check, name, severity, good: &str| match problems
         .iter()
         .find(|(found, _)| *found == check)
@@ -135,16 +135,9 @@ fn judge(info: &Info<'_>, replication: Replication) -> Vec<Finding> {
 
 /// Compares the number of connected replicas with what `replication` needs.
 fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
-    let connected: u32 = info
-        .field("connected_slaves")
-        .and_then(|count| count.parse().ok())
-        .unwrap_or_default();
-
+    let connected = info.replicas();
     match (connected, replication) {
-        (0, Replication::Acks(0) | Replication::Quorum) => Finding::ok(
-            "replicas",
-            "no replicas are connected, so locks can't be lost in a failover",
-        ),
+        (_, Replication::Acks(0)) | (0, Replication::Quorum) => info.without_acks(),
         (_, Replication::Quorum) => Finding::warning(
             "replicas",
             format!(
@@ -152,14 +145,6 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
                 held"
             ),
             "run Redlock servers without replicas",
-        ),
-        (_, Replication::Acks(0)) => Finding::warning(
-            "replicas",
-            format!(
-                "{connected} connected, but distlock doesn't wait for replicas to confirm \
-                writes, so a failover can lose a lock or a result"
-            ),
-            "set `replica_acks` in your services, or use fencing tokens",
         ),
         (_, Replication::Acks(acks)) if acks > connected => Finding::error(
             "replicas",
@@ -169,13 +154,12 @@ fn replicas(info: &Info<'_>, replication: Replication) -> Finding {
             ),
             "connect more replicas, or lower `replica_acks`",
         ),
-        (_, Replication::Acks(acks)) if acks < connected => Finding::warning(
-            "replicas",
+        (_, Replication::Acks(acks)) if acks < connected => Finding::of_lossy_failover(
             format!(
                 "{connected} connected, but only {acks} must confirm each lock, so a failover \
                 to another replica can lose a lock or a result"
             ),
-            "set `replica_acks` to the number of replicas, or use fencing tokens",
+            AWAIT_REPLICAS,
         ),
         (_, Replication::Acks(acks)) => Finding::ok(
             "replicas",
@@ -197,7 +181,8 @@ fn isolation(info: &Info<'_>, replication: Replication) -> Option<Finding> {
             "during a network partition, an isolated primary keeps granting locks, so a lock can \
              have two holders until the network recovers",
             "either set `replica_acks`, or run two replicas and set `min-replicas-to-write 1` and \
-             `min-replicas-max-lag 3` on each server",
+             `min-replicas-max-lag 3` on each server; while all replicas are down, the first \
+             option blocks locks, and the second rejects every client's writes",
         )
     })
 }

@@ -35,7 +35,7 @@ use crate::builtin::redis::transport::ack_batch::Renewal;
 use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::redis::transport::sentinel::Primary;
-use crate::store::{Lock, StoreError};
+use crate::store::{Cause, Lock, StoreError};
 
 /// The maximum time that a renewal waits for replicas. It is short because `WAIT` blocks the
 /// connection, which delays other renewals and pings.
@@ -191,7 +191,8 @@ impl Replicas {
                 self.count,
                 connection.address(),
                 wait_time.as_millis()
-            ))),
+            ))
+            .because(Cause::Unreplicated)),
             Ok(other) => Err(connection.unexpected(&other)),
             Err(error) => Err(connection.explain(error)),
         };

@@ -13,7 +13,7 @@ use crate::builtin::ServerCheck;
 use crate::builtin::redis::protocol::capabilities::older_than;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{CLOSING_PROXY, is_forbidden_key, is_unsupported};
-use crate::store::{Cause, Lock, StoreError};
+use crate::store::{Cause, Finding, Lock, StoreError};
 
 /// The oldest version on which locks work.
 const MIN_VERSION: (u32, u32) = (6, 0);
@@ -23,6 +23,10 @@ const TESTED: (u32, u32) = (7, 0);
 
 /// The number of sample keys to read when checking whether a server owns all slots.
 const SAMPLE_KEYS: u32 = 16;
+
+/// The advice for replicas that don't all confirm each lock.
+pub(crate) const AWAIT_REPLICAS: &str = "set `replica_acks` to the number of replicas, although \
+    no lock can then be acquired while a replica is down, including after a failover";
 
 /// The checks that need `INFO`.
 const BY_INFO: [ServerCheck; 4] = [
@@ -69,8 +73,12 @@ impl Connection {
             }
         };
 
-        for (check, finding) in Info(&info).problems() {
+        let info = Info(&info);
+        for (check, finding) in info.problems(config.replica_acks > 0) {
             self.warn(check, &finding);
+        }
+        if config.replica_acks == 0 {
+            config.replica_warning.report(address, info.without_acks());
         }
     }
 
@@ -205,9 +213,23 @@ impl Info<'_> {
             .is_some_and(|version| older_than(version, MIN_VERSION))
     }
 
+    pub(crate) fn replicas(&self) -> u32 {
+        self.field("connected_slaves")
+            .and_then(|count| count.parse().ok())
+            .unwrap_or_default()
+    }
+
+    /// Returns the finding about the server's replicas if `replica_acks` isn't set.
+    pub(crate) fn without_acks(&self) -> Finding {
+        match self.replicas() {
+            0 => Finding::of_no_replicas(),
+            count => Finding::of_asynchronous_replicas(&count, AWAIT_REPLICAS),
+        }
+    }
+
     /// Returns a message for each dangerous setting. In each message, the text after the last
-    /// semicolon says how to fix the setting.
-    pub(crate) fn problems(&self) -> Vec<(ServerCheck, String)> {
+    /// semicolon says how to fix the setting. `has_acks` is whether `replica_acks` is set.
+    pub(crate) fn problems(&self, has_acks: bool) -> Vec<(ServerCheck, String)> {
         let mut findings = Vec::new();
         if let Some(version) = self
             .field("redis_version")
@@ -234,8 +256,10 @@ impl Info<'_> {
             let text = format!(
                 "Redis is configured with `maxmemory-policy {policy}`, so when memory runs low it \
                  can evict held locks, saved results and records of started attempts, and work \
-                 can run twice; set `noeviction` as the policy, or switch Redis providers if \
-                 yours doesn't allow that (ElastiCache Serverless doesn't)"
+                 can run twice; if this server is a cache, give distlock a separate one (saved \
+                 results stay behind). Otherwise, run `CONFIG SET maxmemory-policy noeviction` \
+                 and save that setting, which makes every client's writes fail while the memory \
+                 is full"
             );
             findings.push((ServerCheck::Eviction, text));
         }
@@ -248,10 +272,16 @@ impl Info<'_> {
 
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
             let text = "Redis is configured with `appendonly no`, so a restart can lose saved \
-                        results and let two callers hold the same lock; set `appendonly yes`, or \
-                        use replicas with `replica_acks` if your Redis provider (such as \
-                        ElastiCache) doesn't have that setting";
-            findings.push((ServerCheck::Persistence, text.to_owned()));
+                results and let two callers hold the same lock; run `CONFIG SET appendonly yes`, \
+                wait until `INFO` shows no AOF rewrite in progress or scheduled, and then save \
+                that setting. If you only edit the configuration file, Redis loses all its data \
+                when it restarts. If your provider doesn't have the setting,";
+            let fallback = if has_acks {
+                "accept the risk with `skip_check(ServerCheck::Persistence)`"
+            } else {
+                "reduce the risk with replicas and `replica_acks`"
+            };
+            findings.push((ServerCheck::Persistence, format!("{text} {fallback}")));
         }
 
         findings
@@ -265,8 +295,8 @@ mod tests {
     #[test]
     fn a_sound_server_is_not_worth_a_word() {
         let sound = "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
-        assert!(Info(sound).problems().is_empty());
-        assert!(Info("").problems().is_empty());
+        assert!(Info(sound).problems(false).is_empty());
+        assert!(Info("").problems(false).is_empty());
     }
 
     #[test]
@@ -274,7 +304,7 @@ mod tests {
         let checks = |state: &str| -> Vec<_> {
             let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
             Info(&info)
-                .problems()
+                .problems(false)
                 .into_iter()
                 .map(|(check, _)| check)
                 .collect()
@@ -296,7 +326,7 @@ mod tests {
     #[test]
     fn each_danger_is_named() {
         let found =
-            Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems();
+            Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems(false);
         let told = [
             (ServerCheck::Version, "6.2.14"),
             (ServerCheck::Eviction, "allkeys-lru"),

@@ -107,7 +107,7 @@ impl Connector {
         Finding::of_transport(
             servers.iter().all(is_tls),
             hosts,
-            "enable TLS on the server, and use a `rediss` scheme in the URL",
+            "add a `tls-port` to the server, and use that port and a `rediss` scheme in the URL",
         )
     }
 
@@ -199,6 +199,10 @@ impl Connector {
         let mut findings = Vec::new();
         if subscribes && let Err(error) = self.subscription().await {
             findings.push(waiters_poll(&error));
+        }
+
+        if let Target::Service(service) = &self.target {
+            findings.extend(service.diagnose(self.connect_timeout()).await);
         }
 
         if let Target::Server(info) = &self.target
@@ -321,4 +325,5 @@ pub(crate) fn waiters_poll(error: &StoreError) -> Finding {
         "grant `+publish +subscribe` to the Redis user, along with access to distlock's channels \
          (`&lock:*` with the default prefix)",
     )
+    .unless_outage(error)
 }

@@ -16,6 +16,7 @@ mod query;
 mod election;
 mod watch;
 mod isolation;
+mod diagnose;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

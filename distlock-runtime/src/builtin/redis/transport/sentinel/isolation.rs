@@ -120,7 +120,8 @@ impl Service {
              replica or the sentinels"
         } else {
             "check the network; to prevent two holders, set `replica_acks`, or \
-             `min-replicas-to-write 1` on the servers"
+             `min-replicas-to-write 1` on the servers, which rejects every client's writes while \
+             all replicas are down"
         };
         let text = "this process may be isolated by a network partition and still be using a \
             former Redis primary: a majority of the sentinels can't be reached, and no replica is \

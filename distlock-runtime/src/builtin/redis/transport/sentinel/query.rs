@@ -52,7 +52,7 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
         ErrorKind::UnexpectedReturnType,
         "the server's reply is not a valid Sentinel reply",
     ))?;
-    Ok(Vote::For(address, epoch_in(&next()?)))
+    Ok(Vote::For(address, number_in(&next()?, "config-epoch")))
 }
 
 /// Converts a sentinel's error. Sentinels have separate credentials, so the message for `NOAUTH`
@@ -113,14 +113,14 @@ fn address_in(reply: &Value) -> Option<Host> {
     })
 }
 
-/// Returns the `config-epoch` in the reply to `SENTINEL MASTER`. Returns 0 if it is missing, as
+/// Returns a numeric field of the reply to `SENTINEL MASTER`. Returns 0 if it is missing, as
 /// with a proxy that imitates a sentinel.
-fn epoch_in(reply: &Value) -> u64 {
+pub(super) fn number_in(reply: &Value, field: &str) -> u64 {
     let mut pairs = elements(reply)
         .chunks_exact(2)
         .filter_map(|pair| Some((text(pair.first()?)?, text(pair.last()?)?)));
     pairs
-        .find(|(name, _)| name == "config-epoch")
-        .and_then(|(_, epoch)| epoch.parse().ok())
+        .find(|(name, _)| name == field)
+        .and_then(|(_, number)| number.parse().ok())
         .unwrap_or(0)
 }
