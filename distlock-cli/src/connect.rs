@@ -48,7 +48,7 @@ impl Store {
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
 
-        // `doctor` reports the replicas. The other subcommands would have to query them on each run.
+        // `doctor` reports the replicas. Other subcommands shouldn't query them on each run.
         builder = builder.skip_check(ServerCheck::Replication);
 
         if let Some(prefix) = &self.prefix {

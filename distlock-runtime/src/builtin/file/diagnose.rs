@@ -15,8 +15,8 @@ const MAX_SAMPLES: usize = 100;
 
 const CHECK: &str = "file system";
 
-const FIX: &str = "stop all processes and move the directory, with its saved results, to a local disk or a \
-     named volume; to share locks between machines, use a different store";
+const FIX: &str = "stop all processes and move the directory, with its saved results, to a local \
+    disk or a named volume; to share locks between machines, use a different store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [

@@ -43,8 +43,8 @@ use crate::builtin::net::url::Host;
 use crate::store::StoreError;
 
 /// The advice to show when two servers are writable at the same time.
-pub(super) const FIX: &str = "run `SET GLOBAL read_only = ON` on every server but the primary, and save that setting in \
-     their configuration";
+pub(super) const FIX: &str = "run `SET GLOBAL read_only = ON` on every server but the primary, \
+    and save that setting in their configuration";
 
 /// The URL's servers, and which of them is in use.
 pub(super) struct Servers {
