@@ -8,9 +8,15 @@ use std::time::{Duration, Instant};
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
-/// Both are 0 unless they are set. A first build is quicker and far smaller without incremental
-/// compilation and debug information. A panic still names its file and line.
-const OFF_BY_DEFAULT: [&str; 2] = ["CARGO_INCREMENTAL", "CARGO_PROFILE_DEV_DEBUG"];
+/// The values that these variables have unless they are set. A first build is quicker and far
+/// smaller without incremental compilation and debug information.
+///
+/// `CARGO_INCREMENTAL=0` would also override the manifest's settings for the libraries, and Cargo
+/// would then rebuild what the quickstart has built.
+const DEFAULTS: [(&str, &str); 2] = [
+    ("CARGO_PROFILE_DEV_INCREMENTAL", "false"),
+    ("CARGO_PROFILE_DEV_DEBUG", "0"),
+];
 
 /// Cargo's variable for the folder of its intermediate files. `.ci/run` sets it.
 pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
@@ -58,7 +64,7 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
 
 /// Returns the variables that our builds have. With other values, Cargo builds anew.
 pub(crate) fn build_variables() -> [(&'static str, String); 2] {
-    OFF_BY_DEFAULT.map(|name| (name, std::env::var(name).unwrap_or_else(|_| "0".into())))
+    DEFAULTS.map(|(name, value)| (name, std::env::var(name).unwrap_or_else(|_| value.into())))
 }
 
 /// Returns the path of a program that Cargo has built beside this one, for a command line.

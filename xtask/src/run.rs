@@ -165,10 +165,12 @@ fn summary(steps: &[Step]) -> Vec<String> {
             "\nFAILED. These commands repeat the failures, in the repository's root:".to_owned(),
         );
         lines.push(format!("  export {}", variables.join(" ")));
-        if let Ok(folder) = std::env::var(BUILD_DIR) {
-            lines.push(format!(
-                "  export {BUILD_DIR}='{folder}'   # reuses this run's build; unset it afterwards"
-            ));
+        for name in [BUILD_DIR, "CARGO_INCREMENTAL"] {
+            if let Ok(value) = std::env::var(name) {
+                lines.push(format!(
+                    "  export {name}='{value}'   # reuses this run's build; unset it afterwards"
+                ));
+            }
         }
     }
     for repeat in steps.iter().flat_map(|step| &step.repeats) {
