@@ -34,6 +34,7 @@
 mod finish;
 mod service;
 mod request;
+mod key;
 mod saved;
 mod relay;
 mod problem;

@@ -5,6 +5,8 @@ mod errors;
 mod format;
 #[cfg(feature = "grpc")]
 pub(crate) mod hang_ups;
+#[path = "../../src/http/key.rs"]
+mod key;
 mod retries;
 pub(crate) mod service;
 #[cfg(feature = "postgres")]

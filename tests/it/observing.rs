@@ -2,6 +2,7 @@
 
 #[cfg(feature = "metrics")]
 pub(crate) mod broken;
+#[cfg(feature = "traces")]
 mod exported;
 #[cfg(feature = "metrics")]
 mod gauges;

@@ -16,8 +16,8 @@ const REPEAT: &str = "cargo xtask full newest";
 /// Without the flag, Cargo would prefer versions that build on our oldest Rust.
 const UPDATE: &str = "cargo update --ignore-rust-version";
 
-/// The quick tier has no metrics, so these tests need a build of their own.
-const CARGO_TEST: &str = "cargo test --features metrics --lib --test it";
+/// The quick tier has no metrics or traces, so these tests need a build of their own.
+const CARGO_TEST: &str = "cargo test --features metrics,traces --lib --test it";
 
 /// Each subject, and the filters that select its tests.
 const SUBJECTS: [(&str, &str); 2] = [("cron", "cron"), ("metrics", "observing:: meters metrics")];

@@ -2,6 +2,9 @@
 
 #![no_main]
 
+#[rustfmt::skip]
+#[path = "../../../src/http/key.rs"]
+mod key;
 #[allow(dead_code)]
 #[rustfmt::skip]
 #[path = "../../../src/http/problem.rs"]
