@@ -103,9 +103,13 @@ fn all_pairs_of_short_values_give_different_keys() {
         letters.dedup();
         let mut keys = HashMap::new();
         for pair in pairs(&short_texts(&letters)) {
-            let Ok(key) = template.render(&pair) else {
+            let key = template.render(&pair);
+            if pair.iter().any(|value| value.trim().is_empty()) {
+                assert!(matches!(key, Err(LockError::InvalidKey { .. })), "{pair:?}");
                 continue;
-            };
+            }
+
+            let key = key.unwrap();
             if let Some(other) = keys.insert(key.as_str().to_owned(), pair.clone()) {
                 panic!("with {separator:?} between them, {pair:?} and {other:?} both give {key}");
             }

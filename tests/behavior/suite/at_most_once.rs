@@ -495,14 +495,16 @@ async fn many_calls_keep_their_locks(cx: &Context) {
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Replies, Duration::from_millis(5));
     }
-    let request = |key: String| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
+    let ttl = ttl_for_burst(cx, calls).await;
+
+    let request = |key: String| cx.locks.lock(key).ttl(ttl).wait(LONG);
     let bystander = Call::idempotent(request("bystander".to_owned())).await;
     let all_run = Arc::new(Barrier::new(calls));
     let work = || {
         let all_run = all_run.clone();
         async move {
             all_run.wait().await;
-            sleep(SHORT_TTL).await;
+            sleep(ttl).await;
             Ok(1)
         }
     };
@@ -515,6 +517,32 @@ async fn many_calls_keep_their_locks(cx: &Context) {
         call.unwrap().unwrap();
     }
     bystander.finish().await.unwrap();
+}
+
+/// Returns a ttl within which the store can serve this many concurrent calls.
+async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
+    let is_zookeeper = cx
+        .fixture
+        .address("")
+        .is_some_and(|(url, _)| url.starts_with("zookeeper"));
+    if !is_zookeeper {
+        return SHORT_TTL;
+    }
+
+    // On a slow machine, three freshly started JVMs can need more than the short ttl for a burst.
+    // This one warms them up and measures them. It uses the long default ttl, so it renews nothing.
+    let begin = Instant::now();
+    let charges = (0..calls).map(|order| {
+        let request = cx.locks.lock(format!("warm-up:{order}")).wait(LONG);
+        charge(request, async { Ok(1) }.boxed())
+    });
+    let charges: Vec<_> = charges.map(tokio::spawn).collect();
+    for call in charges {
+        call.await.unwrap().unwrap();
+    }
+
+    cx.restart_deadline();
+    (begin.elapsed() * 2).clamp(SHORT_TTL, LONG)
 }
 
 /// A renewal has time for only a few requests.

@@ -40,6 +40,9 @@ async fn transfers_both_ways_keep_the_sum() {
         40,
         "some failed otherwise: {replies:?}"
     );
+
+    // The first account covers all of its transfers, but the second one starts empty.
+    assert_eq!(forth, 20, "{replies:?}");
     let moved = 30 * forth - 20 * back;
     assert_eq!(
         (
