@@ -25,7 +25,7 @@ pub(super) fn closest<const N: usize>(
         // Also match shortened and extended names, such as `PREFIX` for `STORE_PREFIX`, or
         // `CERT_FILE` for `CERT`.
         let is_part = given.len() > 2 && (known.ends_with(&given) || given.contains(&known));
-        let edits = edit_distance(given.as_bytes(), known.as_bytes());
+        let edits = strsim::levenshtein(&given, &known);
         let limit = if known.len() > 4 { 2 } else { 1 };
         (edits <= limit || is_part).then_some(edits)
     };
@@ -41,19 +41,6 @@ fn stem(name: &str) -> Option<String> {
     let name: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
     let name = name.to_ascii_uppercase();
     name.strip_prefix("DISTLOCK").map(str::to_owned)
-}
-
-/// Returns the Levenshtein distance.
-fn edit_distance(one: &[u8], other: &[u8]) -> usize {
-    let mut row: Vec<usize> = (1..=other.len()).collect();
-    for (index, letter) in one.iter().enumerate() {
-        let (mut diagonal, mut left) = (index, index + 1);
-        for (above, other_letter) in row.iter_mut().zip(other) {
-            left = (left.min(*above) + 1).min(diagonal + usize::from(letter != other_letter));
-            diagonal = std::mem::replace(above, left);
-        }
-    }
-    row.last().copied().unwrap_or(one.len())
 }
 
 #[cfg(test)]
