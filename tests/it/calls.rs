@@ -69,6 +69,13 @@ pub(crate) async fn lock_and_release(manager: &LockManager, key: &str) {
     release(hold(manager.lock(key)).await).await;
 }
 
+/// Acquires a lock and releases it. Unlike [`lock_and_release`], it adds no retries to the request,
+/// and tolerates no error.
+pub(crate) async fn acquire_and_release(request: LockRequest) {
+    let guard = Box::pin(request.acquire()).await.unwrap();
+    guard.release().await.unwrap();
+}
+
 /// A body that runs until the test lets it finish.
 #[derive(Clone, Default)]
 pub(crate) struct Body {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use distlock::{LockManager, LockManagerBuilder, MemoryStore};
 use harness::server::Server;
 
-use crate::calls::FOREVER;
+use crate::calls::{FOREVER, acquire_and_release};
 
 /// A time limit that only turns a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -73,15 +73,7 @@ impl Fixture {
 
     /// Waits until another process gets the lock.
     pub(crate) async fn until_free(&self, key: &str) {
-        self.other
-            .lock(key)
-            .wait(LONG)
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(self.other.lock(key).wait(LONG)).await;
     }
 }
 

@@ -29,6 +29,8 @@ use distlock::{
     LockError, LockEvent, LockEventKind, LockManager, LostReason, Mode, distributed_lock,
 };
 
+use crate::calls::acquire_and_release;
+
 const FOREVER: Duration = Duration::from_secs(600);
 
 /// A manager in memory, and what its listener hears.
@@ -190,14 +192,7 @@ async fn a_listener_that_panics_with_what_panics_hears_of_the_next_event() {
         .await
         .unwrap();
     for _ in 0..3 {
-        locks
-            .lock("k")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("k")).await;
         assert_eq!(names(&heard, 2), ["Acquired", "Ended"]);
     }
 }
@@ -220,14 +215,7 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
         .await
         .unwrap();
     for _ in 0..5_000 {
-        locks
-            .lock("k")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("k")).await;
     }
     drop(end);
     let mut missed = 0;
@@ -238,14 +226,7 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
             "only {missed} events count as missed"
         );
         // The next one that there is room for tells of those that there was none for.
-        locks
-            .lock("k")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("k")).await;
         missed += heard.try_iter().map(|event| event.missed).sum::<u64>();
     }
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 use distlock::test_util::{TestStore, exclusively_held_keys, held_keys};
 use distlock::{LockError, LockManager, LostReason, Mode, OnLost, assert_locked, distributed_lock};
 
+use crate::calls::acquire_and_release;
+
 async fn manager() -> (LockManager, TestStore) {
     let store = TestStore::new();
     (
@@ -44,15 +46,7 @@ async fn a_failure_on_demand_is_tried_again() {
     let (locks, store) = manager().await;
     store.fail(2);
     assert!(locks.lock("k").acquire().await.unwrap_err().is_transient());
-    locks
-        .lock("k")
-        .retry(1)
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k").retry(1)).await;
 }
 
 #[tokio::test]
@@ -75,14 +69,7 @@ async fn a_lock_that_is_lost_on_demand_stops_its_body_at_once() {
             ),
             "{error}"
         );
-        locks
-            .lock("k")
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("k")).await;
     }
     assert!(!store.lose("k"), "nobody holds it");
 }
@@ -101,14 +88,7 @@ async fn all_who_share_a_lock_lose_it_on_demand() {
     for guard in [&one, &other] {
         assert!(guard.lease().ensure_held().unwrap_err().is_lost());
     }
-    locks
-        .lock("k")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k")).await;
     assert!(!store.lose("k"), "nobody holds it");
 }
 
@@ -128,14 +108,7 @@ async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
     let second = second.await.unwrap().unwrap();
     assert!(store.lose("k"));
     assert!(second.lease().ensure_held().unwrap_err().is_lost());
-    locks
-        .lock("k")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k")).await;
 }
 
 #[tokio::test]
@@ -159,15 +132,7 @@ async fn a_delay_beyond_the_command_timeout_is_no_answer() {
         Err(LockError::Store { .. })
     ));
     store.delay(Duration::ZERO);
-    locks
-        .lock("k")
-        .wait(Duration::from_secs(60))
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
 }
 
 #[tokio::test]
@@ -182,15 +147,7 @@ async fn a_reply_that_is_dropped_leaves_nothing_locked() {
         .unwrap_err();
     assert!(error.is_transient(), "{error}");
     // What the request has set is freed in the background.
-    locks
-        .lock("k")
-        .wait(Duration::from_secs(60))
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
 }
 
 #[tokio::test]
@@ -198,14 +155,7 @@ async fn a_delay_is_waited_for() {
     let (locks, store) = manager().await;
     store.delay(Duration::from_millis(50));
     let begin = std::time::Instant::now();
-    locks
-        .lock("k")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k")).await;
     assert!(begin.elapsed() >= Duration::from_millis(100));
 }
 

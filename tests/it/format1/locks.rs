@@ -3,6 +3,7 @@
 use distlock::{LockError, LockGuard, LockMode, Mode};
 
 use super::{DAY, Fixture};
+use crate::calls::acquire_and_release;
 
 pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &Fixture) {
     for key in ["held:exclusive", "held:50%}off"] {
@@ -20,15 +21,7 @@ pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &F
 }
 
 pub(super) async fn readers_admit_only_readers(Fixture { locks, .. }: &Fixture) {
-    locks
-        .lock("held:readers")
-        .mode(Mode::Read)
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("held:readers").mode(Mode::Read)).await;
     assert_held(locks.lock("held:readers").acquire().await);
     assert_held(locks.lock("held:readers").permits(3).acquire().await);
 }

@@ -2,7 +2,7 @@
 
 use distlock::{LockError, LockManager, distributed_lock};
 
-use crate::calls::Failure;
+use crate::calls::{Failure, acquire_and_release};
 
 #[distributed_lock(key = "order:<id>", ttl = "10m")]
 async fn of_text(id: &str) -> Result<(), Failure> {
@@ -34,14 +34,7 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
 async fn a_call_locks_256_keys_at_most() {
     let manager = LockManager::in_memory();
     let keys = |count: usize| (0..count).map(|number| format!("cart:{number}"));
-    manager
-        .lock_all(keys(256))
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(manager.lock_all(keys(256))).await;
     let error = manager.lock_all(keys(257)).acquire().await.unwrap_err();
     assert!(
         error.is_invalid_key() && error.to_string().contains("at most 256 keys"),

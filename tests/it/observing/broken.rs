@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 
-use crate::calls::SHORT_TTL;
+use crate::calls::{SHORT_TTL, acquire_and_release};
 use harness::process::Child;
 use harness::server::Server;
 
@@ -63,15 +63,7 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
         guard.release().await.unwrap();
         // What is dropped is freed by the watchdog.
         drop(locks.lock("k").acquire().await.unwrap());
-        locks
-            .lock("k")
-            .wait(Duration::from_secs(60))
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
         locks.shutdown(Duration::from_secs(60)).await;
     });
     println!("@done");

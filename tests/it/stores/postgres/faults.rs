@@ -10,7 +10,7 @@ use harness::proxy::{Proxy, Trip};
 use rstest::rstest;
 
 use super::{fencing_token, locks};
-use crate::calls::{Call, FOREVER, SHORT_TTL, hold, lock_and_release};
+use crate::calls::{Call, FOREVER, SHORT_TTL, acquire_and_release, hold, lock_and_release};
 use crate::fixture::{builder, connect_fail_fast};
 
 /// The server gets the request only after the caller has given up, and after the release.
@@ -31,14 +31,7 @@ async fn a_request_that_comes_too_late_locks_nothing() {
     lock_and_release(&elsewhere, "order:42").await;
     // It stays free.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    elsewhere
-        .lock("order:42")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(elsewhere.lock("order:42")).await;
 }
 
 /// The answer is lost, at the first request, at a renewal and at the release.

@@ -6,6 +6,7 @@ use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 
 use super::{client, fencing_token};
+use crate::calls::acquire_and_release;
 use crate::fixture::builder;
 
 const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
@@ -23,14 +24,7 @@ async fn a_missing_table_is_an_error_that_says_what_to_do() {
         .to_string();
     assert!(error.contains("call `LockManager::migrate`"), "{error}");
     locks.migrate().await.unwrap();
-    locks
-        .lock("order:42")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("order:42")).await;
 }
 
 #[tokio::test]
@@ -40,15 +34,7 @@ async fn many_processes_may_create_the_tables_at_the_same_time() {
     let start = async || {
         let locks = builder(&url).schema("our locks").build().await.unwrap();
         locks.migrate().await.unwrap();
-        locks
-            .lock("order:42")
-            .retry(100)
-            .acquire()
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
+        acquire_and_release(locks.lock("order:42").retry(100)).await;
     };
     join_all((0..8).map(|_| start())).await;
 }
@@ -133,13 +119,7 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
         ))
         .await;
     weak.migrate().await.unwrap();
-    weak.lock("order:42")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(weak.lock("order:42")).await;
 }
 
 /// Older processes clean with this function. Rows of finished locks don't pile up, and their
@@ -288,14 +268,7 @@ async fn an_added_column_becomes_optional() {
         .await;
     locks.lock("k").acquire().await.unwrap_err();
     locks.migrate().await.unwrap();
-    locks
-        .lock("k")
-        .acquire()
-        .await
-        .unwrap()
-        .release()
-        .await
-        .unwrap();
+    acquire_and_release(locks.lock("k")).await;
 }
 
 #[tokio::test]
