@@ -202,7 +202,8 @@ impl Program {
         Ok((has_passed, output, tested))
     }
 
-    fn list(&self, flags: &[&str]) -> Result<Vec<String>, String> {
+    /// Returns the names of the tests that `flags` select.
+    pub(crate) fn list(&self, flags: &[&str]) -> Result<Vec<String>, String> {
         let (is_listed, output) = captured(
             self.command()
                 .args(["--list", "--format", "terse"])

@@ -4,7 +4,7 @@ use crate::command::{built, command, logged};
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
-/// All topologies but `bare`, which the quick tier runs. The order is from the highest load on the
+/// All topologies but `bare`, which CI runs separately. The order is from the highest load on the
 /// processors to the lowest.
 pub(crate) const TOPOLOGIES: &[&str] = &[
     "kubernetes",
@@ -43,7 +43,12 @@ pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
 
 fn test_topology(run: &Run, topology: &str, options: &str) {
     let line = line(&format!("--topology {topology} {options}"));
-    let name = format!("random faults: {topology}");
+    let mut name = format!("random faults: {topology}");
+    if options.contains("--no-clock-faults") {
+        // CI runs one topology both ways, and each step needs its own log file.
+        name.push_str(" without clock faults");
+    }
+
     run.detailed_step(&name, &line, |step| {
         let (has_passed, output) = logged(&mut command(&line), &name)?;
         if has_passed {

@@ -3,6 +3,9 @@
 //! A tier first builds all that it needs. Then it runs the tests that only compute, and then those
 //! with real leases. So neither a compiler nor a simulation delays a renewal.
 
+mod lists;
+
+use self::lists::{DEPEND_ON_FEATURES, is_long};
 use crate::command::built;
 use crate::lints;
 use crate::needs::{self, MIN_REDIS_VERSION, STORES};
@@ -18,43 +21,11 @@ pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 /// The integration tests of the quick tier. It also has the unit tests.
 const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable", "recipes"];
 
-/// The longest simulations, which the quick tier leaves to `test all`.
-const LONG_TESTS: &[&str] = &[
-    "sim::at_most_once::a_crash_at_each_step_charges_once_if",
-    "sim::at_most_once::a_crash_at_each_step_of_call_and_recovery",
-    "sim::each_request::a_retry_recovers_from_a_crash",
-    "sim::each_request::another_amount",
-    "sim::each_request::forget_doubt",
-    "sim::each_request::recover_allows",
-    "sim::each_request::resolve_replaces",
-    "sim::jobs::five_replicas",
-    "sim::jobs::load",
-    "sim::jobs::losses",
-    "sim::jobs::operating",
-    "sim::jobs::takeover::a_repeat_that_is_too_late",
-    "sim::jobs::takeover::revoke_starts_no_stale_run",
-    "sim::jobs::traps::attempts_count",
-    "sim::jobs::traps::one_run_at_most_queues",
-    "sim::jobs::turns",
-    "sim::scenarios::leases::a_lease_is_not_renewed_for_a_cleanup",
-    "sim::scenarios::marks::a_burst",
-    "sim::scenarios::marks::an_hour",
-    "sim::scenarios::marks::many_long_calls",
-    "sim::scenarios::outages::overload_costs",
-    "sim::schedules::each_planted_flaw",
-];
-
-/// These tests have further cases with all features, so both tiers run them.
-const DEPEND_ON_FEATURES: &[&str] = &[
-    "builtin::redis::urls::tests::urls_are_read_as_people_paste_them",
-    "builtin::registry::tests::a_store_whose_feature_is_off_names_it",
-];
-
 const LEFT_OUT: &str = "\
 This was the quick tier, and its whole output is in target/logs. It left out:
-  doc tests and the longest simulations                                                 cargo test
+  doc tests and the longest tests                                                       cargo test
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
-  the tests of the Redis client itself                                                  cargo xtask test redis
+  the tests of the Redis client itself, and random faults                               cargo xtask test redis
   all of those, the command, the example services, clock faults, the macros' shapes
   and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 
@@ -93,7 +64,7 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
         println!("Going on without Redis, because {why}.");
     }
 
-    let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--bins --tests")?;
+    let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--tests")?;
     test_quick(run, programs, |_| true);
 
     let mut left_out = vec![LEFT_OUT.to_owned()];
@@ -103,22 +74,20 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
         );
     }
 
-    let options = format!("--no-clock-faults {FIXED_SEED}");
-    match redis {
-        Ok(()) => robustness::test(run, &["single", "bare"], &options),
-        Err(why) => left_out.push(format!(
-            "It also left out the tests on Redis and the random faults, because {why}.\n\
+    if let Err(why) = redis {
+        left_out.push(format!(
+            "It also left out the tests on Redis, because {why}.\n\
              To run them, put redis-server {MIN_REDIS_VERSION} or later on the PATH: `apt-get install redis-server`, \
              `brew install redis`,\nor without root, the package `redis-server` of conda-forge."
-        )),
+        ));
     }
     Some(left_out.join("\n\n"))
 }
 
 fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
     programs.retain(|program| program.is_unit || QUICK_PROGRAMS.contains(&&*program.name));
-    let is_long = |test: &str| LONG_TESTS.iter().any(|long| test.starts_with(long));
     in_phases(programs, |program| {
+        lists::check(run, program);
         program.test(run, |test| is_wanted(test) && !is_long(test));
     });
 }
@@ -152,6 +121,10 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
 
     run.quiet_command("quickstart", &built("examples/quickstart"));
     robustness::test(run, TOPOLOGIES, FIXED_SEED);
+
+    // Without clock faults, the checks excuse less.
+    let options = format!("--no-clock-faults {FIXED_SEED}");
+    robustness::test(run, &["single", "bare"], &options);
 }
 
 /// Runs all tests that need no server. The simulation takes the place of random faults.
