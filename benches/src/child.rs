@@ -11,7 +11,6 @@ use harness::tied;
 use redis::{Client, Connection};
 
 use crate::contender::Contender;
-use crate::cores::{self, Side};
 use crate::database::Database;
 use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
@@ -32,7 +31,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    fn start(side: Option<Side>, certificates: Option<&Certificates>) -> Result<Server, Failure> {
+    fn start(certificates: Option<&Certificates>) -> Result<Server, Failure> {
         let port = free_port().to_string();
         let mut command = tied::tied("redis-server");
         command.args([
@@ -57,7 +56,7 @@ impl Server {
             format!("rediss://127.0.0.1:{port}")
         });
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let process = cores::on(side, || command.spawn())?.map_err(|why| {
+        let process = command.spawn().map_err(|why| {
             format!("redis-server can't be started: {why} (`cargo xtask needs` installs it)")
         })?;
         let server = Server {
@@ -80,11 +79,6 @@ impl Server {
         Client::open(self.url.as_str())?.get_connection()
     }
 
-    /// Stops it, as a paused machine does. It can still be killed.
-    pub(crate) fn freeze(&self) {
-        tied::stop(&self.process);
-    }
-
     /// The microseconds of processor time so far, of the thread that runs commands.
     fn cpu(&self) -> Result<f64, Failure> {
         cpu::of_process(self.process.id())
@@ -105,8 +99,6 @@ pub(crate) struct Setting {
     pub(crate) tls: bool,
     /// Whether it uses a Postgres.
     pub(crate) database: bool,
-    /// Whether client and server have a processor each. Otherwise they share all.
-    pub(crate) apart: bool,
     /// What each packet takes, each way.
     pub(crate) delay: Option<Duration>,
     /// More processes of the same contender.
@@ -126,10 +118,9 @@ pub(crate) struct Child {
 
 impl Child {
     pub(crate) fn start(contender: &Contender, setting: Setting) -> Result<Child, Failure> {
-        let side = |side| setting.apart.then_some(side);
         let certificates = setting.tls.then(Certificates::new);
         let servers = (0..setting.servers)
-            .map(|_| Server::start(side(Side::Server), certificates.as_ref()))
+            .map(|_| Server::start(certificates.as_ref()))
             .collect::<Result<Vec<_>, _>>()?;
         let mut urls = Vec::new();
         for server in &servers {
@@ -145,11 +136,7 @@ impl Child {
         }
         let database = setting.database.then(Database::start).transpose()?;
         urls.extend(database.iter().map(Database::url));
-        let start = |_| {
-            cores::on(side(Side::Client), || {
-                Process::start(contender, &urls, certificates.as_ref())
-            })?
-        };
+        let start = |_| Process::start(contender, &urls, certificates.as_ref());
         let processes = (0..=setting.fellows).map(start).collect::<Result<_, _>>()?;
         Ok(Child {
             processes,

@@ -15,8 +15,8 @@ use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
 use crate::peers::two_keys_by_hand::TwoKeysByHand;
 use crate::workloads::kind::Workload::{
-    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls, TwoKeys,
+    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
+    Shared, Tls, TwoKeys,
 };
 
 /// In each workload, the others are compared with the first one that takes part.
@@ -40,13 +40,11 @@ const BY_HAND: &[Contender] = &[
         "hand-written",
         &[
             Shared,
-            Apart,
             Network,
             Tls,
             Contended,
             Held,
             Redlock,
-            Frozen,
             Postgres,
             PostgresHeld,
         ],
@@ -59,11 +57,9 @@ const BY_HAND: &[Contender] = &[
 ];
 
 pub(crate) const LIBRARIES: &[Contender] = &[
-    Contender::new(
-        "rslock",
-        &[Shared, Contended, Held, Redlock, Frozen],
-        |urls| serve(Rslock::connect(urls)),
-    ),
+    Contender::new("rslock", &[Shared, Contended, Held, Redlock], |urls| {
+        serve(Rslock::connect(urls))
+    }),
     Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
         serve(AsyncRedisLock::connect(&urls[0]));
     }),
@@ -71,11 +67,9 @@ pub(crate) const LIBRARIES: &[Contender] = &[
         serve(Distkit::connect(&urls[0]));
     }),
     // It doesn't wait: `acquire` fails at once if the lock is held.
-    Contender::new(
-        "distributed-lock",
-        &[Shared, Held, Redlock, Frozen],
-        |urls| serve(DistributedLock::connect(urls)),
-    ),
+    Contender::new("distributed-lock", &[Shared, Held, Redlock], |urls| {
+        serve(DistributedLock::connect(urls))
+    }),
     // Each lock takes a connection while it is held, so 1,000 locks are too many.
     ADVISORY_LOCK,
 ];

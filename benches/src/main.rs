@@ -13,7 +13,6 @@ mod resilience;
 mod rounds;
 mod child;
 mod database;
-mod cores;
 mod cpu;
 mod forwarder;
 mod party;

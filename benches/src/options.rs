@@ -6,12 +6,12 @@ pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
 
   --quick            a first look, in about two minutes; a full run takes more than an hour
-  --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, apart, network,
-                     contended, held, redlock, frozen, postgres, postgresheld;
+  --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
+                     contended, held, redlock, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, transactions;
-                     for recipes.md: recipes, someheld, etcdheld; for jobs.md: jobs, jobstart, jobload;
+                     for recipes.md: recipes; for jobs.md: jobs, jobstart, jobload;
                      for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
-                     for records.md: records, hot, growth;
+                     for records.md: records;
                      for marks.md: marks, trips, bytes;
                      weight, without any other option: what distlock adds to a build and a binary
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";

@@ -54,11 +54,7 @@ const PAGES: [(&str, &str, &[Scenario]); 6] = [
         marks::ABOUT,
         &[marks::LOAD, marks::ROUND_TRIPS, marks::BYTES],
     ),
-    (
-        "recipes.md",
-        recipes::ABOUT,
-        &[recipes::FREE, recipes::SOME_HELD, recipes::HELD],
-    ),
+    ("recipes.md", recipes::ABOUT, &[recipes::FREE]),
     (
         "jobs.md",
         "# Jobs\n\nClient and servers share the machine. Each row is one run of a release build.",
@@ -76,11 +72,7 @@ const PAGES: [(&str, &str, &[Scenario]); 6] = [
             fleet::BACKUP,
         ],
     ),
-    (
-        "records.md",
-        "# Files and MySQL",
-        &[records::FREE, records::HOT, records::GROWTH],
-    ),
+    ("records.md", "# Files and MySQL", &[records::FREE]),
 ];
 
 pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {

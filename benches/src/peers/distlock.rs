@@ -10,24 +10,15 @@ use super::{Calls, Peer, Stay};
 use crate::contender::Contender;
 use crate::party::serve;
 use crate::workloads::kind::Workload::{
-    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls, TwoKeys,
+    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
+    TwoKeys,
 };
 
 /// One more mode is one more entry here and one more function below.
 pub(crate) const MODES: &[Contender] = &[
     Contender::new(
         "distlock",
-        &[
-            Shared,
-            Apart,
-            Network,
-            Held,
-            Redlock,
-            Frozen,
-            Postgres,
-            PostgresHeld,
-        ],
+        &[Shared, Network, Held, Redlock, Postgres, PostgresHeld],
         |urls| {
             run(urls, plain);
         },
@@ -45,14 +36,14 @@ pub(crate) const MODES: &[Contender] = &[
     }),
     Contender::new(
         "distlock, `wait`",
-        &[Shared, Apart, Network, Tls, Contended, Postgres],
+        &[Shared, Network, Tls, Contended, Postgres],
         |urls| {
             run(urls, wait);
         },
     ),
     Contender::new(
         "distlock, `wait`, `release = background`",
-        &[Shared, Apart, Network, Postgres],
+        &[Shared, Network, Postgres],
         |urls| {
             run(urls, hurry);
         },

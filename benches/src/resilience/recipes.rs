@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use distlock::{LockError, LockManager};
-use futures_util::future::join_all;
 use harness::zookeeper::client::{Acls, Client, CreateMode, LockOptions, LockPrefix};
 use tokio::task::JoinSet;
 use tracing::{Instrument, info_span};
 
 use super::Scenario;
 use super::lease_by_hand::LeaseByHand;
-use super::service::{Store, lost, seconds};
+use super::service::{Store, seconds};
 use crate::statistics::Spread;
 
 pub(super) const ABOUT: &str = "\
@@ -50,29 +49,8 @@ pub(super) const FREE: Scenario = Scenario {
     run: |case| Box::pin(free(case)),
 };
 
-pub(super) const HELD: Scenario = Scenario {
-    name: "etcdheld",
-    title: "Held locks",
-    about: "One lock manager holds the locks for 30 s, with a `ttl` of 5 s.",
-    columns: &["locks", "lost"],
-    cases: &["etcd"],
-    run: |case| Box::pin(held(case)),
-};
-
-pub(super) const SOME_HELD: Scenario = Scenario {
-    name: "someheld",
-    title: "Some keys are held",
-    about: "64 tasks make one attempt for each call. A call has a new key, or with a chance of 5 % one of 1,000 that another lock manager \
-            holds. The figures are medians of nine rounds of half a second.",
-    columns: &["all free, calls/s", "5 % held, calls/s", "of all free"],
-    cases: &["ZooKeeper"],
-    run: |case| Box::pin(some_held(case)),
-};
-
 enum Contender {
     Distlock(LockManager),
-    /// Makes one attempt, with this chance for a key that is held.
-    Trying(LockManager, f64),
     Etcd(Box<etcd_client::LockClient>, i64),
     ZooKeeper(Client),
     Kubernetes(LeaseByHand),
@@ -108,19 +86,6 @@ impl Contender {
                     .run(async { Ok::<_, LockError>(()) })
                     .await
                     .unwrap();
-            }
-            Contender::Trying(locks, chance) => {
-                let is_held = fastrand::f64() < *chance;
-                let key = if is_held {
-                    format!("held:{}", fastrand::u32(..1_000))
-                } else {
-                    key.to_owned()
-                };
-                let outcome = locks.lock(key).run(async { Ok::<_, LockError>(()) }).await;
-                assert_eq!(
-                    outcome.err().map(|error| error.is_busy()),
-                    is_held.then_some(true)
-                );
             }
             Contender::Etcd(client, lease) => {
                 let mut client = client.clone();
@@ -174,32 +139,6 @@ async fn free(case: &str) -> String {
     ratio(case, &contenders, tasks).await
 }
 
-async fn some_held(case: &str) -> String {
-    let store = Store::start(case).await;
-    let quorum = store.quorum().unwrap();
-    let connect = async || {
-        store
-            .connect_at(&quorum.addresses[quorum.leader().await])
-            .await
-    };
-    let (holder, mut guards) = (connect().await, Vec::new());
-    for number in 0..1_000 {
-        guards.push(
-            holder
-                .lock(format!("held:{number}"))
-                .ttl(seconds(30))
-                .acquire()
-                .await
-                .unwrap(),
-        );
-    }
-    let contenders = [
-        Contender::Trying(connect().await, 0.0),
-        Contender::Trying(connect().await, 0.05),
-    ];
-    ratio(case, &contenders.map(Arc::new), 64).await
-}
-
 async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> String {
     // A JVM takes its time to compile.
     let (mut rates, warm_up) = (
@@ -249,25 +188,4 @@ async fn rate(contender: &Arc<Contender>, tasks: u64, has_new_keys: bool) -> f64
         .iter()
         .sum::<f64>()
         / begin.elapsed().as_secs_f64()
-}
-
-async fn held(case: &str) -> String {
-    let store = Store::start(case).await;
-    let (locks, mut guards) = (store.connect().await, Vec::new());
-    for hundred in 0..100 {
-        let acquire = |number| {
-            locks
-                .lock(format!("held:{hundred}:{number}"))
-                .ttl(seconds(5))
-                .acquire()
-        };
-        guards.extend(
-            join_all((0..100).map(acquire))
-                .await
-                .into_iter()
-                .map(Result::unwrap),
-        );
-    }
-    tokio::time::sleep(seconds(30)).await;
-    format!("{} | {}", guards.len(), lost(&guards))
 }

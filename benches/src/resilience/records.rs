@@ -1,19 +1,17 @@
 //! The two stores that keep one record for each key.
 
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distlock::{LockError, LockManager};
-use futures_util::future::join_all;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Opts, OptsBuilder, Pool, PoolConstraints, PoolOpts};
 use tokio::task::JoinSet;
 use tracing::{Instrument, info_span};
 
+use super::Scenario;
 use super::floor::Floor;
 use super::service::{Store, seconds};
-use super::{ROLE, Scenario};
 use crate::statistics::Spread;
 
 pub(super) const FREE: Scenario = Scenario {
@@ -32,24 +30,6 @@ pub(super) const FREE: Scenario = Scenario {
         "MariaDB, 64 tasks",
     ],
     run: |case| Box::pin(free(case)),
-};
-
-pub(super) const HOT: Scenario = Scenario {
-    name: "hot",
-    title: "A contended lock",
-    about: "64 tasks in four processes want one key for 10 s.",
-    columns: &["fewest calls of a task", "most", "longest wait, ms"],
-    cases: &["files", "MariaDB"],
-    run: |case| Box::pin(hot(case)),
-};
-
-pub(super) const GROWTH: Scenario = Scenario {
-    name: "growth",
-    title: "Many results",
-    about: "One task makes idempotent calls for 3 s, when the store has this many results.",
-    columns: &["10,000, µs a call", "100,000, µs a call", "ratio"],
-    cases: &["files", "MariaDB"],
-    run: |case| Box::pin(growth(case)),
 };
 
 const LONG: Duration = seconds(3_600);
@@ -109,12 +89,12 @@ impl Contender {
     }
 }
 
-/// Returns the number of calls, and their rate.
-async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64, f64) {
+/// Returns the number of calls per second.
+async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> f64 {
     let begin = Instant::now();
     if let Contender::Floor(floor) = &**contender {
         let calls = floor.load(tasks, time);
-        return (calls, calls / begin.elapsed().as_secs_f64());
+        return calls / begin.elapsed().as_secs_f64();
     }
     let calls = |_| {
         let contender = contender.clone();
@@ -134,7 +114,7 @@ async fn load(contender: &Arc<Contender>, tasks: usize, time: Duration) -> (f64,
         .await
         .iter()
         .sum();
-    (calls, calls / begin.elapsed().as_secs_f64())
+    calls / begin.elapsed().as_secs_f64()
 }
 
 async fn free(case: &str) -> String {
@@ -163,7 +143,7 @@ async fn free(case: &str) -> String {
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..10 {
         for side in [round % 2, 1 - round % 2] {
-            let (_, rate) = load(&contenders[side], tasks, seconds(1) / 2).await;
+            let rate = load(&contenders[side], tasks, seconds(1) / 2).await;
             rates[side].extend((round > 0).then_some(rate));
         }
     }
@@ -172,73 +152,4 @@ async fn free(case: &str) -> String {
         .map(|rates| Spread::of(rates.clone()).unwrap().median);
     let Spread { median, low, high } = Spread::of_ratios(&rates[1], &rates[0]).unwrap();
     format!("{baseline:.0} | {ours:.0} | **{median:.2}** ({low:.2} to {high:.2})")
-}
-
-/// The case of each of the four processes is the store's URL.
-async fn hot(case: &str) -> String {
-    if case.contains("://") {
-        return contend(&LockManager::connect(case).await.unwrap()).await;
-    }
-    let store = Store::start(case).await;
-    store.connect().await;
-    let mut command = Command::new(std::env::current_exe().unwrap());
-    command
-        .args([ROLE, HOT.name, &store.url_at(&store.address())])
-        .stdout(Stdio::piped());
-    let children: Vec<_> = (0..4).map(|_| command.spawn().unwrap()).collect();
-    let output: Vec<_> = children
-        .into_iter()
-        .flat_map(|child| child.wait_with_output().unwrap().stdout)
-        .collect();
-    let numbers: Vec<u64> = String::from_utf8(output)
-        .unwrap()
-        .split_whitespace()
-        .map(|number| number.parse().unwrap())
-        .collect();
-    assert_eq!(numbers.len(), 2 * 64);
-    let column = |index| numbers.iter().skip(index).step_by(2);
-    format!(
-        "{} | {} | {}",
-        column(0).min().unwrap(),
-        column(0).max().unwrap(),
-        column(1).max().unwrap()
-    )
-}
-
-/// Each task reports how often it got the lock, and its longest wait.
-async fn contend(locks: &LockManager) -> String {
-    let begin = Instant::now();
-    let task = async |_| {
-        let (mut calls, mut longest) = (0, Duration::ZERO);
-        while begin.elapsed() < seconds(10) {
-            let asked = Instant::now();
-            let guard = locks.lock("hot").wait(LONG).acquire().await.unwrap();
-            (calls, longest) = (calls + 1, longest.max(asked.elapsed()));
-            tokio::task::yield_now().await;
-            guard.release().await.unwrap();
-        }
-        format!("{calls} {} ", longest.as_millis())
-    };
-    join_all((0..16).map(task)).await.concat()
-}
-
-async fn growth(case: &str) -> String {
-    let store = Store::start(case).await;
-    let (contender, mut saved, mut times) = (
-        Arc::new(Contender::Idempotent(store.connect().await)),
-        0.0,
-        [0.0; 2],
-    );
-    for (time, results) in times.iter_mut().zip([10_000.0, 100_000.0]) {
-        while saved < results {
-            saved += load(&contender, 64, seconds(1) / 10).await.0;
-        }
-        *time = 1e6 / load(&contender, 1, seconds(3)).await.1;
-    }
-    format!(
-        "{:.0} | {:.0} | {:.2}",
-        times[0],
-        times[1],
-        times[1] / times[0]
-    )
 }

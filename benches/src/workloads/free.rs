@@ -1,9 +1,9 @@
 //! Locks that nobody else wants, taken and freed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::kind::Workload::{
-    self, Apart, AtMostOnce, Frozen, Idempotent, Network, Postgres, Redlock, Shared, Tls, TwoKeys,
+    self, AtMostOnce, Idempotent, Network, Postgres, Redlock, Shared, Tls, TwoKeys,
 };
 use crate::Failure;
 use crate::child::{Child, Setting};
@@ -25,7 +25,6 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     };
     let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
         AtMostOnce => (one, &[1, 64], 21, 100),
-        Apart => (Setting { apart: true, ..one }, &[1, 64], 21, 100),
         Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
         Network => (
             Setting {
@@ -36,7 +35,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             11,
             200,
         ),
-        Redlock | Frozen => (five, &[1, 16], 11, 200),
+        Redlock => (five, &[1, 16], 11, 200),
         Postgres => (
             Setting {
                 database: true,
@@ -54,12 +53,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         (rounds, Duration::from_millis(millis))
     };
     let case = |tasks: usize| {
-        let prepare = |child: &mut Child| {
-            if workload == Frozen {
-                freeze_one(child, tasks)?;
-            }
-            calibrate(child, tasks, round)
-        };
+        let prepare = |child: &mut Child| calibrate(child, tasks, round);
         let name = if tasks == 1 {
             "1 task".to_owned()
         } else {
@@ -112,10 +106,6 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "A free lock, over TLS",
             "The same as the first, with `rediss://`. A client that you pass to `redis_client` keeps the connection of the crate `redis`.",
         ),
-        Apart => (
-            "A free lock, with a processor each",
-            "The same as the first, but the client has one processor, and Redis another one.",
-        ),
         Network => (
             "A free lock, over a network",
             "The same as the first, over a proxy that delays each packet by 0.5 ms in each direction. It doesn't limit the throughput.",
@@ -131,10 +121,7 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
              and then deletes it. Like distlock, it doesn't wait for the commit of that release. It saves no result. sqlx uses advisory locks, which belong to a connection and write nothing. Both have \
              10 connections, and distlock's calls have 2.",
         ),
-        _ => (
-            "Five servers, one of them frozen",
-            "The same, but one server accepts connections and doesn't answer.",
-        ),
+        _ => unreachable!("{workload:?} doesn't measure free locks"),
     }
 }
 
@@ -149,17 +136,4 @@ fn calls(child: &mut Child, tasks: usize) -> Result<Vec<f64>, Failure> {
         child.megabytes()?,
         (child.server_cpu()? - before) / calls,
     ])
-}
-
-/// Lets the contender meet the server before, and then for as long as it takes to notice: a command
-/// may take a second.
-fn freeze_one(child: &mut Child, tasks: usize) -> Result<(), Failure> {
-    let line = format!("calls {tasks} 1");
-    child.ask(&line)?;
-    child.servers[4].freeze();
-    let begin = Instant::now();
-    while begin.elapsed() < Duration::from_secs(2) {
-        child.ask(&line)?;
-    }
-    Ok(())
 }

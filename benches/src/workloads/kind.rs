@@ -2,27 +2,25 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
-    /// Free locks, with all on the same processors.
+    /// Free locks on Redis.
     Shared,
     Idempotent,
     AtMostOnce,
     TwoKeys,
     Tls,
-    Apart,
     Network,
     Contended,
     Held,
     /// Free locks over several servers.
     Redlock,
-    Frozen,
     /// Free locks in Postgres.
     Postgres,
     PostgresHeld,
 }
 
 use Workload::{
-    Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls, TwoKeys,
+    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
+    TwoKeys,
 };
 
 impl Workload {
@@ -32,12 +30,10 @@ impl Workload {
         AtMostOnce,
         TwoKeys,
         Tls,
-        Apart,
         Network,
         Contended,
         Held,
         Redlock,
-        Frozen,
         Postgres,
         PostgresHeld,
     ];

@@ -6,16 +6,17 @@ mod contended;
 mod held;
 
 use self::kind::Workload::{
-    self, Apart, AtMostOnce, Contended, Frozen, Held, Idempotent, Network, Postgres, PostgresHeld,
-    Redlock, Shared, Tls, TwoKeys,
+    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
+    Shared, Tls, TwoKeys,
 };
 use crate::report::Section;
 
 impl Workload {
     pub(crate) fn run(self, quick: bool) -> Section {
         match self {
-            Shared | Idempotent | AtMostOnce | TwoKeys | Tls | Apart | Network | Redlock
-            | Frozen | Postgres => free::run(self, quick),
+            Shared | Idempotent | AtMostOnce | TwoKeys | Tls | Network | Redlock | Postgres => {
+                free::run(self, quick)
+            }
             Contended => contended::run(quick),
             Held | PostgresHeld => held::run(self, quick),
         }
