@@ -11,6 +11,7 @@ use crate::peers::distributed_lock::DistributedLock;
 use crate::peers::idempotent_by_hand::IdempotentByHand;
 use crate::peers::majority::Majority;
 use crate::peers::postgres_by_hand::PostgresByHand;
+use crate::peers::renewing_by_hand::RenewingByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
 use crate::peers::two_keys_by_hand::TwoKeysByHand;
@@ -54,7 +55,14 @@ const BY_HAND: &[Contender] = &[
             _ => serve(Majority::connect(urls)),
         },
     ),
+    RENEWING_LOCK,
 ];
+
+/// The second baseline on Redis. Unlike the first, it renews the lock of a slow call.
+pub(crate) const RENEWING_LOCK: Contender =
+    Contender::new("hand-written, with a renewal task", &[Shared], |urls| {
+        serve(RenewingByHand::connect(&urls[0]));
+    });
 
 pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("rslock", &[Shared, Contended, Held, Redlock], |urls| {

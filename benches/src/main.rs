@@ -19,7 +19,7 @@ mod party;
 mod peers;
 mod statistics;
 mod report;
-mod advisory;
+mod second_baseline;
 mod machine;
 
 use std::process::ExitCode;
@@ -106,7 +106,7 @@ fn run(options: &Options) -> Result<(), Failure> {
         "cargo xtask compare"
     };
     let mut tables: Vec<_> = sections.iter().map(Section::to_markdown).collect();
-    tables.extend(advisory::against_advisory_lock(&sections));
+    tables.extend(sections.iter().filter_map(second_baseline::to_markdown));
     let page = format!(
         "# Comparison with other locks\n\n## Method\n\n{ABOUT}\n\n`{command}` wrote this page:\n\n{}\n\n{}",
         machine::description(),

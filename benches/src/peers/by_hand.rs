@@ -30,8 +30,8 @@ pub(crate) struct ByHand {
 
 pub(crate) struct Held {
     hand: ByHand,
-    key: String,
-    token: String,
+    pub(super) key: String,
+    pub(super) token: String,
 }
 
 impl ByHand {
@@ -71,6 +71,19 @@ impl ByHand {
         let mut release = cmd("EVALSHA");
         release.arg(&*self.script).arg(1).arg(key).arg(token);
         release.query_async(&mut self.connection).await
+    }
+
+    /// Renews a single lock until this future is dropped.
+    pub(crate) async fn keep_renewing(mut self, key: String, token: String) {
+        loop {
+            tokio::time::sleep(TTL / 3).await;
+
+            let mut renew = cmd("EVAL");
+            renew.arg(RENEW).arg(1).arg(&key);
+            renew.arg(TTL.as_millis()).arg(&token);
+            // If a renewal fails, the next one is still in time.
+            let _ = renew.exec_async(&mut self.connection).await;
+        }
     }
 
     async fn renew(mut self) {

@@ -51,19 +51,19 @@ pub(crate) const MODES: &[Contender] = &[
     Contender::new(
         "distlock, `wait`, `idempotent`",
         &[Idempotent, AtMostOnce, Postgres],
-        |urls| run(urls, pay),
+        |urls| run(urls, save),
     ),
     Contender::new(
         "distlock, a repeated `idempotent` call",
         &[Idempotent, Postgres],
         |urls| {
-            serve(Distlock::connect(urls, calls(|task, _| pay(task))));
+            serve(Distlock::connect(urls, calls(|task, _| save(task))));
         },
     ),
     Contender::new(
-        "distlock, `wait`, `idempotent`, `at_most_once`",
+        "distlock, `#[once] pay(id, cents)`",
         &[AtMostOnce, Postgres],
-        |urls| run(urls, charge),
+        |urls| run(urls, |id| pay(id, 1_999)),
     ),
     Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {
         let builder =
@@ -90,7 +90,7 @@ pub(crate) const MODES: &[Contender] = &[
         serve(async {
             Distlock {
                 has_marks: true,
-                ..Distlock::connect(urls, calls(|_, id| charge(id))).await
+                ..Distlock::connect(urls, calls(|_, id| plain(id))).await
             }
         });
     }),
@@ -117,7 +117,8 @@ fn install_recorder() {
     });
 }
 
-#[distributed_lock(key = "order:<id>", ttl = "3s")]
+/// Has exactly the README's first attribute.
+#[distributed_lock(key = "order:<id>", ttl = "30s", retry = 3)]
 async fn plain(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
@@ -133,19 +134,14 @@ async fn hurry(id: u64) -> Result<u64, LockError> {
 }
 
 #[distributed_lock(key = "order:<id>", ttl = "3s", wait = "10s", idempotent = "24h")]
-async fn pay(id: u64) -> Result<u64, LockError> {
+async fn save(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-#[distributed_lock(
-    key = "order:<id>",
-    ttl = "3s",
-    wait = "10s",
-    idempotent = "24h",
-    at_most_once
-)]
-async fn charge(id: u64) -> Result<u64, LockError> {
-    Ok(id)
+/// `cents` isn't part of the key, so each call has to fingerprint it, as a real payment does.
+#[distlock::once(key = "order:<id>")]
+async fn pay(id: u64, cents: u64) -> Result<u64, LockError> {
+    Ok(id ^ cents)
 }
 
 #[distributed_lock(keys = ["account:<id>", "savings:<id>"], ttl = "3s", wait = "10s")]

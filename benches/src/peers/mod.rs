@@ -2,6 +2,7 @@
 //! defaults.
 
 pub(crate) mod by_hand;
+pub(crate) mod renewing_by_hand;
 pub(crate) mod idempotent_by_hand;
 pub(crate) mod at_most_once_by_hand;
 pub(crate) mod two_keys_by_hand;
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// The ttl of every lock. The attributes repeat this value.
+/// The ttl of the locks. The attributes of distlock's held locks repeat this value.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
 /// A lock that is connected; the clones share the connection.

@@ -3,9 +3,11 @@
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use harness::folder::Folder;
+use tokio::task::spawn_blocking;
 
 /// About as long as a record with one holder.
 const RECORD: [u8; 220] = [b'x'; 220];
@@ -34,7 +36,7 @@ impl Floor {
         let calls = || {
             let mut calls = 0.0;
             while begin.elapsed() < time {
-                self.call();
+                self.release(&self.acquire());
                 calls += 1.0;
             }
             calls
@@ -50,19 +52,52 @@ impl Floor {
         })
     }
 
-    fn call(&self) {
+    /// Makes one call as async code has to. The locked function would run between the two steps.
+    pub(super) async fn call_async(self: Arc<Self>) {
+        let floor = self.clone();
+        let record = spawn_blocking(move || floor.acquire()).await.unwrap();
+        spawn_blocking(move || self.release(&record)).await.unwrap();
+    }
+
+    /// Like [`call_async`](Self::call_async), with a plain `flock` in place of distlock's format.
+    /// The file is deleted afterwards, because every call has a new key.
+    pub(super) async fn flock_async(&self) {
+        let path = self.new_path();
+        let acquire = move || {
+            let file = File::create(&path).unwrap();
+            file.lock().unwrap();
+            (path, file)
+        };
+        let (path, file) = spawn_blocking(acquire).await.unwrap();
+
+        let release = move || {
+            fs::remove_file(path).unwrap();
+            drop(file);
+        };
+        spawn_blocking(release).await.unwrap();
+    }
+
+    fn new_path(&self) -> PathBuf {
         let subfolder = self.folder.root().join(format!("{:02x}", fastrand::u8(..)));
-        let record = subfolder.join(format!("{:064x}", fastrand::u128(..)));
-        let (first, _) = write(&subfolder);
+        subfolder.join(format!("{:064x}", fastrand::u128(..)))
+    }
+
+    fn acquire(&self) -> PathBuf {
+        let record = self.new_path();
+        let (first, _) = write(record.parent().unwrap());
         fs::hard_link(&first, &record).unwrap();
         fs::remove_file(first).unwrap();
+        record
+    }
 
+    fn release(&self, record: &Path) {
+        let subfolder = record.parent().unwrap();
         let result = self.saves_results.then(|| {
-            let (path, file) = write(&subfolder);
+            let (path, file) = write(subfolder);
             file.sync_all().unwrap();
             path
         });
-        let mut locked = File::open(&record).unwrap();
+        let mut locked = File::open(record).unwrap();
         locked.read_exact(&mut [0; RECORD.len()]).unwrap();
         locked.lock().unwrap();
         locked.metadata().unwrap();

@@ -18,12 +18,18 @@ pub(super) const FREE: Scenario = Scenario {
     name: "records",
     title: "A free lock",
     about: "Each call has a new key. The baseline of files is their floor: the system calls that the format needs, on up to 2 threads for \
-            locks and 32 for results. The baseline of MariaDB is a hand-written `INSERT` and `DELETE`, as prepared statements on a pool of \
+            locks and 32 for results. Async code can't block its thread like that, so the `spawn_blocking` baseline acquires and releases \
+            on Tokio's blocking threads. The `flock` baseline does so with a plain file lock. \
+            The baseline of MariaDB is a hand-written `INSERT` and `DELETE`, as prepared statements on a pool of \
             16 connections. The figures are medians of nine rounds of half a second.",
     columns: &["baseline, calls/s", "distlock, calls/s", "of the baseline"],
     cases: &[
         "files, 1 task",
         "files, 64 tasks",
+        "files, against `spawn_blocking`, 1 task",
+        "files, against `spawn_blocking`, 64 tasks",
+        "files, against `flock`, 1 task",
+        "files, against `flock`, 64 tasks",
         "files, `idempotent`, 1 task",
         "files, `idempotent`, 64 tasks",
         "MariaDB, 1 task",
@@ -39,6 +45,8 @@ enum Contender {
     Idempotent(LockManager),
     ByHand(Pool),
     Floor(Floor),
+    AsyncFloor(Arc<Floor>),
+    Flock(Floor),
 }
 
 impl Contender {
@@ -71,6 +79,8 @@ impl Contender {
                 locks.lock(key).idempotent(LONG).run(work).await.unwrap();
             }
             Contender::Floor(_) => unreachable!("it has threads of its own"),
+            Contender::AsyncFloor(floor) => floor.clone().call_async().await,
+            Contender::Flock(floor) => floor.flock_async().await,
             Contender::ByHand(pool) => {
                 let token = fastrand::u64(..);
                 for statement in [
@@ -131,6 +141,8 @@ async fn free(case: &str) -> String {
     };
     let baseline = match &store {
         Store::Mysql(server) => Contender::by_hand(&server.url()).await,
+        _ if case.contains("spawn_blocking") => Contender::AsyncFloor(Floor::new(false).into()),
+        _ if case.contains("flock") => Contender::Flock(Floor::new(false)),
         _ => Contender::Floor(Floor::new(is_durable)),
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);

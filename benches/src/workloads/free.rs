@@ -84,7 +84,8 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
     match workload {
         Shared => (
             "A free lock",
-            "Each task calls a function with a new key each time, on the same machine as Redis. Client and Redis share all processors.",
+            "Each task calls a function with a new key each time, on the same machine as Redis. The plain `distlock` row has \
+             the README's first attribute: `ttl = \"30s\", retry = 3`.",
         ),
         Idempotent => (
             "An idempotent call",
@@ -95,7 +96,8 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
             "An at-most-once call",
             "The same, but Redis confirms a mark before the function starts. The hand-written code in steps sets the mark once it has the \
              lock and has found no result, which makes three round trips. By script, it does all that at once, which makes two. Both delete \
-             the mark with the save. distlock makes two round trips, and its mark is longer. Its call without `at_most_once` sets no mark.",
+             the mark with the save. distlock makes two round trips, writes a longer mark, and fingerprints `cents`. Its `idempotent` \
+             call sets no mark.",
         ),
         TwoKeys => (
             "Two free keys",
@@ -104,7 +106,8 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
         ),
         Tls => (
             "A free lock, over TLS",
-            "The same as the first, with `rediss://`. A client that you pass to `redis_client` keeps the connection of the crate `redis`.",
+            "The same as the first, with `rediss://`. With a URL, distlock uses its own socket. With `redis_client`, it uses a \
+             connection from the `redis` crate, as the hand-written code does.",
         ),
         Network => (
             "A free lock, over a network",

@@ -9,7 +9,7 @@ use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::peers::TTL;
 use crate::report::{Case, MEDIAN, MOST, Section};
-use crate::rounds::measure;
+use crate::rounds::{Measured, measure};
 
 pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let rounds = if quick { 1 } else { 3 };
@@ -61,17 +61,30 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         workload,
         title,
         about: format!(
-            "Each contender takes {locks} locks with a `ttl` of {} s, a hundred every 10 ms, and renews them for {} s. The processor time of \
-             the client is compared. {about}",
+            "Each contender takes {locks} locks with a `ttl` of {} s, a hundred every 10 ms, and renews them for {} s. The first speed \
+             compares the client's CPU time, and the second compares the sum of the client's and the server's. {about}",
             TTL.as_secs(),
             (2 * HALF).as_secs(),
         ),
         figures,
-        cases: vec![Case {
-            name: format!("{locks} locks"),
-            measured,
-        }],
+        cases: cases(measured),
     }
+}
+
+/// Returns the same rounds twice, without and with the server's CPU time in the compared figure.
+fn cases(client: Measured) -> Vec<Case> {
+    let mut total = client.clone();
+    for (_, rounds) in &mut total {
+        for round in rounds.iter_mut().flatten() {
+            round[0] += round[1];
+        }
+    }
+
+    let case = |name: &str, measured| Case {
+        name: name.to_owned(),
+        measured,
+    };
+    vec![case("client", client), case("client and server", total)]
 }
 
 /// Until all locks have been renewed, before the pause and after it.
