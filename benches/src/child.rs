@@ -15,9 +15,6 @@ use crate::database::Database;
 use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
 
-/// The first argument of a process that is a party.
-pub(crate) const ROLE: &str = "--party";
-
 /// The longest that an answer may take. A round takes seconds at most, and so does taking all
 /// locks.
 const PATIENCE: Duration = Duration::from_mins(1);
@@ -193,9 +190,8 @@ impl Process {
         urls: &[String],
         certificates: Option<&Certificates>,
     ) -> Result<Process, Failure> {
-        let mut command = tied::tied(std::env::current_exe()?);
+        let mut command = contender.command()?;
         command
-            .args([ROLE, contender.name])
             .args(urls)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());

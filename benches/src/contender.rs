@@ -1,6 +1,16 @@
 //! A lock that takes part in the comparison.
 
+use std::process::Command;
+
+use harness::tied::tied;
+
 use crate::workloads::kind::Workload;
+
+/// The first argument of a process that runs a contender.
+pub(crate) const ROLE: &str = "--party";
+
+/// Distinguishes the rows of the build that `--against` names.
+const OTHER_BUILD: &str = " (other build)";
 
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
@@ -9,6 +19,8 @@ pub(crate) struct Contender {
     pub(crate) serve: fn(&[String]),
     /// Whether the process has a log subscriber, as every service has.
     pub(crate) has_subscriber: bool,
+    /// The build of this program that runs the contender, unless it is the current one.
+    pub(crate) program: Option<&'static str>,
 }
 
 impl Contender {
@@ -22,6 +34,26 @@ impl Contender {
             workloads,
             serve,
             has_subscriber: true,
+            program: None,
         }
+    }
+
+    /// Returns the same contender in another build of this program.
+    pub(crate) fn in_build(&self, program: &'static str) -> Contender {
+        Contender {
+            name: format!("{}{OTHER_BUILD}", self.name).leak(),
+            program: Some(program),
+            ..*self
+        }
+    }
+
+    /// Returns the command that starts the contender's process. The caller adds the servers' URLs.
+    pub(crate) fn command(&self) -> std::io::Result<Command> {
+        let mut command = match self.program {
+            Some(program) => tied(program),
+            None => tied(std::env::current_exe()?),
+        };
+        command.args([ROLE, self.name.trim_end_matches(OTHER_BUILD)]);
+        Ok(command)
     }
 }

@@ -1,5 +1,7 @@
 //! All contenders, each with its workloads.
 
+use std::sync::OnceLock;
+
 use crate::contender::Contender;
 use crate::party::serve;
 use crate::peers::async_redis_lock::AsyncRedisLock;
@@ -86,9 +88,22 @@ pub(crate) const LIBRARIES: &[Contender] = &[
 pub(crate) const ADVISORY_LOCK: Contender =
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 
+/// distlock's modes in the build that `--against` names.
+static OTHER_MODES: OnceLock<Vec<Contender>> = OnceLock::new();
+
+/// Adds each of distlock's modes a second time, to be run by another build of this program.
+pub(crate) fn add_build(program: &'static str) {
+    OTHER_MODES.get_or_init(|| MODES.iter().map(|mode| mode.in_build(program)).collect());
+}
+
 impl Contender {
     pub(crate) fn all() -> impl Iterator<Item = &'static Contender> {
-        BY_HAND.iter().chain(MODES).chain(LIBRARIES)
+        let other_modes = OTHER_MODES.get().into_iter().flatten();
+        BY_HAND
+            .iter()
+            .chain(MODES)
+            .chain(other_modes)
+            .chain(LIBRARIES)
     }
 
     /// The contenders that take part.

@@ -52,7 +52,7 @@ compared with that.";
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [role, name, urls @ ..] = arguments.as_slice()
-        && role == child::ROLE
+        && role == contender::ROLE
         && let Some(contender) = Contender::all().find(|known| known.name == name)
     {
         if contender.has_subscriber {
@@ -92,6 +92,10 @@ fn install_subscriber() {
 }
 
 fn run(options: &Options) -> Result<(), Failure> {
+    if let Some(program) = options.against.clone() {
+        lineup::add_build(program.leak());
+    }
+
     let mut sections = Vec::new();
     for workload in options.workloads() {
         eprintln!("{} ..", workload.name());

@@ -3,7 +3,7 @@
 use crate::workloads::kind::Workload;
 
 pub(crate) const HELP: &str = "\
-Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
+Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [--write]
 
   --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
@@ -14,12 +14,16 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--write]
                      for records.md: records;
                      for marks.md: marks, trips, bytes;
                      weight, without any other option: what distlock adds to a build and a binary
+  --against <path>   also measure distlock in another build of this program, in the same rounds;
+                     this applies to the workloads from shared to postgresheld
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) quick: bool,
     only: Vec<String>,
+    /// The path of another build of this program.
+    pub(crate) against: Option<String>,
     write: bool,
 }
 
@@ -32,6 +36,7 @@ impl Options {
         let mut options = Options {
             quick: false,
             only: Vec::new(),
+            against: None,
             write: false,
         };
         let mut arguments = arguments.iter();
@@ -39,6 +44,12 @@ impl Options {
             match argument.as_str() {
                 "--quick" => options.quick = true,
                 "--write" => options.write = true,
+                "--against" => {
+                    let path = arguments.next().ok_or("`--against` needs a path")?;
+                    let file = std::fs::canonicalize(path)
+                        .map_err(|why| format!("`--against` can't find `{path}`: {why}"))?;
+                    options.against = Some(file.display().to_string());
+                }
                 "--only" => {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
                     let is_workload = Workload::ALL
@@ -110,6 +121,8 @@ mod tests {
     fn mistakes_are_told() {
         assert!(parse("--only").is_err());
         assert!(parse("--only nothing").unwrap_err().contains("nothing"));
+        assert!(parse("--against").is_err());
+        assert!(parse("--against nowhere").unwrap_err().contains("nowhere"));
         assert!(parse("--fast").is_err());
         assert_eq!(parse("--help"), Ok(None));
     }
