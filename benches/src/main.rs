@@ -1,9 +1,9 @@
-//! `cargo xtask compare`: distlock, hand-written code and other locks on Redis and Postgres,
-//! measured in one run on one machine.
+//! The program behind `cargo xtask compare`, which measures distlock against hand-written code and
+//! other lock libraries. `benches/README.md` describes the workloads.
 //!
-//! Every contender has a process of its own and, for each workload, fresh servers of its own; in
-//! every round all take turns, and the ratio to the hand-written code is made within the round.
-//! `--help` says how long it takes.
+//! Each lock that we measure is called a contender. It runs in its own process, with fresh servers
+//! for each workload. The contenders take turns in every round, and speeds are computed within a
+//! round, so that a change in the machine's load affects them all alike.
 
 mod options;
 mod lineup;
@@ -28,16 +28,17 @@ use self::contender::Contender;
 use self::options::Options;
 use self::report::Section;
 
-/// What ends a run, or the part of a contender.
+/// An error that stops the whole run, or the measurement of one contender.
 type Failure = Box<dyn std::error::Error>;
 
-/// Where the reports go. `docs/benchmarks.md` sums them up.
+/// The directory for the reports, which `docs/benchmarks.md` summarizes.
 const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/benchmarks");
 
-/// What holds for all tables.
+/// The report's introduction, which applies to all of its tables.
 const ABOUT: &str = "\
 A speed of 1 is that of hand-written code on the same store, and 2 is twice as fast. On Redis, that code sends `SET NX PX`, and then a \
-script that frees the lock. On PostgreSQL, it inserts a row, and then deletes it. It renews in batches. Readers, writers and permits, \
+script that frees the lock. On PostgreSQL, it inserts a row, and then deletes it. It renews only in the tables of held locks. \
+Readers, writers and permits, \
 and idempotent calls on PostgreSQL, are compared with a plain lock, which does less.
 
 Unless a table says otherwise, the locked function does nothing, so you see the time of the lock alone. The bold figure is the speed. It is \
@@ -51,6 +52,8 @@ compared with that.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
+
+    // This program starts copies of itself, each of which runs one contender or one case.
     if let [role, name, urls @ ..] = arguments.as_slice()
         && role == contender::ROLE
         && let Some(contender) = Contender::all().find(|known| known.name == name)
@@ -66,6 +69,7 @@ fn main() -> ExitCode {
         resilience::play(scenario, case);
         return ExitCode::SUCCESS;
     }
+
     let scenarios: Vec<_> = resilience::scenarios().map(|it| it.name).collect();
     let outcome = match Options::parse(&arguments, &scenarios) {
         Ok(Some(options)) => run(&options).and_then(|()| resilience::run(&options)),
@@ -87,7 +91,7 @@ fn main() -> ExitCode {
 /// Installs the log subscriber that most services have.
 fn install_subscriber() {
     let subscriber = tracing_subscriber::fmt().with_env_filter("info");
-    // The standard output is the channel to the parent process.
+    // Discard the log, because the parent process reads our replies from standard output.
     subscriber.with_writer(std::io::sink).init();
 }
 
