@@ -1,5 +1,5 @@
-//! Prints requests a second for `docs/reference/http.md`. The server and the client have a thread
-//! each, beside Redis 8. With the argument `finish`, it measures only `FinishLayer`.
+//! Measures the throughput of the HTTP layers, as `benches/README.md` describes. The server and the
+//! client each have one thread. With the `finish` argument, it measures only `FinishLayer`.
 
 mod servers;
 

@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn targets_outside_the_repository_have_no_path() {
         for target in ["", "https://docs.rs/metrics", "../../a.md", "macro@other"] {
-            assert_eq!(resolve("docs/drill.md", target), None, "{target}");
+            assert_eq!(resolve("docs/guarantees.md", target), None, "{target}");
         }
     }
 }
