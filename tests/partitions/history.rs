@@ -129,11 +129,14 @@ impl History {
         overlaps
     }
 
-    /// Returns the longest time after `since` in which no replica completed a payment.
-    pub(crate) fn longest_outage(&self, since: Time) -> Duration {
-        let mut times: Vec<_> = self.payments.iter().map(|(_, time)| *time).collect();
-        times.retain(|time| *time > since);
-        times.push(since);
+    /// Returns the longest part of `period` in which no replica charged an order.
+    ///
+    /// A charge proves that the store has just granted a lock. A successful payment doesn't, since
+    /// a call that is cut off while it runs still returns its result once the save has timed out.
+    pub(crate) fn longest_outage(&self, period: Range<Time>) -> Duration {
+        let mut times: Vec<_> = self.charges.values().flatten().copied().collect();
+        times.retain(|time| period.contains(time));
+        times.extend([period.start, period.end]);
         times.sort();
 
         let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
@@ -165,4 +168,15 @@ fn overlaps_and_double_charges_are_found() {
     assert_eq!(history.overlaps(Time::from_micros(41)), []);
     assert_eq!(history.double_charges(Time::ZERO), 1);
     assert_eq!(history.double_charges(Time::from_micros(21)), 0);
+}
+
+#[test]
+fn only_a_charge_ends_an_outage() {
+    let mut history = History::default();
+    let output = "9 charge 7\n40 paid 7\n160 charge 8\n161 paid 8\n";
+    history.add(0, output, None);
+
+    let until = |end| history.longest_outage(Time::from_micros(10)..Time::from_micros(end));
+    assert_eq!(until(170), Duration::from_micros(150));
+    assert_eq!(until(500), Duration::from_micros(340));
 }

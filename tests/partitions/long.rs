@@ -140,6 +140,7 @@ async fn heal(service: &mut Service, fault: Fault) -> Time {
 }
 
 fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
+    let end = now();
     let history = service.history();
     let overlaps = history.overlaps(begin);
     let longest_overlap = overlaps.iter().max().copied().unwrap_or_default();
@@ -155,7 +156,7 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
         history.double_charges(Time::ZERO),
         history.charged_with_key(2),
         history.charged_with_key(1),
-        history.longest_outage(begin).as_secs_f64(),
+        history.longest_outage(begin..end).as_secs_f64(),
         recovered.unwrap().saturating_sub(healed).as_secs_f64(),
     );
 }
