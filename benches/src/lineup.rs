@@ -68,7 +68,7 @@ pub(crate) const RENEWING_LOCK: Contender =
 
 pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("rslock", &[Shared, Contended, Held, Redlock], |urls| {
-        serve(Rslock::connect(urls))
+        serve(Rslock::connect(urls));
     }),
     Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
         serve(AsyncRedisLock::connect(&urls[0]));
@@ -78,7 +78,7 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     }),
     // It doesn't wait: `acquire` fails at once if the lock is held.
     Contender::new("distributed-lock", &[Shared, Held, Redlock], |urls| {
-        serve(DistributedLock::connect(urls))
+        serve(DistributedLock::connect(urls));
     }),
     // Each lock takes a connection while it is held, so 1,000 locks are too many.
     ADVISORY_LOCK,
