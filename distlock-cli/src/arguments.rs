@@ -14,7 +14,7 @@ use distlock::Config;
 use serde_json::value::RawValue;
 
 use crate::escape::printable;
-use crate::failure::BUSY;
+use crate::failure::{BUSY, note};
 use crate::quoting::unmarked;
 
 const EXIT_CODES: &str = "Examples:
@@ -255,8 +255,9 @@ pub(crate) struct Forget {
     /// Clear the key only if the in-doubt attempt has this token, which `distlock show` prints
     #[arg(long, requires = "in_doubt", value_parser = name)]
     pub(crate) token: Option<String>,
-    /// Clear the in-doubt key even if the attempt's `settle` time hasn't passed yet
-    #[arg(long, requires = "in_doubt")]
+    /// Skip the five seconds in which you can cancel at a terminal. With --in-doubt, clear the key
+    /// even if the attempt's `settle` time hasn't passed yet
+    #[arg(long)]
     pub(crate) force: bool,
 }
 
@@ -279,7 +280,7 @@ pub(crate) struct Run {
     #[arg(
         long,
         value_name = "TIME",
-        value_parser = duration,
+        value_parser = retention,
         conflicts_with_all = ["permits", "read"]
     )]
     pub(crate) idempotent: Option<Duration>,
@@ -291,7 +292,7 @@ pub(crate) struct Run {
     /// How long the key stays in doubt after a crash or failure, up to 365d. After this time, the
     /// command can run again even if nobody has resolved the key. Default: the value of
     /// --idempotent
-    #[arg(long, value_name = "TIME", value_parser = duration, requires = "at_most_once")]
+    #[arg(long, value_name = "TIME", value_parser = retention, requires = "at_most_once")]
     pub(crate) keep_doubt: Option<Duration>,
     /// Exit codes that prove the command had no effect, such as 1,64. If the command exits with one
     /// of these codes, it is allowed to run again
@@ -582,6 +583,21 @@ fn json(text: &str) -> Result<Box<RawValue>, String> {
 
 fn duration(text: &str) -> Result<Duration, String> {
     distlock_duration::parse_or_seconds(text).map_err(|problem| format!("the value {problem}"))
+}
+
+/// Parses how long the command is prevented from running again. Warns about a small number without
+/// a unit, which was probably meant as hours or days.
+fn retention(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    if let Ok(number) = text.trim().parse::<f64>()
+        && (1.0..100.0).contains(&number)
+    {
+        note(&format!(
+            "warning: `{number}` means {number} seconds, after which the command can run again; \
+             add a unit, as in `{number}h` or `{number}s`"
+        ));
+    }
+    Ok(time)
 }
 
 /// An interval, or `None` for `off`.

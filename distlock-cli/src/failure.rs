@@ -24,7 +24,9 @@ pub(crate) const TIMED_OUT: u8 = 124;
 pub(crate) const FAILED: u8 = 125;
 
 /// Phrases in the library's messages that name its API, each with its command-line equivalent.
-const CLI_TERMS: [(&str, &str); 24] = [
+///
+/// The log also contains keys, so a phrase must be specific enough not to occur in a key.
+const CLI_TERMS: &[(&str, &str)] = &[
     ("lock, set `wait`", "lock, use `--wait`"),
     ("use `every`", "use `--every`"),
     ("use `tz`", "use `--tz`"),
@@ -33,15 +35,8 @@ const CLI_TERMS: [(&str, &str); 24] = [
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
     (
-        "call `LockManager::resolve` if it was, or `forget_doubt` if it wasn't. To check \
-         automatically, set `recover`",
-        "run `distlock resolve` if it was, or `distlock forget --in-doubt` if it wasn't",
-    ),
-    (
-        "replace `#[once]` or `at_most_once` with \
-         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]`, where the \
-         fingerprint lists the parameters that aren't in the key, in order",
-        "use `--idempotent` without `--at-most-once`",
+        "calls, set `recover`, and `definite` for errors",
+        "runs, use `--definite` for exit codes",
     ),
     ("until you call `stop_job`", "until you stop the replica"),
     ("`client_key`", "`--cert-key`"),
@@ -64,7 +59,10 @@ const CLI_TERMS: [(&str, &str); 24] = [
         "turned `trigger_poll`",
         "turned `trigger_poll` or `--trigger-poll`",
     ),
-    ("resume it", "run `distlock resume`"),
+    (
+        "if it should run, resume it",
+        "if it should run, use `distlock resume`",
+    ),
     ("option `time`", "option `for`"),
     ("option `mode`", "option `read`"),
 ];
@@ -256,5 +254,55 @@ impl From<io::Error> for Failure {
         } else {
             Failure::new(error.to_string())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+
+    /// Returns the code under `path` without its comments and tests, and with each string on one
+    /// line.
+    fn code(path: &Path) -> io::Result<String> {
+        if path.is_dir() {
+            return fs::read_dir(path)?.map(|it| code(&it?.path())).collect();
+        }
+        if path.extension().is_none_or(|it| it != "rs") || path.ends_with("tests.rs") {
+            return Ok(String::new());
+        }
+
+        Ok(fs::read_to_string(path)?
+            .lines()
+            .take_while(|line| *line != "mod tests {")
+            .map(|line| line.trim_start().trim_end_matches('\\'))
+            .filter(|line| !line.starts_with("//"))
+            .collect())
+    }
+
+    #[test]
+    fn each_term_is_in_a_message_of_the_library() -> io::Result<()> {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let library =
+            code(&root.join("distlock-runtime/src"))? + &code(&root.join("distlock-duration/src"))?;
+        assert!(library.contains("\"option `{option}`"));
+
+        let is_used = |term: &str| match term.strip_prefix("option ") {
+            Some(name) => library.contains(&name.replace('`', "\"")),
+            None => library.contains(term),
+        };
+        let unused: Vec<_> = CLI_TERMS.iter().filter(|(it, _)| !is_used(it)).collect();
+        assert!(unused.is_empty(), "{unused:?}");
+        Ok(())
+    }
+
+    #[test]
+    fn the_log_keeps_a_key_that_resembles_a_term() {
+        assert_eq!(
+            in_cli_terms(r#"key="resume items" advice="if it should run, resume it""#),
+            r#"key="resume items" advice="if it should run, use `distlock resume`""#
+        );
     }
 }

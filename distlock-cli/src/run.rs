@@ -73,6 +73,7 @@ pub(crate) use self::schedule::schedule;
 use self::signals::{Interruption, Signals, code_of, end_by, exit_code};
 use crate::arguments::{Run, Store, unquoted};
 use crate::failure::{Failure, Outcome, note};
+use crate::locks::saves_results;
 use crate::quoting::quoted;
 
 /// How long the lock manager may spend retrying a failed release before the process exits.
@@ -243,6 +244,7 @@ impl Invocation<'_> {
         let held = OnceCell::new();
         let work = async {
             let lease = Lease::current().ok_or_else(|| Failure::new("the call has no lease"))?;
+            self.warn_if_in_doubt().await;
             self.execute(held.get_or_init(|| lease)).await
         };
 
@@ -296,6 +298,24 @@ impl Invocation<'_> {
         match outcome {
             Err(failure) if may_be_in_doubt => Err(with_doubt_advice(failure)),
             outcome => outcome,
+        }
+    }
+
+    /// Warns if the command is about to run although its key is in doubt.
+    async fn warn_if_in_doubt(&self) {
+        let Invocation { locks, run, .. } = self;
+        if run.at_most_once || !saves_results(locks) {
+            return;
+        }
+
+        // The command must still run if the store is slow, or if this user can't read marks.
+        let doubt = tokio::time::timeout(run.program.ttl / 4, locks.doubt(&run.key));
+        if let Ok(Ok(Some(_))) = doubt.await {
+            note(&format!(
+                "warning: `{}` is in doubt, so this run may repeat work that was already done; to \
+                 prevent that, pass `--idempotent` and `--at-most-once` on every run",
+                quoted(&run.key)
+            ));
         }
     }
 

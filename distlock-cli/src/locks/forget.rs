@@ -1,5 +1,7 @@
 //! The `forget` subcommand.
 
+mod preview;
+
 use distlock::{Doubt, LockError, LockManager};
 
 use super::{json, text};
@@ -9,10 +11,19 @@ use crate::output::brief;
 use crate::quoting::quoted;
 use crate::target::Target;
 
+/// The suffix of the key that puts a job on the job list.
+const LIST_ENTRY: &str = "%distlock.job";
+
 /// Deletes a key's saved result, in-doubt attempt or job, and prints what was deleted.
 pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let Target { locks, output, .. } = target;
     let key = &what.key;
+    let owner = job_of_record(locks, key).await;
+    let is_record = owner.is_some() && (key.ends_with("@status") || key.ends_with(LIST_ENTRY));
+    if !what.in_doubt && !what.force && !is_record {
+        preview::allow_cancelling(target, key).await;
+    }
+
     let doubt = match locks.doubt(key).await {
         Ok(doubt) => doubt,
         Err(error) if what.in_doubt => return Err(error.into()),
@@ -49,7 +60,14 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (true, None) if job.is_some() => {
             "was removed from the job list; it will reappear if a replica still schedules the job"
         }
-        (true, None) => "no longer has a saved result; the next call will do the work again",
+        (true, None) => match owner.filter(|_| key.ends_with(LIST_ENTRY)) {
+            Some(job) => &format!(
+                "was deleted, which only takes the job `{}` off the job list; its schedule and \
+                 its past runs are unchanged",
+                quoted(job)
+            ),
+            None => "no longer has a saved result; the next call will do the work again",
+        },
         (false, _) if is_other => {
             "is in doubt, but `--token` doesn't match the attempt below, so nothing was deleted:"
         }
@@ -57,7 +75,13 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (false, None) if what.in_doubt => {
             &format!("isn't in doubt in {target}; nothing was deleted")
         }
-        (false, None) => &format!("had no saved result in {target}"),
+        (false, None) => match owner.map(quoted) {
+            Some(job) => &format!(
+                "has a saved result that the job `{job}` needs, so nothing was deleted; to remove \
+                 the job, run `distlock forget {job}`"
+            ),
+            None => &format!("had no saved result in {target}"),
+        },
     };
 
     let shown = if forgotten || is_other {
@@ -86,6 +110,17 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
+/// Returns the job's key if `key` has a value and is named like a record of an existing job.
+async fn job_of_record<'a>(locks: &LockManager, key: &'a str) -> Option<&'a str> {
+    let job = match key.strip_suffix(LIST_ENTRY) {
+        Some(job) => job,
+        None => key.rsplit_once('@')?.0,
+    };
+
+    let exists = locks.job_status(job).await.ok()?.is_some();
+    (exists && locks.status(key).await.ok()?.result.is_some()).then_some(job)
+}
+
 /// Clears an in-doubt key, but only if its attempt is still the one that the caller read earlier
 /// (`seen`). Doesn't wait for the `settle` time to pass.
 ///
@@ -104,7 +139,7 @@ async fn forget_if_unchanged(
         let is_unchanged = seen.is_some() && seen.map(attempt) == found.as_ref().map(attempt);
         Ok(is_unchanged && locks.forget(key).await?)
     };
-    locks.lock(key).run(forget).await
+    locks.lock(key).retry(0).run(forget).await
 }
 
 /// Adds command-line advice to the error that is returned if the `settle` time hasn't passed yet.
@@ -120,7 +155,8 @@ fn explain(error: LockError) -> Failure {
 
     let text = format!(
         "the last attempt for `{}` may still take effect, so nothing was deleted; wait {} and \
-         check again whether the work was done, or pass `--force` to clear the key now",
+         check again whether the work was done, or pass `--force` to clear the key now, at the \
+         risk of repeating the work",
         quoted(&key),
         brief(left)
     );

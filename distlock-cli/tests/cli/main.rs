@@ -13,6 +13,7 @@ mod advice;
 mod doctor;
 mod drain;
 mod folders;
+mod hints;
 mod input;
 mod interrupted;
 mod operating;

@@ -67,7 +67,7 @@ async fn a_job_from_a_table_can_be_paused_and_resumed() {
 
 #[tokio::test]
 async fn advice_quotes_its_key() {
-    const WORD: &str = r"'resume it;o'\''brien'";
+    const WORD: &str = r"'if it should run, resume it;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
     assert_eq!(paste(&server, "sh", &run).await.code, Some(1));

@@ -168,6 +168,28 @@ async fn a_wait_is_announced_only_on_a_terminal() {
     );
 }
 
+#[tokio::test]
+async fn forget_leaves_time_to_cancel_only_on_a_terminal_without_force() {
+    let server = Server::start().await;
+    let run = async |line| output(&mut distlock(&server.url(), line)).await;
+    let mut terminal = Terminal::open("", &server.url()).await;
+
+    for (line, is_delayed) in [
+        ("distlock forget k\n", true),
+        ("distlock forget k --force\n", false),
+        ("distlock forget k < /dev/null\n", false),
+    ] {
+        run("run k --idempotent 1h true").await;
+        let begin = std::time::Instant::now();
+        terminal.press(line).await;
+        terminal.expect("no longer has a saved result").await;
+
+        let screen = std::mem::take(&mut terminal.screen);
+        assert_eq!(screen.contains("press Ctrl-C"), is_delayed, "{screen}");
+        assert!(!is_delayed || begin.elapsed().as_secs() >= 5);
+    }
+}
+
 /// Types the line, and then the keys of each step when its text has appeared. Both screens must be
 /// equal, and contain `expected`.
 async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {

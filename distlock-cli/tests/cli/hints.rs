@@ -1,0 +1,88 @@
+//! Provokes the command's warnings and hints, and does what they say.
+
+use super::*;
+
+/// Runs a command line, checks its exit code, and returns its standard error.
+async fn notes(server: &Server, line: &str, code: i32) -> String {
+    let ended = output(&mut distlock(&server.url(), line)).await;
+    assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
+    ended.stderr
+}
+
+#[tokio::test]
+async fn a_small_number_for_idempotent_needs_a_unit() {
+    let server = Server::start().await;
+    for (time, warns) in [
+        ("24", true),
+        ("24h", false),
+        ("24s", false),
+        ("86400", false),
+    ] {
+        let line = format!("run k{time} --wait 90 --idempotent {time} true");
+        let said = notes(&server, &line, 0).await;
+        assert_eq!(
+            said.matches("add a unit").count(),
+            usize::from(warns),
+            "{said}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_key_in_doubt_is_cleared_and_its_exit_code_declared_definite() {
+    let server = Server::start().await;
+    let once = "run k --idempotent 1h --at-most-once";
+    notes(&server, &format!("{once} false"), 1).await;
+
+    let said = notes(&server, &format!("{once} true"), 77).await;
+    assert!(
+        said.contains("`distlock forget --in-doubt`") && said.contains("`--definite`"),
+        "{said}"
+    );
+
+    let unprotected = "run k --ttl 1h --idempotent 1h false";
+    let said = notes(&server, unprotected, 1).await;
+    assert!(said.contains("warning: `k` is in doubt"), "{said}");
+
+    notes(&server, "forget k --in-doubt", 0).await;
+    notes(&server, &format!("{once} --definite 1 false"), 1).await;
+    assert!(!notes(&server, unprotected, 1).await.contains("in doubt"));
+    notes(&server, &format!("{once} true"), 0).await;
+}
+
+#[tokio::test]
+async fn only_run_is_advised_to_wait() {
+    let server = Server::start().await;
+    notes(&server, "run k --idempotent 1h --at-most-once false", 1).await;
+    let locks = connect(&server).await;
+    let _held = locks.lock("k").acquire().await.unwrap();
+
+    assert!(notes(&server, "run k true", 75).await.contains("`--wait`"));
+    for line in [
+        "resolve k null",
+        "forget k",
+        "forget k --in-doubt",
+        "forget k --in-doubt --force",
+    ] {
+        let said = notes(&server, line, 75).await;
+        assert!(!said.contains("wait`"), "{line}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn the_messages_about_a_record_name_its_job() {
+    let server = Server::start().await;
+    let replica = operating::yearly_job(&server, "pay", Ok(())).await;
+    replica.shutdown(SOON).await;
+
+    let said = notes(&server, "run pay@status true", 2).await;
+    assert!(said.contains("the scheduled job `pay`"), "{said}");
+
+    let Ended { code, stdout, .. } =
+        output(&mut distlock(&server.url(), "forget pay@status")).await;
+    assert!(
+        code == Some(1) && stdout.contains("`distlock forget pay`"),
+        "{stdout}"
+    );
+    notes(&server, "forget pay", 0).await;
+}
