@@ -69,6 +69,8 @@ pub(crate) struct Spec {
     pub(crate) at_most_once: Option<AtMostOnce>,
     /// The `on_drop` token of `on_drop = finish`, if present. Errors about the option point to it.
     pub(crate) finish_on_drop: Option<Ident>,
+    /// Whether `on_drop` is set, to either value.
+    pub(crate) has_on_drop: bool,
     /// Whether the function borrows, and therefore relies on an enclosing future to finish the call
     /// if its caller is dropped.
     pub(crate) relies_on_caller: bool,
@@ -96,6 +98,11 @@ impl Spec {
             }
         }
         mentions
+    }
+
+    /// Returns the name and the value of an option, if it is given.
+    pub(crate) fn option(&self, wanted: &str) -> Option<&(Ident, Value)> {
+        self.options.iter().find(|(name, _)| name == wanted)
     }
 
     /// Returns whether the function's result is saved.
@@ -171,6 +178,7 @@ pub(crate) fn check(mut args: Args, function: &Function, kind: Kind) -> syn::Res
             Some(Word::Finish) => args.name("on_drop"),
             _ => None,
         },
+        has_on_drop: args.is_present("on_drop"),
         relies_on_caller: false,
         lower: Vec::new(),
     };
@@ -196,10 +204,11 @@ fn sharing(args: &mut Args) {
         _ => return,
     };
 
+    let advice = options::second_attribute(shared_by);
     for name in ["fencing_token", "idempotent"] {
         let message = format!(
             "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the \
-             lock at the same time; remove one of the two arguments"
+             lock at the same time; {advice}"
         );
         args.reject(name, message);
     }
@@ -225,8 +234,9 @@ fn saving(args: &mut Args) {
             args.reject(
                 name,
                 format!(
-                    "`{name}` only applies to functions that save their result; add \
-                     `idempotent = \"24h\"`, or remove `{name}`"
+                    "`{name}` only applies to functions that save their result; remove `{name}`, \
+                     or add `idempotent = \"24h\"` if later calls with the same key should return \
+                     the first call's result instead of running"
                 ),
             );
         }

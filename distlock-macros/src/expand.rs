@@ -106,12 +106,15 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
     inner = with_gates(inner, &function, &seen, spec, &mut leases);
 
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
+    let handles_drop = spec.all().any(|it| it.has_on_drop || it.is_idempotent());
     let layer = |index: usize, of| Layer {
         spec: of,
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
         is_stacked: !spec.lower.is_empty(),
         may_detach: on_drop.is_some(),
+        // Only the innermost call knows whether the function has started.
+        is_quiet_on_drop: handles_drop || index < spec.lower.len(),
     };
     for (index, lower) in spec.lower.iter().enumerate().rev() {
         let (call, run) = locked(&function, &seen, &layer(index + 1, lower), &inner);
@@ -145,6 +148,8 @@ struct Layer<'a> {
     is_stacked: bool,
     /// Whether the call may continue in its own task after it is dropped.
     may_detach: bool,
+    /// See [`call::Usage::is_quiet_on_drop`].
+    is_quiet_on_drop: bool,
 }
 
 // Input:
@@ -310,6 +315,7 @@ fn locked(
     let usage = call::Usage {
         needs_lease: !leases.is_empty(),
         is_stacked: layer.is_stacked,
+        is_quiet_on_drop: layer.is_quiet_on_drop,
     };
     let call = call::bind(function, seen, spec, usage);
 

@@ -2,6 +2,7 @@
 
 mod shapes;
 mod keys;
+mod advice;
 pub(crate) mod blocking;
 mod on_drop;
 mod reentrancy;

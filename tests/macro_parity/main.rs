@@ -15,6 +15,7 @@
 mod compiler;
 mod tools;
 mod messages;
+mod advice;
 mod released;
 mod lints;
 mod errors;

@@ -21,7 +21,7 @@ pub(crate) fn check(args: &mut Args, function: &Function, kind: Kind) {
             "blocking",
             format!(
                 "`blocking` is only for synchronous functions, but `{name}` is async; remove \
-                 `blocking`"
+                 `blocking`. To wait for a busy lock, set `wait`"
             ),
         );
     } else if args.name("blocking").is_some() {

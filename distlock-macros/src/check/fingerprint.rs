@@ -8,7 +8,6 @@ use syn::Expr;
 use crate::check::key;
 use crate::parse::args::Args;
 use crate::parse::function::{Binding, Function};
-use crate::parse::suggest;
 use crate::syntax::mentions::Mentions;
 
 /// Words that suggest that a parameter holds card data or another short secret.
@@ -99,11 +98,9 @@ pub(crate) fn skipped(args: &mut Args, function: &Function) -> Vec<Ident> {
         }
 
         if !names.contains(&text) {
-            let guess = suggest::nearest(&text, names.iter().map(String::as_str))
-                .map(|meant| format!("; did you mean `{meant}`?"))
-                .unwrap_or_default();
+            // Don't guess a similar name, which could turn `account` into a skipped `amount`.
             let known = key::known(&names);
-            let message = format!("unknown parameter `{name}` in `skip(..)` ({known}){guess}");
+            let message = format!("unknown parameter `{name}` in `skip(..)` ({known})");
             args.errors.at(name, message);
         } else if written.contains(&text) {
             let message = format!(

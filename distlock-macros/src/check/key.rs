@@ -50,18 +50,22 @@ impl Keys {
             mentions.add(keys.to_token_stream());
         }
 
+        for value in self.values() {
+            mentions.add(value.to_token_stream());
+        }
+        mentions
+    }
+
+    /// Returns the expressions and placeholders of the individually written keys.
+    pub(crate) fn values(&self) -> Vec<&Expr> {
+        let mut values = Vec::new();
         for key in self.each() {
             match key {
-                Key::Expression(expr) => mentions.add(expr.to_token_stream()),
-                Key::Template(pieces) => {
-                    for placeholder in placeholders(pieces) {
-                        mentions.add(placeholder.expr.to_token_stream());
-                    }
-                }
+                Key::Expression(expr) => values.push(expr),
+                Key::Template(pieces) => values.extend(placeholders(pieces).map(|it| &it.expr)),
             }
         }
-
-        mentions
+        values
     }
 
     /// Returns the individually written keys, or an empty slice for `keys = expression`.
@@ -92,7 +96,7 @@ pub(crate) fn check(args: &mut Args, function: &Function) -> Option<Keys> {
             );
             None
         }
-        (Some(key), None) => check_one("key", key, args, function).map(Keys::One),
+        (Some(key), None) => check_one("key", 0, key, args, function).map(Keys::One),
         (None, keys) => check_all(keys?, args, function),
     }
 }
@@ -111,9 +115,13 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
         Expr::Array(list) => {
             repeated(&list, &mut args.errors);
             // Continue after an invalid key, so that all errors are reported.
-            let check = |key| check_one("keys", key, args, function);
+            let check = |(index, key)| check_one("keys", index, key, args, function);
             Some(Keys::Listed(
-                list.elems.into_iter().filter_map(check).collect(),
+                list.elems
+                    .into_iter()
+                    .enumerate()
+                    .filter_map(check)
+                    .collect(),
             ))
         }
         keys if Literal::of(&keys).is_some() => {
@@ -124,7 +132,7 @@ fn check_all(keys: Expr, args: &mut Args, function: &Function) -> Option<Keys> {
             None
         }
         keys => {
-            check_expression(&keys, args, function);
+            check_expression(&keys, args.is_present("idempotent"), args, function);
             Some(Keys::Expression(keys))
         }
     }
@@ -139,8 +147,8 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
         if seen.contains(&text) {
             errors.at(
                 key,
-                "this key appears more than once in `keys`; remove the duplicate, or change it to \
-                 use a different parameter",
+                "this key appears more than once in `keys`; check that each key uses the right \
+                 parameter",
             );
         }
         seen.push(text);
@@ -149,15 +157,14 @@ fn repeated(keys: &ExprArray, errors: &mut Errors) {
 
 /// Checks an expression given for `key` or `keys`. It must not contain a template, and must vary
 /// between calls unless `global` is set.
-fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
+fn check_expression(key: &Expr, has_result: bool, args: &mut Args, function: &Function) {
     let unfilled = unfilled::check(key, function, &mut args.errors);
 
     // Skip this check after reporting an unfilled template. That mistake can make the key look
     // constant, which would cause a second error.
     if !args.allows_constant_key()
         && !unfilled
-        && let Some(error) = Varying::of(key, function)
-            .error(function, |name| format!("format!(\"order:{{{name}}}\")"))
+        && let Some(error) = Varying::of(key, function).error(function, has_result)
     {
         args.errors.at(key, error);
     }
@@ -167,9 +174,17 @@ fn check_expression(key: &Expr, args: &mut Args, function: &Function) {
 ///
 /// With `key`, a template that varies between calls can't be combined with `global`. With `keys`,
 /// the list may mix constant and varying keys.
-fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Option<Key> {
+fn check_one(
+    name: &str,
+    index: usize,
+    key: Expr,
+    args: &mut Args,
+    function: &Function,
+) -> Option<Key> {
+    // A result is saved under the first key.
+    let has_result = index == 0 && args.is_present("idempotent");
     let Some(literal) = Literal::of(&key) else {
-        check_expression(&key, args, function);
+        check_expression(&key, has_result, args, function);
         return Some(Key::Expression(key));
     };
 
@@ -200,7 +215,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
             .map(|placeholder| Varying::of(&placeholder.expr, function))
             .max()
             .unwrap_or(Varying::Never);
-        if let Some(problem) = varying.error(function, |name| format!("<{name}>")) {
+        if let Some(problem) = varying.error(function, has_result) {
             problems.push(problem);
         }
     }
@@ -217,7 +232,7 @@ fn check_one(name: &str, key: Expr, args: &mut Args, function: &Function) -> Opt
     {
         let message = format!(
             "`global` means that all calls share one lock, but the key contains the placeholder \
-             `{shown}`; remove either `global` or the placeholder"
+             `{shown}`; remove `global`, which isn't needed to share a lock between processes"
         );
         args.errors.at(&global, message);
     }

@@ -6,7 +6,7 @@ use syn::{Expr, parse_quote};
 
 use crate::check::fingerprint::{Comparison, Fingerprint, Parameter};
 use crate::check::key::Key;
-use crate::check::{self, Spec, borrowing};
+use crate::check::{self, Spec, borrowing, options};
 use crate::kind::Kind;
 use crate::parse::args::Args;
 use crate::parse::function::{Binding, Function};
@@ -47,19 +47,16 @@ fn reject_conflicts(args: &mut Args) {
     let is_read = args
         .value("mode")
         .is_some_and(|mode| MODE.parse(&mode) == Ok(Word::Read));
-    let shared = "would let several calls hold the lock at the same time";
-    for (name, conflicts, reason) in [
-        ("permits", true, shared),
-        ("mode", is_read, shared),
-        ("min_hold", true, "is redundant when the result is saved"),
+    for (name, conflicts, setting) in [
+        ("permits", true, "permits"),
+        ("mode", is_read, "mode = read"),
+        ("min_hold", true, "min_hold"),
     ] {
         if conflicts && args.is_present(name) {
+            let advice = options::second_attribute(setting);
             args.reject(
                 name,
-                format!(
-                    "`#[once]` doesn't support this `{name}` setting, which {reason}; remove \
-                     `{name}`, or use `#[distributed_lock]` instead"
-                ),
+                format!("`#[once]` doesn't support `{setting}`; {advice}"),
             );
             args.invalidate(name);
         }

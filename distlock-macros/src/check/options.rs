@@ -8,6 +8,7 @@ use crate::errors::Errors;
 use crate::parse::args::Args;
 use crate::parse::duration::{DAY_MILLIS, delays, millis, seems_cron};
 use crate::parse::literal::Literal;
+use crate::parse::names::example;
 use crate::parse::words::Word;
 
 const MIN_TTL_MILLIS: u64 = 100;
@@ -100,30 +101,36 @@ fn attempts(literal: &Literal<'_>) -> Result<Value, String> {
 
 /// Parses a duration into milliseconds. For a bare number, the error suggests units.
 fn duration(name: &str, literal: &Literal<'_>) -> Result<u64, String> {
-    match (literal.text(), literal.lit) {
-        (Some(text), _) => millis(&text).map_err(|problem| format!("`{name}` {problem}")),
-        (None, Lit::Int(number)) if !literal.negative => {
-            let number = number.base10_digits();
-            let [small, large] = if ["every", "start_within"].contains(&name) {
-                ["s", "m"]
-            } else {
-                ["ms", "s"]
-            };
-            Err(format!(
-                "`{name}` expects a duration with a unit; write `{name} = \"{number}{small}\"` or \
-                 `{name} = \"{number}{large}\"`"
-            ))
+    let number = match (literal.text(), literal.lit) {
+        (Some(text), _) => match millis(&text) {
+            Err(_) if text.parse::<u64>().is_ok() => text,
+            parsed => return parsed.map_err(|problem| format!("`{name}` {problem}")),
+        },
+        (None, Lit::Int(number)) if !literal.negative => number.base10_digits().to_owned(),
+        _ => {
+            let example = example(name);
+            return Err(format!(
+                "`{name}` takes a duration, as in `{name} = {example}`"
+            ));
         }
-        _ => Err(format!(
-            "`{name}` takes a duration, as in `{name} = \"30s\"`"
-        )),
-    }
+    };
+
+    let [likely, other] = match name {
+        "idempotent" => ["h", "s"],
+        "keep_doubt" => ["d", "s"],
+        "every" | "start_within" | "settle" | "max_hold" => ["s", "m"],
+        _ => ["s", "ms"],
+    };
+    Err(format!(
+        "`{name}` expects a duration with a unit; write `{name} = \"{number}{likely}\"` or \
+         `{name} = \"{number}{other}\"`"
+    ))
 }
 
 fn retry(literal: &Literal<'_>) -> Result<Value, String> {
     match number("retry", "tries", literal)?.base10_parse() {
         _ if literal.negative => {
-            Err("`retry` can't be negative; use `retry = 0` to try only once".to_owned())
+            Err("`retry` can't be negative; to keep trying, replace it with `wait`".to_owned())
         }
         Ok(count) => Ok(Value::Count(count)),
         Err(_) => Err(format!("`retry` must be at most {}", u32::MAX)),
@@ -174,11 +181,9 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     let find = |wanted: &str| options.iter().find(|(name, _)| name == wanted);
     if let Some((min_hold, hold)) = find("min_hold") {
         if find("idempotent").is_some() {
-            errors.at(
-                min_hold,
-                "`min_hold` can't be combined with `idempotent`, which already prevents the \
-                 function from running again; remove one of the two arguments",
-            );
+            let advice = second_attribute("min_hold");
+            let message = format!("`min_hold` can't be combined with `idempotent`; {advice}");
+            errors.at(min_hold, message);
         }
 
         if let (Value::Millis(hold), Some((name, Value::Millis(limit)))) =
@@ -210,6 +215,21 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
              already limits how long the function can run; remove one of the two arguments",
         );
     }
+}
+
+/// Returns the advice for a `setting` that needs its own lock. Removing either of two conflicting
+/// arguments would also remove its protection.
+pub(crate) fn second_attribute(setting: &str) -> String {
+    if setting == "mode = read" {
+        return "move `mode = read` and the key that the writers use to a second attribute below \
+                this one, and give this attribute a different key"
+            .to_owned();
+    }
+
+    format!(
+        "move `{setting}` to a second attribute below this one, with its own key, as in \
+         `#[distributed_lock(key = \"provider\", global, wait = \"30s\", ..)]`"
+    )
 }
 
 #[cfg(test)]

@@ -68,6 +68,8 @@ fn read(tokens: &[TokenTree], position: Position, texts: &mut Vec<StringLiteral>
                         read(format, Position::Format, texts);
                         read(values, Position::Value, texts);
                     }
+                    // `key!` fills in its own template.
+                    Some("key") if matches!(inner[..], [TokenTree::Literal(_), ..]) => {}
                     Some("concat") => read(&inner, Position::Concat, texts),
                     Some("stringify" | "vec") => read(&inner, Position::Value, texts),
                     Some(_) => read(&inner, Position::Format, texts),

@@ -35,36 +35,39 @@ impl Varying {
         }
     }
 
-    /// Returns an error message if the key varies too little to be used without `global`. `show`
-    /// formats the suggested parameter as it would be written in the key.
-    pub(crate) fn error(
-        self,
-        function: &Function,
-        show: impl Fn(String) -> String,
-    ) -> Option<String> {
-        let id = likely_id(function);
+    /// Returns an error message if the key varies too little to be used without `global`.
+    pub(crate) fn error(self, function: &Function, has_result: bool) -> Option<String> {
         let shared = match self {
             Self::Never if function.has_params() => {
                 "doesn't use any of the function's parameters, so all calls"
             }
             // Reject a key that uses only `self` if some parameter looks like an ID. Without such a
             // parameter, the user probably does mean to lock the whole object.
-            Self::ByObject if id.is_some() => "only uses `self`, so all calls on the same object",
+            Self::ByObject if likely_id(function).is_some() => {
+                "only uses `self`, so all calls on the same object"
+            }
             _ => return None,
         };
 
-        let example = id
-            .map(|name| format!(", as in `{}`", show(name)))
-            .unwrap_or_default();
-        Some(format!(
-            "the key {shared} would share one lock; include a parameter in the key{example}, or \
-             add `global` if this is intended"
-        ))
+        // Don't suggest a parameter. With the wrong one, such as the buyer's ID instead of the
+        // item's, the lock would protect nothing.
+        Some(if has_result {
+            format!(
+                "the key {shared} would share one lock and one saved result; include the \
+                 parameter that identifies the work, as in `\"order:<id>\"`. Add `global` only if \
+                 later calls should return the first call's result instead of running"
+            )
+        } else {
+            format!(
+                "the key {shared} would share one lock; include the parameter that identifies \
+                 what you are protecting, as in `\"order:<id>\"`, or add `global` if this is \
+                 intended"
+            )
+        })
     }
 }
 
-/// Returns a parameter whose name or type looks like an ID, to suggest for the key. Other
-/// parameters are never suggested, because an amount or a pool doesn't belong in a key.
+/// Returns a parameter whose name or type looks like an ID.
 fn likely_id(function: &Function) -> Option<String> {
     let by_name = function
         .names()
@@ -99,7 +102,7 @@ mod tests {
     use super::likely_id;
 
     #[test]
-    fn what_looks_like_an_identifier_is_proposed() -> syn::Result<()> {
+    fn what_looks_like_an_identifier_is_found() -> syn::Result<()> {
         let table = [
             (quote!(pool: &Pool, id: Key), Some("id")),
             (quote!(amount: u64, order_id: u64), Some("order_id")),

@@ -24,6 +24,8 @@ pub(crate) struct Usage {
     pub(crate) needs_lease: bool,
     /// Whether the function has several lock attributes.
     pub(crate) is_stacked: bool,
+    /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
+    pub(crate) is_quiet_on_drop: bool,
 }
 
 // Input:
@@ -77,6 +79,9 @@ pub(crate) fn bind(
         None
     };
 
+    let quiet =
+        (usage.is_quiet_on_drop && !spec.is_idempotent()).then(|| quote_mixed!(.quiet_on_drop()));
+
     let call = quote_mixed! {
         #krate::__private::Call::new(
             #manager,
@@ -88,6 +93,7 @@ pub(crate) fn bind(
         #result_name
         #fingerprint
         #stacked
+        #quiet
         #transaction
     };
 

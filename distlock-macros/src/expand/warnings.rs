@@ -1,8 +1,9 @@
-//! Warns about arguments that compile, but almost always make a call wrongly report success.
+//! Warns about arguments that compile, but almost never do what their author intended.
 //!
 //! A macro can emit a warning only through a deprecation. Each warning is therefore a call to an
 //! empty, deprecated function in the runtime, whose deprecation note contains the message.
 
+mod key_order;
 mod request_id;
 
 use proc_macro2::{Delimiter, Ident, Spacing, Span, TokenStream, TokenTree};
@@ -60,17 +61,27 @@ const OF_ONE_TRY: &[&str] = &[
 /// Generates the warnings for the attribute `top` and those below it.
 pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
     let mut warnings = TokenStream::new();
+    warnings.extend(top.all().filter_map(retry_with_wait));
+    warnings.extend(
+        top.all()
+            .filter_map(|spec| callers_transaction(function, spec)),
+    );
+
     for spec in top.all().filter(|spec| spec.is_idempotent()) {
         let krate = &spec.krate;
         warnings.extend(ignored_parameters(function, spec));
         warnings.extend(varying_parameters(function, spec));
-        warnings.extend(rollback(function, spec));
 
         for (name, place) in [
             ("key_differs_in_each_call", fresh_value(&spec.keys)),
             (
                 "key_has_a_request_id",
                 request_id::in_keys(&spec.keys, function),
+            ),
+            ("first_key_may_vary", key_order::computed_list(&spec.keys)),
+            (
+                "key_is_unordered",
+                key_order::unordered_parameter(&spec.keys, function),
             ),
             ("receiver_is_ignored", ignored_receiver(function, spec)),
             ("every_error_is_definite", wildcard(spec)),
@@ -182,18 +193,30 @@ fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
     (is_ignored && may_be_request).then_some(receiver.self_token.span)
 }
 
-/// Warns if the function borrows a transaction and has no `lease`, because it then can't save its
-/// result in that transaction.
-fn rollback(function: &Function, spec: &Spec) -> Option<TokenStream> {
-    if spec.lease.is_some() {
+/// Warns if the attribute has both `retry` and `wait`, unless both say to try only once.
+fn retry_with_wait(spec: &Spec) -> Option<TokenStream> {
+    let ((name, retry), (_, wait)) = spec.option("retry").zip(spec.option("wait"))?;
+    let tries_once = matches!((retry, wait), (Value::Count(0), Value::Millis(0)));
+    (!tries_once).then(|| lenient_warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))
+}
+
+/// Warns if the function borrows a transaction, which commits only after the call has ended.
+fn callers_transaction(function: &Function, spec: &Spec) -> Option<TokenStream> {
+    // With `lease`, the function can tie its lock and result to the transaction. Permits limit the
+    // load, and don't protect data.
+    if spec.lease.is_some() || spec.option("permits").is_some() {
         return None;
     }
 
     let (transaction, attrs) = params::typed(&function.sig)
         .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
 
-    let name = "result_survives_rollback";
-    Some(warning(&spec.krate, name, transaction.span(), attrs))
+    let (krate, place) = (&spec.krate, transaction.span());
+    Some(if spec.is_idempotent() {
+        warning(krate, "result_survives_rollback", place, attrs)
+    } else {
+        lenient_warning(krate, "lock_is_released_before_commit", place, attrs)
+    })
 }
 
 /// Finds a call such as `now()` in the keys.
@@ -250,10 +273,8 @@ fn wildcard(spec: &Spec) -> Option<Span> {
 }
 
 fn tiny_settle(spec: &Spec) -> Option<Span> {
-    spec.options.iter().find_map(|(name, value)| {
-        let is_tiny = matches!(value, Value::Millis(millis) if *millis < MIN_SETTLE_MILLIS);
-        (name == "settle" && is_tiny).then(|| name.span())
-    })
+    let (name, value) = spec.option("settle")?;
+    matches!(value, Value::Millis(millis) if *millis < MIN_SETTLE_MILLIS).then(|| name.span())
 }
 
 fn returned_bool(function: &Function) -> Option<Span> {

@@ -145,7 +145,8 @@ impl Args {
             let name = match &value {
                 Lit::Str(text) if names.has("cron") && seems_cron(&text.value()) => "cron",
                 Lit::Str(text) if names.has("every") && millis(&text.value()).is_ok() => "every",
-                _ => "key",
+                Lit::Str(text) if millis(&text.value()).is_err() => "key",
+                _ => return Err(Error::new_spanned(value, "expected a named argument")),
             };
 
             self.mark_present(names, name);
@@ -177,24 +178,24 @@ impl Args {
             "global" | "blocking" | "at_most_once" => {
                 // Record the flag even if it has a value. Otherwise `global = true` would cause a
                 // second error about the key having no placeholder.
-                if let Err(error) = self.insert_name(name) {
+                if let Err(error) = self.insert_name(names, name) {
                     self.errors.push(error);
                 }
                 flag(name, input)?;
             }
             "definite" => {
                 self.definite.get_or_insert(definite(name, input)?);
-                if let Err(error) = self.insert_name(name) {
+                if let Err(error) = self.insert_name(names, name) {
                     self.errors.push(error);
                 }
             }
             "skip" => {
                 self.skipped.extend(names_in_parentheses(name, input)?);
-                self.insert_name(name)?;
+                self.insert_name(names, name)?;
             }
             _ => {
                 let value = value(name, input)?;
-                self.insert_name(name)?;
+                self.insert_name(names, name)?;
                 self.values.insert(text, value);
             }
         }
@@ -203,13 +204,18 @@ impl Args {
     }
 
     /// Records the argument's name. Fails if the argument was given before.
-    fn insert_name(&mut self, name: &Ident) -> syn::Result<()> {
+    fn insert_name(&mut self, names: &Names, name: &Ident) -> syn::Result<()> {
         let place = self.names.entry(name.to_string()).or_default();
         if place.is_some() {
-            return Err(Error::new_spanned(
-                name,
-                format!("`{name}` is specified more than once; remove the duplicate"),
-            ));
+            let advice = match &*name.to_string() {
+                "key" | "keys" if names.has("keys") => "; to lock several keys, use `keys = [..]`",
+                "fingerprint" => "; list all of the values in one `fingerprint = (..)`",
+                "skip" => "; list all of the parameters in one `skip(..)`",
+                "definite" => "; join the patterns with `|`",
+                _ => "",
+            };
+            let message = format!("`{name}` is specified more than once{advice}");
+            return Err(Error::new_spanned(name, message));
         }
 
         *place = Some(name.clone());
@@ -328,7 +334,8 @@ fn flag(name: &Ident, input: ParseStream<'_>) -> syn::Result<()> {
     let message = if name == "at_most_once" {
         "`at_most_once` doesn't take a value; write it on its own to enable it. It is always \
          enabled in `#[once]`, so if the work is safe to repeat after a failure, use \
-         `#[distributed_lock(.., idempotent = \"24h\")]` without `at_most_once`"
+         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]` without \
+         `at_most_once`"
             .to_owned()
     } else {
         format!("`{name}` doesn't take a value; write just `{name}`, or remove it")
@@ -385,7 +392,7 @@ mod tests {
         assert_eq!(
             messages(tokens),
             [
-                "`key` is specified more than once; remove the duplicate",
+                "`key` is specified more than once; to lock several keys, use `keys = [..]`",
                 "unknown argument `timeout`; use `ttl` for the lease duration, `wait` for how long \
                  to wait for the lock, or `max_hold` for the maximum time to hold it",
                 "`retry` needs a value, as in `retry = 3`",
@@ -401,7 +408,7 @@ mod tests {
         assert!(args.value("key").is_some() && args.name("global").is_some());
         assert_eq!(
             messages(quote!(r#key = "a", key = "b")),
-            ["`key` is specified more than once; remove the duplicate"]
+            ["`key` is specified more than once; to lock several keys, use `keys = [..]`"]
         );
         assert_eq!(
             messages(quote!(r#retry)),

@@ -4,7 +4,8 @@ use crate::parse::suggest;
 use crate::parse::words::MODE;
 
 /// The arguments of `#[distributed_lock]` and `#[once]`, each with an example value, in the order
-/// of the documentation.
+/// of the documentation. Users copy these values from error messages, so none of them may turn a
+/// protection off.
 const ARGUMENTS: &[(&str, &str)] = &[
     ("key", "\"order:<id>\""),
     ("global", ""),
@@ -22,18 +23,18 @@ const ARGUMENTS: &[(&str, &str)] = &[
     ("recover", "find_charge(id)"),
     ("settle", "\"2m\""),
     ("keep_doubt", "\"365d\""),
-    ("watchdog", "false"),
+    ("watchdog", "true"),
     ("min_hold", "\"1s\""),
     ("max_hold", "\"5m\""),
-    ("on_lost", "finish"),
+    ("on_lost", "cancel"),
     ("on_drop", "finish"),
     ("release", "background"),
     ("or_else", "|error| .."),
     ("lease", "lease"),
     ("fencing_token", "token"),
-    ("mode", "read"),
+    ("mode", "write"),
     ("permits", "3"),
-    ("reentrant", "false"),
+    ("reentrant", "true"),
     ("blocking", ""),
     ("manager", "self.locks"),
     ("crate", "my::distlock"),
@@ -63,15 +64,20 @@ const JOB_ALIASES: &[(&str, &[&str])] = &[
     ("every", &["interval", "period", "fixed_rate", "rate"]),
     ("cron", &["schedule", "at", "expression"]),
     ("tz", &["zone", "timezone", "time_zone"]),
-    (
-        "start_within",
-        &["wait", "starting_deadline", "misfire", "deadline"],
-    ),
-    ("attempts", &["retry", "retries", "tries", "max_attempts"]),
+    ("start_within", &["wait", "starting_deadline", "misfire"]),
+    ("attempts", &["tries", "max_attempts"]),
     ("max_hold", &["timeout", "lock_at_most_for"]),
 ];
 
 const JOB_ADVICE: &[(&[&str], &str)] = &[
+    (
+        &["retry", "retries"],
+        "use `attempts`, which also counts the first run, so one retry is `attempts = 2`",
+    ),
+    (
+        &["deadline"],
+        "use `start_within` for how late a run may start, or `max_hold` for how long it may take",
+    ),
     (
         &["min_hold", "lock_at_least_for", "idempotent"],
         "a job already runs only once per scheduled time, so remove this argument",
@@ -105,28 +111,8 @@ pub(crate) const JOB: Names = Names {
 /// accepted.
 const ALIASES: &[(&str, &[&str])] = &[
     ("key", &["id", "lock", "lock_name", "resource"]),
-    (
-        "ttl",
-        &[
-            "expire",
-            "expires",
-            "expiry",
-            "lease_time",
-            "duration",
-            "ex",
-            "px",
-        ],
-    ),
-    (
-        "retry",
-        &[
-            "retries",
-            "attempts",
-            "tries",
-            "max_retries",
-            "max_attempts",
-        ],
-    ),
+    ("ttl", &["lease_time", "ex", "px"]),
+    ("retry", &["retries", "max_retries"]),
     (
         "backoff",
         &["delay", "retry_delay", "retry_interval", "sleep"],
@@ -150,27 +136,10 @@ const ALIASES: &[(&str, &[&str])] = &[
         "min_hold",
         &["lock_at_least_for", "at_least", "min_time", "cooldown"],
     ),
-    (
-        "max_hold",
-        &[
-            "lock_at_most_for",
-            "max_lease",
-            "hold",
-            "max_time",
-            "deadline",
-        ],
-    ),
+    ("max_hold", &["lock_at_most_for", "max_lease", "max_time"]),
     (
         "idempotent",
-        &[
-            "idempotency",
-            "idempotency_key",
-            "once",
-            "dedup",
-            "deduplicate",
-            "remember",
-            "cache",
-        ],
+        &["idempotency", "dedup", "deduplicate", "remember", "cache"],
     ),
     ("fingerprint", &["payload", "request_hash", "hash"]),
     ("at_most_once", &["exactly_once", "only_once"]),
@@ -194,7 +163,6 @@ const ALIASES: &[(&str, &[&str])] = &[
     (
         "permits",
         &[
-            "limit",
             "concurrency",
             "max_concurrency",
             "max_holders",
@@ -207,9 +175,27 @@ const ALIASES: &[(&str, &[&str])] = &[
 /// Names that correspond to no single argument, each with advice on what to write.
 const ADVICE: &[(&[&str], &str)] = &[
     (
-        &["timeout"],
+        &["timeout", "deadline"],
         "use `ttl` for the lease duration, `wait` for how long to wait for the lock, or \
          `max_hold` for the maximum time to hold it",
+    ),
+    (
+        &["expire", "expires", "expiry", "expiration", "duration"],
+        "use `idempotent` for how long to keep a saved result, or `ttl` for how long the lock \
+         stays held after a crash",
+    ),
+    (
+        &["attempts", "tries", "max_attempts"],
+        "use `retry` for the number of additional attempts to acquire the lock. It never reruns a \
+         function that has failed",
+    ),
+    (
+        &["once", "idempotency_key"],
+        "to run the work only once, use `#[once]`, and put the ID of the work in `key`",
+    ),
+    (
+        &["limit"],
+        "to let several calls hold the lock at the same time, set `permits`",
     ),
     (
         &["rate", "rate_limit"],
@@ -218,7 +204,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["prefix"],
-        "to set a prefix for all keys, use `LockManager::builder().prefix(..)`",
+        "write the prefix in the key, as in `key = \"shop:order:<id>\"`",
     ),
     (
         &["every", "interval", "schedule", "cron"],
@@ -227,7 +213,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["skip_all"],
-        "to turn off parameter comparison for retries, write `fingerprint = ()`",
+        "list only the parameters that don't affect the work, as in `skip(db, request_id)`",
     ),
     (
         &["skip_if_busy", "on_busy", "try_lock", "nowait"],
@@ -302,7 +288,7 @@ mod tests {
     fn an_argument_is_guessed_from_what_others_call_it() {
         let table = [
             ("timeout", Some("wait")),
-            ("expiry", Some("ttl")),
+            ("px", Some("ttl")),
             ("lease_time", Some("ttl")),
             ("retries", Some("retry")),
             ("resource", Some("key")),

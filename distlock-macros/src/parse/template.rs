@@ -79,7 +79,8 @@ impl<'a> Parser<'a> {
             '<' => self.placeholder(tail, first, '>'),
             '{' => self.placeholder(tail, first, '}'),
             '>' | '}' => self.problems.push(format!(
-                "unmatched `{first}` in the key; write `{first}{first}` for a literal `{first}`"
+                "unmatched `{first}` in the key; add the placeholder's opening bracket, or write \
+                 `{first}{first}` for a literal `{first}`"
             )),
             _ => self.literal(first),
         }

@@ -10,7 +10,11 @@
 //! struct literal, a closure's parameters, and a block's local variables.
 
 use proc_macro2::{Delimiter, Group, Literal, Spacing, TokenStream, TokenTree};
+use quote::ToTokens;
+use syn::LitStr;
 use syn::ext::IdentExt;
+
+use crate::parse::template;
 
 /// The possible variable names found in a token stream, without any `r#` prefix.
 #[derive(Default)]
@@ -107,6 +111,10 @@ impl Mentions {
             Some("concat" | "stringify") => {}
             Some("format" | "format_args") => self.read_format(&inner, context),
             Some(name) => {
+                if name == "key" {
+                    self.read_template(&inner, context);
+                }
+
                 let formats = name != "vec" && (!context.strict || name.contains("format"));
                 self.read(
                     &inner,
@@ -125,6 +133,18 @@ impl Mentions {
                     ..context
                 },
             ),
+        }
+    }
+
+    /// Scans the placeholders in the argument of `key!`.
+    fn read_template(&mut self, arguments: &[TokenTree], context: Context<'_>) {
+        let Ok(text) = syn::parse2::<LitStr>(arguments.first().to_token_stream()) else {
+            return;
+        };
+
+        let (pieces, _) = template::parse(&text.value(), text.span());
+        for placeholder in template::placeholders(&pieces) {
+            self.read(&flat(placeholder.expr.to_token_stream()), context);
         }
     }
 

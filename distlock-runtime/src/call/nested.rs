@@ -23,14 +23,14 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::acquire::claim::{NoLock, Refused};
 use super::engine::Engine;
 use super::release::guard::LockGuard;
-use crate::LockError;
 use crate::base::clock::Time;
 use crate::lease::Lease;
 use crate::request::{Acquisition, Request};
 use crate::store::{LockMode, Refusal};
 use crate::types::error::invalid;
 use crate::types::key::{Key, Keys};
-use crate::types::options::Settings;
+use crate::types::options::{Origin, Settings};
+use crate::{LockError, events};
 
 /// A call whose task already holds at least one of its keys.
 pub(super) struct NestedCall<'a> {
@@ -181,6 +181,7 @@ impl<'a> NestedCall<'a> {
             lease.raise_fencing_token(fencing::issue(&engine, &lease, self.until).await?);
         }
 
+        warn_of_ignored_max_hold(&lease);
         lease.reporter().nested();
         Ok(LockGuard::nested(
             engine.enter_again(),
@@ -242,6 +243,19 @@ impl<'a> NestedCall<'a> {
     }
 }
 
+/// Warns if a nested call has a `max_hold`, and none of its locks is limited to that time.
+fn warn_of_ignored_max_hold(lease: &Lease) {
+    let settings = lease.settings();
+    let (Some(limit), Origin::Application) = (settings.max_hold, settings.origin) else {
+        return;
+    };
+
+    let is_limited = |root: &Lease| root.settings().max_hold.is_some_and(|it| it <= limit);
+    if !lease.roots().into_iter().any(is_limited) {
+        events::max_hold_ignored(lease.request().context.function);
+    }
+}
+
 /// Checks that a call can reenter the lease that holds `key`. A call that can't reenter must fail
 /// rather than wait for the lock, because its task would be waiting for itself.
 fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
@@ -266,8 +280,8 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
 
     if request.settings.min_hold.is_some() {
         let reason = format!(
-            "the calling function already holds `{key}` and controls when it is released; \
-                     remove `min_hold` from the nested call"
+            "the calling function already holds `{key}` and controls when it is released; move \
+             `min_hold` to the calling function"
         );
         return Err(invalid("min_hold", reason));
     }

@@ -75,6 +75,36 @@ pub(crate) fn nothing_would_finish(function: &'static str) {
     );
 }
 
+/// Warns that a plain call was dropped while its function was running. The warning is logged once
+/// per function.
+pub(crate) fn dropped_without_on_drop(function: &'static str) {
+    static LOGGED: LogOnce = LogOnce::new();
+
+    if LOGGED.is_new(&[function]) {
+        warn!(
+            target: "distlock",
+            function,
+            "a call was dropped while its function was running, so a statement or request that it \
+             had already sent may take effect after the lock is released; set `on_drop = finish`, \
+             or `on_drop = cancel` if such a late effect is harmless"
+        );
+    }
+}
+
+/// Warns that `max_hold` doesn't limit a reentrant call. The warning is logged once per function.
+pub(crate) fn max_hold_ignored(function: Option<&'static str>) {
+    static LOGGED: LogOnce = LogOnce::new();
+
+    if LOGGED.is_new(&[function.unwrap_or_default()]) {
+        warn!(
+            target: "distlock",
+            function,
+            "`max_hold` has no effect on this call, because the calling function already holds \
+             its lock; set the same `max_hold` on the calling function"
+        );
+    }
+}
+
 /// Logs that a Tokio runtime shut down and cancelled a function that was supposed to finish even if
 /// its caller was dropped.
 pub(crate) fn runtime_ended(function: &str) {

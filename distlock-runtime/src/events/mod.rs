@@ -43,8 +43,8 @@ pub(crate) use self::meters::recorders::HAS_METRICS;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::mistakes::nothing_would_finish;
 pub(crate) use self::mistakes::{
-    key_is_escaped, lock_order, not_run, polled_after_its_end, prefix_cleaned, prefix_ignored,
-    runtime_ended, unknown_variable,
+    dropped_without_on_drop, key_is_escaped, lock_order, max_hold_ignored, not_run,
+    polled_after_its_end, prefix_cleaned, prefix_ignored, runtime_ended, unknown_variable,
 };
 #[cfg(feature = "idempotent")]
 pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};

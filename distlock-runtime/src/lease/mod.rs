@@ -505,6 +505,7 @@ impl Lease {
             key: key.to_string(),
             reason,
             held_for: lease.held_for(),
+            is_after_work: false,
         }
     }
 

@@ -332,7 +332,7 @@ impl LockManagerBuilder {
 
     /// Sets the number of retries for locks that don't set their own `retry`.
     ///
-    /// The default is 0.
+    /// The default is 0. A lock with a `wait` of zero ignores this setting.
     pub fn retry(mut self, retry: u32) -> Self {
         self.given.retry = Some(retry);
         self

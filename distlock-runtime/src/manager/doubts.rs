@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::base::erased::boxed;
 use crate::call::at_most_once::{Forget, PendingRecovery};
 use crate::types::key::Key;
-use crate::{Doubt, Lease, LockError, LockManager, Recovery};
+use crate::{Doubt, Lease, LockError, LockManager, LockRequest, Recovery};
 
 /// # Resolve calls in doubt
 impl LockManager {
@@ -159,7 +159,7 @@ impl LockManager {
             })
         };
 
-        self.lock(doubt.key.as_str()).run(locked).await
+        self.operator_lock(doubt.key.as_str()).run(locked).await
     }
 
     /// Resolves an in-doubt key by saving the result that you provide.
@@ -189,7 +189,7 @@ impl LockManager {
         key: impl Into<String>,
         result: &impl Serialize,
     ) -> Result<bool, LockError> {
-        self.lock(key)
+        self.operator_lock(key)
             .run(async {
                 self.engine
                     .clone()
@@ -267,7 +267,7 @@ impl LockManager {
             // Don't wait for the lock, or we would delete the result that its current holder is
             // about to save.
             Forget::All => self.lock(key.clone()).retry(0),
-            Forget::Doubt(_) => self.lock(key.clone()),
+            Forget::Doubt(_) => self.operator_lock(key.clone()),
         };
 
         match request.run(locked).await {
@@ -279,6 +279,16 @@ impl LockManager {
                 engine.clone().forget_marked(key, what, None).await
             }
             forgotten => forgotten?,
+        }
+    }
+
+    /// Requests the lock with the lock manager's defaults. If those say to try only once, the
+    /// request says so too, so that its error doesn't advise a `wait` that the caller can't pass.
+    fn operator_lock(&self, key: impl Into<String>) -> LockRequest {
+        let defaults = &self.engine.defaults;
+        match (defaults.wait, defaults.retry) {
+            (None, 0) => self.lock(key).retry(0),
+            _ => self.lock(key),
         }
     }
 }

@@ -152,6 +152,8 @@ impl LockRequest {
     }
 
     /// Sets how many times to retry if the lock is busy or the store doesn't respond.
+    ///
+    /// The call gives up when its retries run out, even if [`wait`](Self::wait) is longer.
     pub fn retry(self, retry: u32) -> Self {
         self.with(|options| options.retry(retry))
     }

@@ -158,6 +158,15 @@ impl Call {
         }
     }
 
+    /// Turns off the warning that advises `on_drop` when a plain call is dropped.
+    #[must_use]
+    pub fn quiet_on_drop(self) -> Call {
+        Call {
+            options: self.options.quiet_on_drop(),
+            ..self
+        }
+    }
+
     /// Records that the function borrows `transaction` from its caller.
     #[must_use]
     pub fn in_transaction<T: ?Sized>(self, transaction: &T) -> Call {

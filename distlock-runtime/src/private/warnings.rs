@@ -13,6 +13,42 @@
 )]
 pub const fn result_survives_rollback() {}
 
+/// Warns that a lock is released before the caller's transaction commits.
+#[deprecated(
+    note = "the lock is released when this function returns, before its caller commits this \
+            transaction, so the next holder can read outdated data. Move the attribute to the \
+            function that begins and commits the transaction. If that function already holds this \
+            lock, or the lock doesn't protect the transaction's data, add `#[allow(deprecated)]`"
+)]
+pub const fn lock_is_released_before_commit() {}
+
+/// Warns that an attribute has both `retry` and `wait`.
+#[deprecated(
+    note = "with `retry`, the call gives up when its retries run out (by default, after about \
+            half a second for `retry = 3`), even if `wait` is longer. Remove `retry`, so that \
+            `wait` decides. If you want both limits, add `#[allow(deprecated)]` to the function"
+)]
+pub const fn retry_overrides_wait() {}
+
+/// Warns that an idempotent function computes its list of keys.
+#[deprecated(
+    note = "the result is saved under the first of these keys, so a retry that lists them in \
+            another order (as a `HashSet` does) would repeat the work. Give this attribute one \
+            key that identifies the work, such as `key = \"batch:<id>\"`, and lock the list with \
+            `#[distributed_lock(keys = ..)]` below it. Note that after you change the key, earlier \
+            calls are no longer recognized. If the order never changes, add \
+            `#[allow(deprecated)]` to the function"
+)]
+pub const fn first_key_may_vary() {}
+
+/// Warns that an idempotent function's key contains a hash set or a hash map.
+#[deprecated(
+    note = "the key uses this collection, whose order differs between calls, so a retry could use \
+            a different key and repeat the work. Use a `BTreeSet` or a `BTreeMap`. If the key \
+            doesn't depend on the order, add `#[allow(deprecated)]` to the function"
+)]
+pub const fn key_is_unordered() {}
+
 /// Warns that another attribute sees a generated name instead of a parameter's pattern.
 #[deprecated(
     note = "distlock has to replace this pattern with a generated name to move the argument into \

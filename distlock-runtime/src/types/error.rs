@@ -80,6 +80,8 @@ pub enum LockError {
         reason: LostReason,
         /// How long the lock was held.
         held_for: Duration,
+        #[doc(hidden)]
+        is_after_work: bool,
     },
     /// The calling function already holds this lock, so the call would wait for itself.
     ///
@@ -253,9 +255,15 @@ pub enum LostReason {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BusyHints {
     pub(crate) holder: HolderHint,
-    /// Whether the message should suggest setting `wait`. This is `true` if the call didn't wait,
-    /// unless it explicitly chose to fail immediately.
-    pub(crate) could_wait: bool,
+    pub(crate) wait: Option<WaitHint>,
+}
+
+/// What a call would have to change in order to wait for a busy lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum WaitHint {
+    SetWait,
+    ReplaceRetry,
+    RemoveRetry,
 }
 
 /// Extra information about the holder of a busy lock, for the error message.
@@ -263,7 +271,7 @@ pub struct BusyHints {
 pub(crate) enum HolderHint {
     #[default]
     None,
-    ThisProcess,
+    SameName,
     Revoked,
 }
 
@@ -316,6 +324,15 @@ impl LockError {
             format!("start a thread for {user}"),
             StoreError::permanent(error.to_string()),
         )
+    }
+
+    /// Makes a [`LockError::Lost`] tell the caller that the work may have been done. The errors of
+    /// a lease don't say so, because their messages are saved in the store.
+    pub(crate) fn after_work(mut self) -> LockError {
+        if let LockError::Lost { is_after_work, .. } = &mut self {
+            *is_after_work = true;
+        }
+        self
     }
 
     /// Returns `true` if another caller holds the lock.
@@ -479,6 +496,7 @@ mod tests {
             key: "k".to_owned(),
             reason: LostReason::Expired,
             held_for: Duration::ZERO,
+            is_after_work: false,
         };
         for (error, is_retryable) in [
             (lost, true),

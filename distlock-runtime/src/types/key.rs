@@ -99,7 +99,9 @@ impl fmt::Display for Key {
     message = "`{Self}` can't be part of a key, because it doesn't implement `Display`",
     label = "if this is your own type, implement `Display` or use a field, as in `<id.0>`",
     note = "for an `Option`, handle `None` in the caller and pass the inner value; if you \
-            formatted it with `{{:?}}`, all calls with `None` would share the same lock and result"
+            formatted it with `{{:?}}`, all calls with `None` would share the same lock and result",
+    note = "for a `Result`, such as that of `key!`, add `?`; for an iterator of them, add \
+            `.collect::<Result<Vec<_>, _>>()?`"
 )]
 pub trait KeyPart: fmt::Display {}
 

@@ -51,6 +51,7 @@ pub struct Options {
     waits_out_a_crash: bool,
     /// Whether the function has other lock attributes in addition to this one.
     is_stacked: bool,
+    is_quiet_on_drop: bool,
     /// The address of the transaction that the function borrows from its caller.
     transaction: Option<NonZeroUsize>,
     origin: Origin,
@@ -140,6 +141,7 @@ impl Options {
             settle: None,
             waits_out_a_crash: false,
             is_stacked: false,
+            is_quiet_on_drop: false,
             transaction: None,
             origin: Origin::Application,
             is_standby: false,
@@ -258,6 +260,12 @@ impl Options {
         self
     }
 
+    /// Sets [`Settings::is_quiet_on_drop`].
+    pub(crate) const fn quiet_on_drop(mut self) -> Options {
+        self.is_quiet_on_drop = true;
+        self
+    }
+
     /// Records that the function borrows its caller's transaction, which is located at `address`.
     pub(crate) const fn in_transaction(mut self, address: usize) -> Options {
         self.transaction = NonZeroUsize::new(address);
@@ -343,7 +351,7 @@ impl Options {
         Ok(Settings {
             mode: self.lock_mode()?,
             ttl,
-            retry: self.retry.unwrap_or(defaults.retry),
+            retry: self.retries(defaults),
             backoff: self.backoff.unwrap_or(defaults.backoff),
             wait: if self.origin == Origin::Leader {
                 Some(NO_DEADLINE)
@@ -363,6 +371,7 @@ impl Options {
             marks_with_lock: self.at_most_once && !self.is_stacked,
             keep_doubt: self.keep_doubt,
             settle: self.settle,
+            is_quiet_on_drop: self.is_quiet_on_drop,
             origin: self.origin,
             is_standby: self.is_standby,
             transaction: self.transaction,
@@ -370,12 +379,19 @@ impl Options {
         })
     }
 
+    fn retries(&self, defaults: &Defaults) -> u32 {
+        if self.skips_if_busy() {
+            return 0;
+        }
+        self.retry.unwrap_or(defaults.retry)
+    }
+
     fn check_min_hold(&self, ttl: Duration) -> Result<(), LockError> {
         if self.min_hold.is_some() && self.idempotent.is_some() {
             return Err(invalid(
                 "min_hold",
-                "an idempotent call already prevents other calls from repeating its work; remove \
-                 `min_hold`",
+                "an idempotent call doesn't support it; move `min_hold` to a nested call with its \
+                 own key",
             ));
         }
 

@@ -18,6 +18,7 @@ use crate::store::{Store, taken};
     wait = app.config.wait,
     max_hold = app.max_hold(),
     fencing_token = token,
+    on_drop = cancel, // the fencing token makes a late write harmless
     manager = app.locks
 )]
 pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
@@ -45,6 +46,7 @@ pub async fn reserve(app: &App, sku: &str, count: i64) -> Result<i64, Error> {
     wait = app.config.wait,
     max_hold = app.max_hold(),
     fencing_token = token,
+    on_drop = cancel, // the fencing token makes a late write harmless
     manager = app.locks
 )]
 pub async fn set(app: &App, sku: &str, count: i64) -> Result<(), Error> {

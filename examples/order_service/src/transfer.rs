@@ -36,6 +36,7 @@ pub struct Transfer {
     max_hold = app.max_hold(),
     lease = lease,
     fencing_token = token,
+    on_drop = cancel, // the fencing token makes a late write harmless
     manager = app.locks
 )]
 pub async fn transfer(app: &App, key: &str, transfer: &Transfer) -> Result<(), Error> {

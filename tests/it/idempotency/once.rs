@@ -62,10 +62,7 @@ async fn a_doubt_lasts_for_a_year() {
     assert!(matches!(pay().await, Err(LockError::NotInstalled)));
     sleep(360 * DAY + DAY / 2).await;
     let refused = pay().await.unwrap_err().to_string();
-    assert!(
-        refused.contains("the in-doubt state expires in 4 days"),
-        "{refused}"
-    );
+    assert!(refused.contains("it can run again in 4 days"), "{refused}");
     assert_eq!(charges.load(Ordering::Relaxed), 1);
 }
 

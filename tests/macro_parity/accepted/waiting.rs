@@ -22,6 +22,7 @@ pub async fn reserve(items: &[String], patience: u8) -> Result<usize> {
 }
 
 #[distributed_lock(keys = ["ledger", format!("account:{id}")], global, retry = 3, wait = "1s", reentrant = false)]
+#[allow(deprecated, reason = "both `retry` and `wait` are meant to apply")]
 pub async fn book(id: u64) -> Result<u64> {
     Ok(id)
 }

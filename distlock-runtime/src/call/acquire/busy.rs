@@ -6,8 +6,8 @@ use crate::LockError;
 use crate::call::engine::Engine;
 use crate::call::nested::frames;
 use crate::request::Request;
-use crate::store::{HolderKind, Refusal};
-use crate::types::error::{BusyHints, HolderHint, RetryPause};
+use crate::store::{HolderKind, LockMode, Refusal};
+use crate::types::error::{BusyHints, HolderHint, RetryPause, WaitHint};
 
 /// Converts a call's last refusal into a [`LockError::Busy`].
 pub(super) fn busy(
@@ -20,10 +20,9 @@ pub(super) fn busy(
     let key = request.keys.at(refusal.index).to_string();
     let busy_for = engine.busy_keys.record(&key, refusal, settings.ttl, waited);
 
-    let fails_on_purpose = request.context.skips_if_busy || settings.wait_retry == Some(0);
     let hints = BusyHints {
         holder: holder_hint(engine, refusal, settings.ttl),
-        could_wait: settings.wait.is_none() && !fails_on_purpose,
+        wait: wait_hint(request, waited),
     };
 
     LockError::Busy {
@@ -40,6 +39,24 @@ pub(super) fn busy(
     }
 }
 
+fn wait_hint(request: &Request, waited: Duration) -> Option<WaitHint> {
+    let settings = &request.settings;
+    if let Some(wait) = settings.wait {
+        let was_capped = waited < wait && settings.wait_budget(wait) < wait;
+        return was_capped.then_some(WaitHint::RemoveRetry);
+    }
+
+    // Without permits, `min_hold` suppresses duplicates, and a duplicate that waited would run.
+    let is_duplicate =
+        settings.min_hold.is_some() && !matches!(settings.mode, LockMode::Permits(_));
+    match settings.wait_retry {
+        _ if is_duplicate || request.context.skips_if_busy => None,
+        Some(0) => None,
+        Some(_) => Some(WaitHint::ReplaceRetry),
+        None => Some(WaitHint::SetWait),
+    }
+}
+
 fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint {
     if HolderKind::parse(&refusal.holder) == HolderKind::Revoked {
         return HolderHint::Revoked;
@@ -53,7 +70,7 @@ fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint 
     let is_recent = since_renewal <= engine.busy_keys.age() + ttl / 25;
 
     if is_recent && *refusal.holder == *engine.owner {
-        HolderHint::ThisProcess
+        HolderHint::SameName
     } else {
         HolderHint::None
     }

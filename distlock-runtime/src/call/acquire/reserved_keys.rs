@@ -17,6 +17,7 @@ use crate::LockError;
 use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::join_all;
+use crate::base::text::OneLine;
 use crate::call::Engine;
 use crate::call::at_most_once::mark_key;
 use crate::request::{Request, key_only};
@@ -96,8 +97,12 @@ impl Engine {
                     .is_some_and(|it| it != CLEARED_MARK),
             };
             if !is_in_use {
-                let reason = "the key is reserved for the records of a scheduled job or an \
-                              at-most-once call; use a different key";
+                let owner = match job_of(key) {
+                    Some((job, _)) => format!("the scheduled job `{}`", OneLine(job)),
+                    None => "distlock itself".to_owned(),
+                };
+                let reason =
+                    format!("the key is reserved for the records of {owner}; use a different key");
                 return Err(invalid(key.to_owned(), reason));
             }
         }

@@ -15,6 +15,7 @@
 //! Invariant: the body is dropped before its guard, even if the lock is lost or the body panics.
 //! This ensures that the body's destructors run before the lock is released.
 
+use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -33,7 +34,15 @@ use crate::call::release::{NotReleased, min_hold};
 use crate::events::CallSpans;
 use crate::lease::Lease;
 use crate::request::Acquisition;
+use crate::store::LockMode;
+use crate::types::options::Origin;
 use crate::{LockError, OnLost, events};
+
+thread_local! {
+    /// Whether this thread is dropping a body that lost its lock or panicked. The calls inside that
+    /// body don't warn that they were dropped, because the cause has already been reported.
+    static IS_STOPPING: Cell<bool> = const { Cell::new(false) };
+}
 
 /// A call whose options have been resolved and validated.
 pub(crate) struct Prepared {
@@ -157,7 +166,7 @@ pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockErr
     let lease = guard.lease();
     match released {
         Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
-            Err(lease.lost_error(reason))
+            Err(lease.lost_error(reason).after_work())
         }
         _ => Ok(()),
     }
@@ -243,7 +252,7 @@ where
                             replaces_a_result,
                         });
                     }
-                    Err(error) => break Ending::Failed(error),
+                    Err(error) => break Ending::Failed(error.after_work()),
                 }
             }
             PhaseProjection::Releasing {
@@ -341,8 +350,8 @@ impl Drop for Running {
     /// Handles a cancelled call.
     ///
     /// A function with several lock attributes may already have returned while an inner attribute's
-    /// call is still pending. In that case, this saves the result. Otherwise, if the function is
-    /// idempotent, this reports that it may have done its work without saving a result.
+    /// call is still pending. In that case, this saves the result. Otherwise, this reports that the
+    /// function was interrupted.
     fn drop(&mut self) {
         let Some(mut guard) = self.guard.take() else {
             return;
@@ -356,15 +365,34 @@ impl Drop for Running {
             return attempt.report_drop();
         }
 
-        let lease = guard.lease();
-        if lease.settings().idempotent.is_some()
-            && !lease.settings().at_most_once
-            && lease.is_held()
-        {
-            // Catch any panic from logging. The caller may already be unwinding, and a second panic
-            // would abort the process.
-            let _ = events::contained(|| lease.reporter().dropped());
-        }
+        // Catch any panic from logging. The caller may already be unwinding, and a second panic
+        // would abort the process.
+        let _ = events::contained(|| report_drop(&guard));
+    }
+}
+
+/// Reports that a call was dropped while its function was running, unless that is expected.
+fn report_drop(guard: &LockGuard) {
+    let lease = guard.lease();
+    let settings = lease.settings();
+    if settings.at_most_once || !lease.is_held() {
+        return;
+    }
+    if settings.idempotent.is_some() {
+        return lease.reporter().dropped();
+    }
+
+    // A reader changes nothing, and a reentrant call leaves the lock with its caller.
+    let is_harmless = settings.mode == LockMode::Read || lease.is_nested();
+    let is_expected = settings.is_quiet_on_drop
+        || settings.origin != Origin::Application
+        || guard.engine().is_closing()
+        || IS_STOPPING.get();
+    if !is_harmless
+        && !is_expected
+        && let Some(site) = lease.request().site
+    {
+        events::dropped_without_on_drop(site.function);
     }
 }
 
@@ -428,7 +456,9 @@ struct StopsBody<'a, 'b>(Pin<&'a mut (dyn Body + 'b)>);
 
 impl Drop for StopsBody<'_, '_> {
     fn drop(&mut self) {
+        let was_stopping = IS_STOPPING.replace(true);
         self.0.as_mut().stop();
+        IS_STOPPING.set(was_stopping);
     }
 }
 

@@ -88,16 +88,22 @@ fn a_short_wait_allows_for_a_slow_start_after_idling() {
 fn a_busy_error_advises_wait_unless_the_call_has_ruled_it_out() {
     scenario(async |locks, _| {
         let _guard = locks.lock("k").acquire().await.unwrap();
-        for (request, has_advice) in [
-            (locks.lock("k"), true),
-            (locks.lock("k").retry(3), true),
-            (locks.lock("k").retry(0), false),
-            (locks.lock("k").wait(ms(0)), false),
-            (locks.lock("k").wait(ms(100)), false),
+        let lock = || locks.lock("k");
+        for (request, advice) in [
+            (lock(), Some("set `wait`")),
+            (lock().retry(3), Some("replace `retry` with `wait`")),
+            (lock().retry(3).wait(ms(5_000)), Some("remove `retry`")),
+            (lock().min_hold(ms(100)).permits(2), Some("set `wait`")),
+            (lock().min_hold(ms(100)), None),
+            (lock().retry(0), None),
+            (lock().wait(ms(0)), None),
+            (lock().wait(ms(100)), None),
+            (lock().retry(30).wait(ms(100)), None),
         ] {
             let text = request.acquire().await.unwrap_err().to_string();
-            assert_eq!(text.ends_with("set `wait`"), has_advice, "{text}");
-            assert!(text.contains("(this process)"), "{text}");
+            assert_eq!(text.contains("`wait`"), advice.is_some(), "{text}");
+            assert!(text.ends_with(advice.unwrap_or_default()), "{text}");
+            assert!(text.contains("(the same name as this process)"), "{text}");
         }
     });
 }

@@ -71,13 +71,14 @@ impl fmt::Display for LockError {
                 ..
             } => {
                 locks::busy(f, key, holder, hints.holder, *remaining)?;
-                locks::gave_up(f, *attempts, *waited, held, hints.could_wait)
+                locks::gave_up(f, *attempts, *waited, held, hints.wait)
             }
             LockError::Lost {
                 key,
                 reason,
                 held_for,
-            } => locks::lost(f, key, *reason, *held_for),
+                is_after_work,
+            } => locks::lost(f, key, *reason, *held_for, *is_after_work),
             LockError::WouldDeadlock { key } => locks::would_deadlock(f, key),
             LockError::UpgradeNotSupported { key } => locks::no_upgrade(f, key),
             LockError::ForeignValue { key, found } => locks::foreign_value(f, key, found),
@@ -195,6 +196,7 @@ mod tests {
             key: "k".to_owned(),
             reason: LostReason::Gone,
             held_for: Duration::from_secs(3),
+            is_after_work: false,
         };
         assert_eq!(
             error.to_string(),
@@ -221,6 +223,7 @@ mod tests {
                 key: "k".to_owned(),
                 reason,
                 held_for: Duration::from_secs(3),
+                is_after_work: false,
             };
             assert_eq!(
                 error.to_string(),

@@ -76,6 +76,8 @@ pub(crate) struct Settings {
     /// The `settle` time, if the call has `recover`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
+    /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
+    pub(crate) is_quiet_on_drop: bool,
     pub(crate) origin: Origin,
     /// Whether the call is a standby, which only waits to take over from a leader or a running job.
     /// A standby may wait indefinitely, and doesn't need to be served in FIFO order.

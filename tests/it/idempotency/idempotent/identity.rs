@@ -70,6 +70,7 @@ async fn a_function_of_the_same_name_in_another_module_gets_no_result() {
 }
 
 #[distributed_lock(keys = items.iter().map(|item| format!("item:{item}")), idempotent = "24h")]
+#[allow(deprecated, reason = "the tests choose the order of the keys")]
 async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
     Ok(items.to_vec())
 }

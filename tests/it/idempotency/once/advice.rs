@@ -153,10 +153,7 @@ async fn a_webhook_in_doubt_runs_again_with_idempotent() {
     let locks = LockManager::in_memory();
     locks.scope(before(1, 3, 4)).await.unwrap_err();
     let error = locks.scope(before(1, 3, 4)).await.unwrap_err().to_string();
-    assert!(
-        error.contains(r#"idempotent = "24h", fingerprint"#),
-        "{error}"
-    );
+    assert!(error.contains("`definite`"), "{error}");
 
     let done = locks.scope(before(2, 3, 4)).await.unwrap();
     assert_eq!(locks.scope(after(2, 3, 4)).await.unwrap(), done);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::units::{brief, times};
 use crate::base::text::OneLine;
 use crate::store::HolderKind;
-use crate::types::error::{HolderHint, LostReason};
+use crate::types::error::{HolderHint, LostReason, WaitHint};
 
 /// Writes the first part of the message for a busy lock, which says who holds it.
 pub(super) fn busy(
@@ -31,8 +31,9 @@ fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
         HolderKind::Lease | HolderKind::Revoked => {
             let remaining = brief(remaining);
             match hint {
-                HolderHint::ThisProcess => format!(
-                    "held by {name} (this process), and expires in {remaining} unless it is renewed"
+                HolderHint::SameName => format!(
+                    "held by {name} (the same name as this process), and expires in {remaining} \
+                     unless it is renewed"
                 ),
                 HolderHint::Revoked => format!(
                     "held by {name}, but has been revoked and will be free within {remaining}"
@@ -51,7 +52,7 @@ pub(super) fn gave_up(
     attempts: u32,
     waited: Duration,
     held: &[String],
-    could_wait: bool,
+    hint: Option<WaitHint>,
 ) -> fmt::Result {
     write!(
         f,
@@ -61,10 +62,12 @@ pub(super) fn gave_up(
     )?;
     warn_of_deadlock(f, held)?;
 
-    if could_wait {
-        f.write_str("; to queue for the lock, set `wait`")?;
-    }
-    Ok(())
+    f.write_str(match hint {
+        Some(WaitHint::SetWait) => "; to queue for the lock, set `wait`",
+        Some(WaitHint::ReplaceRetry) => "; to queue for the lock, replace `retry` with `wait`",
+        Some(WaitHint::RemoveRetry) => "; `retry` ran out before `wait` did, so remove `retry`",
+        None => "",
+    })
 }
 
 /// If the caller holds other locks, lists their keys and warns about a possible deadlock.
@@ -88,9 +91,15 @@ pub(super) fn lost(
     key: &str,
     reason: LostReason,
     held_for: Duration,
+    is_after_work: bool,
 ) -> fmt::Result {
     let (key, held_for) = (OneLine(key), brief(held_for));
-    write!(f, "lock `{key}` was lost after {held_for}: {reason}")
+    write!(f, "lock `{key}` was lost after {held_for}: {reason}")?;
+
+    if is_after_work {
+        f.write_str("; the work may have been done, so check before you repeat it")?;
+    }
+    Ok(())
 }
 
 pub(super) fn would_deadlock(f: &mut Formatter<'_>, key: &str) -> fmt::Result {

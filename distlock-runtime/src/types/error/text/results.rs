@@ -65,22 +65,16 @@ pub(super) fn in_doubt(
     }
 
     f.write_str(
-        ". Find out whether the work was done, then call `LockManager::resolve` if it was, or \
-         `forget_doubt` if it wasn't. To check automatically, set `recover`",
+        ". Run `distlock resolve` if the work was done, or `distlock forget --in-doubt` if it \
+         wasn't",
     )?;
     if let Some(expires) = expires {
         let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
-        write!(
-            f,
-            ". If you do nothing, the in-doubt state expires in {left}, after which a call runs \
-             the work again"
-        )?;
+        write!(f, "; otherwise, it can run again in {left}")?;
     }
 
     f.write_str(
-        ". If the work is safe to repeat, as a webhook often is, you can allow retries after a \
-         failure: replace `#[once]` or `at_most_once` with \
-         `#[distributed_lock(.., idempotent = \"24h\", fingerprint = (..))]`, where the \
-         fingerprint lists the parameters that aren't in the key, in order",
+        ". For future calls, set `recover`, and `definite` for errors that prove nothing \
+         happened",
     )
 }

@@ -1,0 +1,130 @@
+//! Provokes a message of the macros, does what it says, and checks that the compiler is satisfied.
+
+use crate::compiler::RUSTC;
+
+const PRELUDE: &str = "
+    #![deny(warnings)]
+    #![allow(dead_code, unused_imports, unused_variables)]
+    use std::collections::{BTreeSet, HashMap, HashSet};
+    use distlock::{LockError, distributed_lock, once};
+    struct Transaction<'a, Database = ()>(&'a Database);
+    struct DatabaseTransaction;
+    type Tx<'a> = Transaction<'a>;
+";
+
+/// Compiles a function with these attributes and parameters, and returns the diagnostics.
+fn said(attributes: &str, parameters: &str) -> String {
+    let function = format!("async fn f({parameters}) -> Result<(), LockError> {{ Ok(()) }}");
+    RUSTC
+        .library(&format!("{PRELUDE}{attributes}\n{function}"))
+        .rendered()
+}
+
+/// Requires a warning that `#![deny(warnings)]` doesn't turn into an error, and that can be
+/// silenced.
+fn assert_warns(attributes: &str, parameters: &str, advice: &str) {
+    let text = said(attributes, parameters);
+    assert!(
+        text.starts_with("warning") && text.contains(advice) && !text.contains("\nerror"),
+        "{attributes} {parameters}: {text}"
+    );
+    assert_eq!(
+        said(&format!("{attributes} #[allow(deprecated)]"), parameters),
+        ""
+    );
+}
+
+fn lock(arguments: &str) -> String {
+    format!(r#"#[distributed_lock(key = "k", global, {arguments})]"#)
+}
+
+#[test]
+fn a_lock_belongs_on_the_function_that_commits() {
+    for parameter in [
+        "tx: &mut Transaction<'_, u8>",
+        "tx: &Transaction<'_>",
+        "tx: &DatabaseTransaction",
+        "tx: Option<&mut Tx<'_>>",
+    ] {
+        assert_warns(&lock(""), parameter, "Move the attribute");
+    }
+
+    assert_eq!(said(&lock(""), "tx: Tx<'_>"), "");
+    assert_eq!(said(&lock("lease = lease"), "tx: &mut Tx<'_>"), "");
+    assert_eq!(said(&lock("permits = 2"), "tx: &mut Tx<'_>"), "");
+}
+
+#[test]
+fn retry_is_removed_from_a_call_that_waits() {
+    assert_warns(&lock(r#"wait = "5s", retry = 3"#), "", "Remove `retry`");
+    assert_warns(&lock(r#"wait = "5s", retry = 0"#), "", "Remove `retry`");
+
+    assert_eq!(said(&lock(r#"wait = "5s""#), ""), "");
+    assert_eq!(said(&lock(r#"wait = "0s", retry = 0"#), ""), "");
+}
+
+#[test]
+fn a_saved_result_needs_a_stable_key() {
+    let batch = "id: u8, ids: HashSet<u8>";
+    assert_warns("#[once(keys = &ids)]", batch, "one key that identifies");
+    let stacked = r#"#[once(key = "batch:<id>")] #[distributed_lock(keys = &ids)]"#;
+    assert_eq!(said(stacked, batch), "");
+    assert_eq!(said("#[once(keys = vec![a, b])]", "a: u8, b: u8"), "");
+
+    let whole = r#"#[once(key = "batch:{ids:?}")]"#;
+    assert_warns(whole, "ids: HashSet<u8>", "`BTreeSet`");
+    assert_eq!(said(whole, "ids: BTreeSet<u8>"), "");
+    assert_eq!(said("#[once(key = ids[&1])]", "ids: HashMap<u8, u8>"), "");
+}
+
+#[test]
+fn the_advice_of_an_error_compiles() {
+    for (wrong, advice, right) in [
+        ("key = a, key = b", "`keys = [..]`", "keys = [a, b]"),
+        (
+            "key = a, idempotent = 24",
+            r#""24h"` or"#,
+            r#"key = a, idempotent = "24h""#,
+        ),
+        (
+            r#"key = a, keep_doubt = "30""#,
+            r#""30d"` or"#,
+            r#"key = a, keep_doubt = "30d""#,
+        ),
+        (
+            r#"key = a, expires = "1h""#,
+            "use `idempotent`",
+            r#"key = a, idempotent = "1h""#,
+        ),
+        (
+            r#"key = "order""#,
+            "one saved result",
+            r#"key = "order:<a>""#,
+        ),
+        (
+            "key = a, watchdog",
+            "`watchdog = true`",
+            "key = a, watchdog = true",
+        ),
+        (
+            "key = a, retry = -1",
+            "with `wait`",
+            r#"key = a, wait = "1h""#,
+        ),
+        (
+            r#"key = distlock::key!("k:<a>")"#,
+            "add `?`",
+            r#"key = distlock::key!("k:<a>")?"#,
+        ),
+        (
+            "key = a, permits = 3",
+            "a second attribute below",
+            r#"key = a)] #[distributed_lock(key = "provider", global, wait = "30s", permits = 3"#,
+        ),
+    ] {
+        let [wrong, right] =
+            [wrong, right].map(|it| said(&format!("#[once({it})]"), "a: u8, b: u8"));
+        assert!(wrong.contains(advice), "{wrong}");
+        assert_eq!(right, "");
+    }
+}
