@@ -289,9 +289,10 @@ mod tests {
             code(&root.join("distlock-runtime/src"))? + &code(&root.join("distlock-duration/src"))?;
         assert!(library.contains("\"option `{option}`"));
 
-        let is_used = |term: &str| match term.strip_prefix("option ") {
-            Some(name) => library.contains(&name.replace('`', "\"")),
-            None => library.contains(term),
+        // Some messages insert the name of an option, which is then a string of its own.
+        let is_used = |term: &str| {
+            let name = term.trim_start_matches("option ").replace('`', "\"");
+            library.contains(term) || library.contains(&name)
         };
         let unused: Vec<_> = CLI_TERMS.iter().filter(|(it, _)| !is_used(it)).collect();
         assert!(unused.is_empty(), "{unused:?}");

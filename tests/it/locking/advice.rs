@@ -1,9 +1,9 @@
 //! Provokes the messages about plain locks, does what they say, and checks that it helps.
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use distlock::test_util::TestStore;
+use distlock::test_util::{TestStore, follow_tokio_clock};
 use distlock::{LockError, LockManager, distributed_lock, key, once};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +26,7 @@ macro_rules! slow {
 
 async fn start() -> (TestStore, LockManager) {
     capture_logs();
+    follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let locks = LockManager::builder().store(store.clone()).build();
     (store, locks.await.unwrap())
@@ -51,6 +52,7 @@ async fn replacing_retry_with_wait_serves_every_caller() {
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_of_zero_ignores_only_the_default_retry() {
+    follow_tokio_clock(SystemTime::now());
     let builder = LockManager::builder().store(TestStore::new()).retry(5);
     let locks = builder.build().await.unwrap();
     let _held = locks.lock("k").acquire().await.unwrap();
