@@ -181,3 +181,25 @@ async fn a_request_gets_its_own_time_after_a_short_wait() {
     let unlimited = "SELECT FROM seen WHERE timeout NOT BETWEEN '1ms' AND '45s'";
     assert_eq!(database.query(unlimited).await.len(), 0);
 }
+
+/// The release first tries the acquisition's `statement_timeout`, which is less than a second.
+#[tokio::test]
+async fn a_slow_release_succeeds_after_a_short_wait() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_sleep(1) WHERE NEW.key <> 'warm'; RETURN NULL; END $$;
+        CREATE TRIGGER slow AFTER UPDATE ON distlock_locks FOR EACH ROW EXECUTE FUNCTION slow()";
+    database.run(slow).await;
+    lock_and_release(&locks, "warm").await;
+
+    eventually("an acquisition within its `wait`", async || {
+        let request = locks.lock(uuid::Uuid::new_v4().to_string());
+        let Ok(guard) = request.wait(2 * TIMEOUT).acquire().await else {
+            return false;
+        };
+        guard.release().await.unwrap();
+        true
+    })
+    .await;
+}

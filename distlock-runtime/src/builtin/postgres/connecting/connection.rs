@@ -29,7 +29,7 @@ use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::backend_pid;
 use super::health::{BackendId, Health};
-use super::limits::{Limits, ServerTimeouts, settings};
+use super::limits::{Limits, Reuse, ServerTimeouts, settings};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
@@ -251,7 +251,7 @@ impl Connection {
     /// Sends a query over a direct connection.
     ///
     /// With `wait`, an acquisition has a shorter timeout than its release. To avoid switching back
-    /// and forth, the session keeps the shorter timeouts until a statement needs more time. The
+    /// and forth, the release tries the shorter timeouts first. If it needs more time, the
     /// server rolls that statement back, so it is safe to send it again.
     async fn send_in_session(
         &self,
@@ -262,14 +262,16 @@ impl Connection {
     ) -> Result<Vec<Row>, Error> {
         let wanted = limits.on_server(self.statement_timeout);
         let current = *session.timeouts.lock();
-        let Some(current) = current.filter(|current| current.can_serve(wanted)) else {
+        let Some(current) = current.filter(|current| current.can_serve(wanted, limits.reuse))
+        else {
             *session.timeouts.lock() = Some(wanted);
             return boxed(self.set_and_send(session, query, values, wanted)).await;
         };
 
+        let may_resend = limits.reuse == Reuse::Shorter;
         let deadline = Time::after(limits.time);
         let error = match self.send(query, values).await {
-            Err(error) if current.expired_early(wanted, &error) => error,
+            Err(error) if may_resend && current.expired_early(wanted, &error) => error,
             rows => return rows,
         };
 

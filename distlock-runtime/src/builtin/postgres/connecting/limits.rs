@@ -9,6 +9,8 @@ use std::time::Duration;
 use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
+use crate::base::task;
+
 /// The default `lock_timeout`. It is short because a statement holds its other row locks while it
 /// waits. A statement that times out is retried.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
@@ -26,12 +28,25 @@ pub(crate) const RENEWAL_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a client may go without reading or sending before the server aborts its transaction.
 const MAX_STALL_MILLIS: u32 = 5_000;
 
+/// Which of a session's existing timeouts a request accepts, from strictest to most lenient.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reuse {
+    /// Only the request's own timeouts.
+    Exact,
+    /// For acquisitions: the same `lock_timeout`, and 80 to 100% of the `statement_timeout`.
+    Similar,
+    /// For releases: any shorter timeouts. If one expires, the request is sent again with the time
+    /// that is left. If that fails too, the watchdog retries the release.
+    Shorter,
+}
+
 /// The timeouts of one request.
 #[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// How long the client waits for the reply.
     pub(crate) time: Duration,
     pub(crate) lock_timeout: Duration,
+    pub(crate) reuse: Reuse,
 }
 
 impl Limits {
@@ -40,7 +55,17 @@ impl Limits {
         Limits {
             time,
             lock_timeout: LOCK_TIMEOUT,
+            reuse: Reuse::Exact,
         }
+    }
+
+    /// Like [`within`](Self::within), but applies `reuse` unless the request is the watchdog's.
+    pub(crate) fn reusing(time: Duration, reuse: Reuse) -> Limits {
+        let mut limits = Limits::within(time);
+        if !task::is_watchdog() {
+            limits.reuse = reuse;
+        }
+        limits
     }
 
     /// Returns the server's timeouts, which are shorter than the client's so that the server gives
@@ -68,13 +93,15 @@ impl ServerTimeouts {
     }
 
     /// Returns whether a session with these timeouts can try a request that has `wanted`.
-    ///
-    /// Shorter timeouts will do, unless the request has to outwait others, as a renewal does.
-    pub(super) fn can_serve(self, wanted: ServerTimeouts) -> bool {
-        if wanted.lock > LOCK_TIMEOUT.as_millis() {
-            return self == wanted;
+    pub(super) fn can_serve(self, wanted: ServerTimeouts, reuse: Reuse) -> bool {
+        let fits = self.statement <= wanted.statement && self.lock <= wanted.lock;
+        match reuse {
+            Reuse::Exact => self == wanted,
+            Reuse::Similar => {
+                fits && self.lock == wanted.lock && self.statement * 5 >= wanted.statement * 4
+            }
+            Reuse::Shorter => fits,
         }
-        self.statement <= wanted.statement && self.lock <= wanted.lock
     }
 
     /// Returns whether `error` comes from one of these timeouts that is shorter than in `wanted`.
@@ -103,4 +130,27 @@ pub(crate) fn settings(scope: &str) -> String {
 /// Converts a timeout to milliseconds. Returns at least 1, because 0 turns a timeout off.
 fn millis(time: Duration) -> u128 {
     time.as_millis().clamp(1, i32::MAX.unsigned_abs().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_release_accepts_much_shorter_timeouts() {
+        let wanted = Limits::within(Duration::from_secs(4)).on_server(None);
+        for (statement, lock, expected) in [
+            (3_000, 100, [true, true, true]),
+            (2_400, 100, [false, true, true]),
+            (2_399, 100, [false, false, true]),
+            (3_000, 99, [false, false, true]),
+            (3_001, 100, [false, false, false]),
+            (3_000, 101, [false, false, false]),
+        ] {
+            let session = ServerTimeouts { statement, lock };
+            let served = [Reuse::Exact, Reuse::Similar, Reuse::Shorter]
+                .map(|reuse| session.can_serve(wanted, reuse));
+            assert_eq!(served, expected, "{statement}, {lock}");
+        }
+    }
 }

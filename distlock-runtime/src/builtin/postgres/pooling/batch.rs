@@ -18,7 +18,6 @@
 //! - The n-th row, ordered by `ordinality`, belongs to the n-th member.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio_postgres::Row;
@@ -27,7 +26,9 @@ use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::postgres::connecting::connection::Connection;
-use crate::builtin::postgres::connecting::limits::{LOCK_TIMEOUT, Limits, SPLIT_LOCK_TIMEOUT};
+use crate::builtin::postgres::connecting::limits::{
+    LOCK_TIMEOUT, Limits, Reuse, SPLIT_LOCK_TIMEOUT,
+};
 use crate::builtin::postgres::queries::{Query, Rows};
 use crate::store::StoreError;
 
@@ -67,7 +68,7 @@ pub(crate) struct Batch {
 struct BatchedRequest {
     /// The request's parameters, as a JSON object.
     parameters: Arc<str>,
-    timeout: Duration,
+    limits: Limits,
     caller: oneshot::Sender<MemberReply>,
 }
 
@@ -79,13 +80,13 @@ impl Batches {
         query: &Arc<Query>,
         size: usize,
         parameters: Arc<str>,
-        timeout: Duration,
+        limits: Limits,
         start: impl FnOnce(),
     ) -> oneshot::Receiver<MemberReply> {
         let (caller, reply) = oneshot::channel();
         let member = BatchedRequest {
             parameters,
-            timeout,
+            limits,
             caller,
         };
 
@@ -141,7 +142,7 @@ impl Batch {
         let time = self
             .members
             .iter()
-            .map(|member| member.timeout)
+            .map(|member| member.limits.time)
             .max()
             .unwrap_or_default();
         let lock_timeout = if self.size == MAX_BATCH_LEN {
@@ -154,7 +155,12 @@ impl Batch {
         // Split the budget for results equally among the members. If a result exceeds its share,
         // the server returns only its length.
         let max_result = MAX_RESULT_BYTES / i64::try_from(objects.len()).unwrap_or(i64::MAX).max(1);
-        let limits = Limits { time, lock_timeout };
+        let strictest = self.members.iter().map(|member| member.limits.reuse).min();
+        let limits = Limits {
+            time,
+            lock_timeout,
+            reuse: strictest.unwrap_or(Reuse::Exact),
+        };
 
         match connection
             .ask(&self.query, &[&members, &max_result], limits)

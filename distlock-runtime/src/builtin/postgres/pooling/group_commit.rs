@@ -27,7 +27,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use serde_json::Value;
@@ -45,7 +44,7 @@ use crate::store::StoreError;
 
 /// The size limit for a member's JSON. A larger request gains nothing from a batch, and would delay
 /// the other members.
-const MAX_MEMBER_BYTES: usize = 8 << 10;
+pub(crate) const MAX_MEMBER_BYTES: usize = 8 << 10;
 
 impl Pools {
     /// Sends a query, in a batch if possible. A request that received no reply is never retried.
@@ -56,19 +55,18 @@ impl Pools {
         query: &Query,
         values: Values<'_>,
         member: impl FnOnce() -> Value,
-        time: Duration,
+        mut limits: Limits,
     ) -> Rows {
         let pool = self.pool()?;
         let _caller = pool.batches.callers.count();
 
-        let mut limits = Limits::within(time);
         if let Some(batched) = &query.batched
             && pool.batches.callers.get() > 1
             && let member = member().to_string()
             && member.len() <= MAX_MEMBER_BYTES
         {
             if let Some(row) =
-                boxed(self.query_in_batch(&pool, batched, member.into(), time)).await?
+                boxed(self.query_in_batch(&pool, batched, member.into(), limits)).await?
             {
                 return Ok(vec![row]);
             }
@@ -89,8 +87,10 @@ impl Pools {
         pool: &Arc<Pool>,
         query: &Arc<Query>,
         member: Arc<str>,
-        time: Duration,
+        limits: Limits,
     ) -> Result<Option<Row>> {
+        let time = limits.time;
+
         // Enforce this request's own deadline here, because the batch uses the longest timeout of
         // all its requests. The deadline is extended while the pool connects to a slow server.
         let mut deadline = pin!(async {
@@ -106,7 +106,9 @@ impl Pools {
                 pool.runtime
                     .spawn(boxed(self.clone().send_batch(pool.clone(), query.clone())));
             };
-            let reply = pool.batches.join(query, size, member.clone(), time, start);
+            let reply = pool
+                .batches
+                .join(query, size, member.clone(), limits, start);
             let Either::Left((Ok(reply), _)) = select(reply, deadline.as_mut()).await else {
                 return Err(StoreError::unanswered(format!(
                     "{} did not answer within {time:?}",

@@ -99,8 +99,8 @@ impl Pools {
     ) -> Rows {
         let limits = match purpose {
             Purpose::Renewal => Limits {
-                time,
                 lock_timeout: RENEWAL_LOCK_TIMEOUT,
+                ..Limits::within(time)
             },
             Purpose::Other => Limits::within(time),
         };

@@ -59,8 +59,8 @@ impl<'a> Catalog<'a> {
             // Use a long `lock_timeout`, because another process may have locked a table to repair
             // it.
             let limits = Limits {
-                time,
                 lock_timeout: time,
+                ..Limits::within(time)
             };
             connection.ask(&query, &[&schema], limits).await?
         };

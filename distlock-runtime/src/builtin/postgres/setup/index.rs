@@ -133,12 +133,11 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
         return Ok(None);
     }
 
-    let create = create_if_small(schema, SMALL_TABLE_BYTES);
-    pools
-        .get(Purpose::Other)
-        .await?
-        .run(&create, TIMEOUT)
-        .await?;
+    let create = Query {
+        text: create_if_small(schema, SMALL_TABLE_BYTES),
+        ..Query::new("", schema, &[])
+    };
+    pools.query(Purpose::Other, &create, &[], TIMEOUT).await?;
     if read().await?.is_valid {
         return Ok(None);
     }

@@ -26,8 +26,9 @@ use tokio::time::timeout;
 use super::{PostgresStore, keys_and_tokens, millis};
 use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
-use crate::builtin::postgres::connecting::limits::{Limits, RENEWAL_LOCK_TIMEOUT};
+use crate::builtin::postgres::connecting::limits::{Limits, RENEWAL_LOCK_TIMEOUT, Reuse};
 use crate::builtin::postgres::errors::is_lock_timeout;
+use crate::builtin::postgres::pooling::group_commit::MAX_MEMBER_BYTES;
 use crate::builtin::postgres::pooling::pool::{Pool, Pooled, Renewals};
 use crate::builtin::postgres::pooling::pools::Purpose;
 use crate::builtin::postgres::queries::Values;
@@ -232,8 +233,8 @@ impl PostgresStore {
         let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
         let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
         let limits = Limits {
-            time,
             lock_timeout: RENEWAL_LOCK_TIMEOUT,
+            ..Limits::within(time)
         };
 
         let rows = connection
@@ -322,10 +323,16 @@ impl PostgresStore {
 
         let (keys, tokens) = keys_and_tokens(locks.iter().map(|(_, lock)| *lock));
         let values: Values<'_> = &[&keys, &tokens, &unanswered];
+        let limits = Limits::reusing(time, Reuse::Shorter);
         column(
             &self
                 .pools
-                .query_once(&self.queries.release_several, values, Value::default, time)
+                .query_once(
+                    &self.queries.release_several,
+                    values,
+                    Value::default,
+                    limits,
+                )
                 .await?,
         )
     }
@@ -380,7 +387,13 @@ impl PostgresStore {
             object
         };
 
-        let held = column(&self.pools.query_once(query, values, member, time).await?)?;
+        // A large result may need all of its time, and shouldn't be uploaded twice.
+        let limits = if result.is_some_and(|result| result.len() > MAX_MEMBER_BYTES) {
+            Limits::within(time)
+        } else {
+            Limits::reusing(time, Reuse::Shorter)
+        };
+        let held = column(&self.pools.query_once(query, values, member, limits).await?)?;
         if let Some(mark) = mark
             && held == [true]
         {

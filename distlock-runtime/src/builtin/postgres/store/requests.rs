@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::PostgresStore;
 use crate::builtin::expiring_map::ExpiringMap;
+use crate::builtin::postgres::connecting::limits::{Limits, Reuse};
 use crate::builtin::postgres::errors::is_connection_limit;
 use crate::builtin::postgres::pooling::pools::Purpose;
 use crate::builtin::postgres::queries::{Query, Rows, Values};
@@ -45,13 +46,18 @@ impl PostgresStore {
             locks,
         };
 
-        let mut rows = self.pools.query_once(query, values, &member, time).await;
+        let limits = if locks.is_empty() {
+            Limits::within(time)
+        } else {
+            Limits::reusing(time, Reuse::Similar)
+        };
+        let mut rows = self.pools.query_once(query, values, &member, limits).await;
         if rows.as_ref().is_err_and(StoreError::is_interrupted) {
             // Even if the retry succeeds, the first request may still arrive later.
             guard.record();
             rows = self
                 .pools
-                .query_once(query, values, &member, time)
+                .query_once(query, values, &member, limits)
                 .await
                 .map_err(StoreError::after_unanswered);
         }
