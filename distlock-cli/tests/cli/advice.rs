@@ -104,13 +104,14 @@ async fn redis_replicas_confirm_locks() {
 
     let with_acks = async |check| report(&url, " --replica-acks 1", check).await;
     assert!(with_acks("replicas").await.starts_with("ok:"));
-    assert!(!with_acks("persistence").await.contains("`replica_acks`"));
+    let advice = with_acks("persistence").await;
+    assert!(!advice.contains("`replica_acks`") && !advice.contains("skip_check"));
 
     // On a slow machine, another request can time out first.
     servers[1].freeze();
     eventually("the replica to be blamed", async || {
         let report = report(&url, " --replica-acks 1 --timeout 1s", "replicas").await;
-        report.starts_with("error: locks don't work")
+        report.contains("ok: 1 connected") && report.contains("error: locks don't work")
     })
     .await;
 }
@@ -186,6 +187,19 @@ async fn postgres_standbys_become_synchronous() {
     server.kill();
     standbys[0].promote().await;
     assert!(!charges(&standbys[0].url()).await);
+}
+
+#[tokio::test]
+async fn unreadable_standbys_hide_no_other_finding() {
+    let server = Postgres::options().setting("fsync", "off").start().await;
+    let setup = "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app; \
+        REVOKE ALL ON pg_stat_replication FROM PUBLIC";
+    server.run(setup).await;
+    let url = format!("postgres://app@{}/postgres", server.address());
+    migrate(&url).await;
+
+    says(&url, "replicas", "unknown:").await;
+    says(&url, "persistence", "`fsync = off`").await;
 }
 
 #[tokio::test]
@@ -316,6 +330,7 @@ async fn a_directory_keeps_its_results_when_it_is_secured_and_moved() {
     chmod(quoted(&advice, "chmod")).await;
 
     says(&url, "persistence", "move the directory").await;
+    says(&url, "persistence", "update the URL").await;
     std::fs::rename(&old, &new).unwrap();
     assert!(!charges(&format!("file://{}", new.display())).await);
 }

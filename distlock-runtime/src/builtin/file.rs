@@ -79,10 +79,11 @@ fn diagnose_location(root: &Path) -> Option<Finding> {
         private to each service";
     let fix = if cfg!(windows) {
         "stop all processes and move the directory, with its saved results, to `AppData\\Local`, \
-         or to a place under `C:\\ProgramData` that every user who shares the locks can modify"
+         or to a place under `C:\\ProgramData` that every user who shares the locks can modify, \
+         and then update the URL"
     } else {
         "stop all processes and move the directory, with its saved results, to `/var/lib` or \
-         `~/.local/state`"
+         `~/.local/state`, and then update the URL"
     };
     Some(Finding::warning("persistence", found, fix))
 }

@@ -50,14 +50,15 @@ impl LockManager {
     pub async fn diagnose(&self) -> Vec<Finding> {
         let mut findings = self.run_checks().await;
 
-        // Several checks look at the replicas, and one that passes must not contradict the others.
+        // Don't report that there are no replicas next to a problem with one of them.
         let troubled: Vec<_> = findings
             .iter()
             .filter(|finding| finding.check == "replicas" && finding.severity >= Severity::Warning)
             .map(|finding| finding.server.clone())
             .collect();
+        let no_replicas = Finding::of_no_replicas().found;
         findings.retain(|finding| {
-            let is_all_clear = finding.check == "replicas" && finding.severity == Severity::Ok;
+            let is_all_clear = finding.found == no_replicas;
             !(is_all_clear && (troubled.contains(&finding.server) || troubled.contains(&None)))
         });
         findings

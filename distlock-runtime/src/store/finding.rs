@@ -16,7 +16,8 @@ const ASYNCHRONOUS: &str =
 #[non_exhaustive]
 pub struct Finding {
     /// The name of the check, such as `version`, `permissions`, `fencing`, `eviction`,
-    /// `persistence`, `replicas`, `pooler`, `compaction`, `tls` or `latency`.
+    /// `persistence`, `replicas`, `sentinels`, `availability`, `pooler`, `compaction`, `tls` or
+    /// `latency`. A check may produce several findings, or none.
     pub check: &'static str,
     /// The severity of the finding.
     pub severity: Severity,

@@ -16,7 +16,8 @@ const MAX_SAMPLES: usize = 100;
 const CHECK: &str = "file system";
 
 const FIX: &str = "stop all processes and move the directory, with its saved results, to a local \
-    disk or a named volume; to share locks between machines, use a different store";
+    disk or a named volume, and then update the URL; to share locks between machines, use a \
+    different store";
 
 pub(super) fn diagnose(tree: &Tree) -> Vec<Finding> {
     [
@@ -116,7 +117,7 @@ fn file_system(_: &Path) -> Finding {
 #[cfg(target_os = "linux")]
 fn judge(magic: i128) -> Finding {
     let keep = "stop all processes and move the directory, with its saved results, to a local \
-        disk or a container volume";
+        disk or a container volume, and then update the URL";
     let shared = match magic {
         0x6969 => "NFS",
         0x517B | 0xFF53_4D42 | 0xFE53_4D42 => "SMB",

@@ -11,7 +11,8 @@ use crate::store::Finding;
 const CHECK: &str = "file system";
 
 const FIX: &str = "stop all processes and move the directory, with its saved results, to a local \
-    NTFS drive; to share locks between machines, use a different store";
+    NTFS drive, and then update the URL; to share locks between machines, use a \
+    different store";
 
 /// Fails if a folder, which needn't exist yet, is known to be on a network drive.
 pub(super) fn refuse_network(folder: &Path) -> io::Result<()> {

@@ -95,7 +95,10 @@ async fn of_server(pools: &Arc<Pools>, schema: &str, time: Duration) -> Result<V
     let exposure = MaybeRow(exposure.as_ref());
     findings.extend(persistence(&settings, &exposure)?);
     findings.extend(unchecked);
-    findings.extend(replicas(pools, schema, time).await?);
+    match replicas(pools, schema, time).await {
+        Ok(found) => findings.extend(found),
+        Err(error) => findings.push(checks::unchecked("replicas", "the standbys", &error)),
+    }
     findings.extend([pooler, vacuum(&settings)?]);
 
     if let Some(roles) = exposure.get::<String>("roles")? {
@@ -201,8 +204,9 @@ pub(crate) async fn replicas(
     let following = count("following")?;
     let confirming = count("confirming")?;
     let stalled = count("stalled")?;
+    let required = awaited - count("subscribers")?;
 
-    let mut findings = vec![match (following, awaited) {
+    let mut findings = vec![match (following, required) {
         _ if confirming < awaited => Finding::error(
             "replicas",
             format!(
@@ -212,14 +216,14 @@ pub(crate) async fn replicas(
              which a failover can lose any client's commits",
         ),
         (0, _) => Finding::of_no_replicas(),
-        (_, 0) => Finding::of_asynchronous_replicas(
+        (_, ..=0) => Finding::of_asynchronous_replicas(
             &following,
-            "set `synchronous_standby_names` and `synchronous_commit = on`, although your \
-             application's own writes then hang while those standbys are down",
+            "list the standbys in `synchronous_standby_names` and set `synchronous_commit = on`, \
+             although your application's own writes then hang while those standbys are down",
         ),
-        _ if awaited < following => Finding::of_lossy_failover(
+        _ if required < following => Finding::of_lossy_failover(
             format!(
-                "{following} connected, but only {awaited} must confirm each commit, so a \
+                "{following} connected, but only {required} must confirm each commit, so a \
                  failover to another standby can lose locks and results"
             ),
             "promote only a standby that has confirmed every commit, as Patroni's \
@@ -235,8 +239,8 @@ pub(crate) async fn replicas(
         findings.push(Finding::warning(
             "replicas",
             format!("{stalled} standby(s) logged in without replicating, and may have diverged"),
-            "check the standby's log, and don't promote it; if it has diverged, rebuild it, which \
-             loses any data that only that standby has",
+            "if this persists, check the standby's log, and don't promote it; if it has diverged, \
+             rebuild it, which loses any data that only that standby has",
         ));
     }
     Ok(findings)

@@ -74,7 +74,11 @@ impl Connection {
         };
 
         let info = Info(&info);
-        for (check, finding) in info.problems(config.replica_acks > 0) {
+        for (check, mut finding) in info.problems(config.replica_acks > 0) {
+            // This advice is only for the log, because `doctor` ignores `skip_check`.
+            if check == ServerCheck::Persistence && config.replica_acks > 0 {
+                finding += ". To accept the risk, call `skip_check(ServerCheck::Persistence)`";
+            }
             self.warn(check, &finding);
         }
         if config.replica_acks == 0 {
@@ -256,10 +260,11 @@ impl Info<'_> {
             let text = format!(
                 "Redis is configured with `maxmemory-policy {policy}`, so when memory runs low it \
                  can evict held locks, saved results and records of started attempts, and work \
-                 can run twice; if this server is a cache, give distlock a separate one (saved \
-                 results stay behind). Otherwise, run `CONFIG SET maxmemory-policy noeviction` \
-                 and save that setting, which makes every client's writes fail while the memory \
-                 is full"
+                 can run twice; if this server is a cache, or your provider doesn't allow another \
+                 policy, give distlock a separate server (saved results stay behind). Otherwise, \
+                 run `CONFIG SET maxmemory-policy noeviction` and `CONFIG REWRITE` on every \
+                 server, including replicas, which makes every client's writes fail while the \
+                 memory is full"
             );
             findings.push((ServerCheck::Eviction, text));
         }
@@ -272,16 +277,17 @@ impl Info<'_> {
 
         if self.field("aof_enabled") == Some("0") && !self.is_loading() {
             let text = "Redis is configured with `appendonly no`, so a restart can lose saved \
-                results and let two callers hold the same lock; run `CONFIG SET appendonly yes`, \
-                wait until `INFO` shows no AOF rewrite in progress or scheduled, and then save \
-                that setting. If you only edit the configuration file, Redis loses all its data \
-                when it restarts. If your provider doesn't have the setting,";
+                results and let two callers hold the same lock; on every server, including \
+                replicas, run `CONFIG SET appendonly yes`, wait until `INFO` shows no AOF rewrite \
+                in progress or scheduled, and then run `CONFIG REWRITE`. If you only edit the \
+                configuration file, Redis loses all its data when it restarts";
             let fallback = if has_acks {
-                "accept the risk with `skip_check(ServerCheck::Persistence)`"
+                ""
             } else {
-                "reduce the risk with replicas and `replica_acks`"
+                ". If your provider doesn't have the setting, reduce the risk with replicas and \
+                 `replica_acks`"
             };
-            findings.push((ServerCheck::Persistence, format!("{text} {fallback}")));
+            findings.push((ServerCheck::Persistence, format!("{text}{fallback}")));
         }
 
         findings

@@ -57,7 +57,9 @@ impl Service {
                     "the URL lists only {listed} of {all} sentinels, so a lock can have two \
                      holders during a network partition, even with `replica_acks`"
                 ),
-                "list each sentinel's own address in the URL, instead of one name for all of them",
+                "list each sentinel's own address in the URL, instead of one name for all of \
+                 them; if the count includes sentinels that no longer exist, run `SENTINEL RESET` \
+                 with the service's name on each sentinel, at least 30 seconds apart",
             ));
         }
         findings
