@@ -297,6 +297,9 @@ impl Invocation<'_> {
         // Add the advice last, so that it isn't part of the error that is saved in the store.
         match outcome {
             Err(failure) if may_be_in_doubt => Err(with_doubt_advice(failure)),
+            Err(failure) if failure.is_lost() && held.get().is_some() && !is_definite => {
+                Err(failure.with_advice("The work may have been done, so check before you retry"))
+            }
             outcome => outcome,
         }
     }
@@ -304,12 +307,13 @@ impl Invocation<'_> {
     /// Warns if the command is about to run although its key is in doubt.
     async fn warn_if_in_doubt(&self) {
         let Invocation { locks, run, .. } = self;
-        if run.at_most_once || !saves_results(locks) {
+        if run.at_most_once || run.read || run.permits.is_some() || !saves_results(locks) {
             return;
         }
 
         // The command must still run if the store is slow, or if this user can't read marks.
-        let doubt = tokio::time::timeout(run.program.ttl / 4, locks.doubt(&run.key));
+        let limit = Duration::from_secs(1).min(run.program.ttl / 4);
+        let doubt = tokio::time::timeout(limit, locks.doubt(&run.key));
         if let Ok(Ok(Some(_))) = doubt.await {
             note(&format!(
                 "warning: `{}` is in doubt, so this run may repeat work that was already done; to \

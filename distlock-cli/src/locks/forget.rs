@@ -60,14 +60,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (true, None) if job.is_some() => {
             "was removed from the job list; it will reappear if a replica still schedules the job"
         }
-        (true, None) => match owner.filter(|_| key.ends_with(LIST_ENTRY)) {
-            Some(job) => &format!(
-                "was deleted, which only takes the job `{}` off the job list; its schedule and \
-                 its past runs are unchanged",
-                quoted(job)
-            ),
-            None => "no longer has a saved result; the next call will do the work again",
-        },
+        (true, None) => "no longer has a saved result; the next call will do the work again",
         (false, _) if is_other => {
             "is in doubt, but `--token` doesn't match the attempt below, so nothing was deleted:"
         }
@@ -75,13 +68,7 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (false, None) if what.in_doubt => {
             &format!("isn't in doubt in {target}; nothing was deleted")
         }
-        (false, None) => match owner.map(quoted) {
-            Some(job) => &format!(
-                "has a saved result that the job `{job}` needs, so nothing was deleted; to remove \
-                 the job, run `distlock forget {job}`"
-            ),
-            None => &format!("had no saved result in {target}"),
-        },
+        (false, None) => &format!("had no saved result in {target}"),
     };
 
     let shown = if forgotten || is_other {
@@ -96,6 +83,18 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
             format!("`{}` {said}\n{attempt}", quoted(key))
         },
     )?;
+
+    match owner.map(quoted) {
+        Some(job) if forgotten && key.ends_with(LIST_ENTRY) => note(&format!(
+            "deleting this key only takes the job `{job}` off the job list; its schedule and its \
+             past runs are unchanged"
+        )),
+        Some(job) if !forgotten && !what.in_doubt && doubt.is_none() => note(&format!(
+            "this key is a record that the job `{job}` needs, so nothing was deleted; to remove \
+             the job, run `distlock forget {job}`"
+        )),
+        _ => {}
+    }
 
     match job {
         Some(job) if job.pause.is_some() => {
@@ -155,8 +154,8 @@ fn explain(error: LockError) -> Failure {
 
     let text = format!(
         "the last attempt for `{}` may still take effect, so nothing was deleted; wait {} and \
-         check again whether the work was done, or pass `--force` to clear the key now, at the \
-         risk of repeating the work",
+         check again whether the work was done, or pass `--in-doubt --force` to clear the key \
+         now, at the risk of repeating the work",
         quoted(&key),
         brief(left)
     );

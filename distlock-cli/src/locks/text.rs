@@ -132,7 +132,7 @@ fn holders(holders: &[Holder]) -> String {
     )
 }
 
-fn result(result: Option<SavedResult>) -> String {
+pub(super) fn result(result: Option<SavedResult>) -> String {
     match result.map(|result| timestamp(result.expires)) {
         None => "no saved result".to_owned(),
         Some(None) => "a saved result".to_owned(),

@@ -78,11 +78,9 @@ async fn the_messages_about_a_record_name_its_job() {
     let said = notes(&server, "run pay@status true", 2).await;
     assert!(said.contains("the scheduled job `pay`"), "{said}");
 
-    let Ended { code, stdout, .. } =
-        output(&mut distlock(&server.url(), "forget pay@status")).await;
-    assert!(
-        code == Some(1) && stdout.contains("`distlock forget pay`"),
-        "{stdout}"
-    );
+    let ended = output(&mut distlock(&server.url(), "forget pay@status")).await;
+    assert_eq!(ended.code, Some(1), "{}", ended.stderr);
+    assert!(ended.stdout.contains("had no saved result"));
+    assert!(ended.stderr.contains("`distlock forget pay`"));
     notes(&server, "forget pay", 0).await;
 }

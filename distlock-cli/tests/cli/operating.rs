@@ -235,7 +235,7 @@ async fn forgetting_its_entry_takes_a_job_off_the_list() {
 
     let ended = run(&server, "forget report%distlock.job").await;
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    assert!(ended.stdout.contains("only takes the job `report` off"));
+    assert!(ended.stderr.contains("only takes the job `report` off"));
     assert!(connect(&server).await.jobs("").await.unwrap().is_empty());
 }
 

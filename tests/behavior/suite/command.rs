@@ -224,7 +224,7 @@ async fn forget_waits_for_settle(cx: &Context) {
     assert!(
         output(cx, "forget k --in-doubt", 75)
             .await
-            .contains("`--force`")
+            .contains("`--in-doubt --force`")
     );
     output(cx, "forget k --in-doubt --force", 0).await;
 
