@@ -34,8 +34,9 @@ const CLI_TERMS: &[(&str, &str)] = &[
         "call `resolve` or `forget_doubt`",
         "run `distlock resolve` or `distlock forget --in-doubt`",
     ),
+    (" (in code, `resolve` or `forget_doubt`)", ""),
     (
-        "calls, set `recover`, and `definite` for errors",
+        "calls, use `recover`, and `definite` for errors",
         "runs, use `--definite` for exit codes",
     ),
     ("until you call `stop_job`", "until you stop the replica"),

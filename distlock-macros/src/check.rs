@@ -204,7 +204,7 @@ fn sharing(args: &mut Args) {
         _ => return,
     };
 
-    let advice = options::second_attribute(shared_by);
+    let advice = options::conflict_advice(shared_by, shared_by == "permits");
     for name in ["fencing_token", "idempotent"] {
         let message = format!(
             "`{name}` can't be combined with `{shared_by}`, which lets several calls hold the \

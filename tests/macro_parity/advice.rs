@@ -93,7 +93,7 @@ fn the_advice_of_an_error_compiles() {
         ),
         (
             r#"key = a, expires = "1h""#,
-            "use `idempotent`",
+            "`idempotent` for how long",
             r#"key = a, idempotent = "1h""#,
         ),
         (
@@ -115,6 +115,16 @@ fn the_advice_of_an_error_compiles() {
             r#"key = distlock::key!("k:<a>")"#,
             "add `?`",
             r#"key = distlock::key!("k:<a>")?"#,
+        ),
+        (
+            r#"keys = vec!["k:<a>"]"#,
+            r#"`distlock::key!("k:<a>")?.to_string()`"#,
+            r#"keys = vec![distlock::key!("k:<a>")?.to_string()]"#,
+        ),
+        (
+            r#"key = a, min_hold = "1h""#,
+            r#"`idempotent = "1h"`"#,
+            r#"key = a, idempotent = "1h""#,
         ),
         (
             "key = a, permits = 3",

@@ -47,13 +47,15 @@ fn reject_conflicts(args: &mut Args) {
     let is_read = args
         .value("mode")
         .is_some_and(|mode| MODE.parse(&mode) == Ok(Word::Read));
+    let has_permits = args.is_present("permits");
+
     for (name, conflicts, setting) in [
         ("permits", true, "permits"),
         ("mode", is_read, "mode = read"),
         ("min_hold", true, "min_hold"),
     ] {
         if conflicts && args.is_present(name) {
-            let advice = options::second_attribute(setting);
+            let advice = options::conflict_advice(setting, has_permits);
             args.reject(
                 name,
                 format!("`#[once]` doesn't support `{setting}`; {advice}"),

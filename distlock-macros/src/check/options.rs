@@ -181,7 +181,7 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     let find = |wanted: &str| options.iter().find(|(name, _)| name == wanted);
     if let Some((min_hold, hold)) = find("min_hold") {
         if find("idempotent").is_some() {
-            let advice = second_attribute("min_hold");
+            let advice = conflict_advice("min_hold", find("permits").is_some());
             let message = format!("`min_hold` can't be combined with `idempotent`; {advice}");
             errors.at(min_hold, message);
         }
@@ -217,18 +217,26 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     }
 }
 
-/// Returns the advice for a `setting` that needs its own lock. Removing either of two conflicting
-/// arguments would also remove its protection.
-pub(crate) fn second_attribute(setting: &str) -> String {
+/// Returns the advice for a `setting` that conflicts with another argument. Just removing either
+/// of them would also remove its protection.
+pub(crate) fn conflict_advice(setting: &str, has_permits: bool) -> String {
     if setting == "mode = read" {
         return "move `mode = read` and the key that the writers use to a second attribute below \
                 this one, and give this attribute a different key"
             .to_owned();
     }
 
+    // Without `permits`, `min_hold` suppresses duplicates. A global key would block everyone else.
+    if !has_permits {
+        return "remove `min_hold`, and set how long to suppress duplicates with `idempotent`, as \
+                in `idempotent = \"1h\"`"
+            .to_owned();
+    }
+
     format!(
         "move `{setting}` to a second attribute below this one, with its own key, as in \
-         `#[distributed_lock(key = \"provider\", global, wait = \"30s\", ..)]`"
+         `#[distributed_lock(key = \"provider\", global, wait = \"30s\", ..)]`, and give this \
+         attribute a key that differs between calls that may run together"
     )
 }
 

@@ -4,12 +4,12 @@
 
 use proc_macro2::{Delimiter, TokenTree};
 use quote::ToTokens;
-use syn::{Expr, Ident, LitStr};
+use syn::{Expr, LitStr};
 
 use crate::check::varying::Varying;
 use crate::errors::Errors;
 use crate::parse::function::Function;
-use crate::parse::template::{self, Piece, Placeholder, placeholders};
+use crate::parse::template::{self, Placeholder, placeholders};
 use crate::syntax::mentions::{flat, macro_name};
 
 /// Reports an error at each string literal whose placeholder names a parameter and isn't filled in.
@@ -121,57 +121,16 @@ impl StringLiteral {
             .find(|found| !is_filled(found))?
             .shown;
 
-        let replacement = match self.position {
-            Position::Concat => "`format!(..)` instead of `concat!(..)`".to_owned(),
-            Position::Value | Position::Format => format!("`{}`", self.replacement(&pieces)),
+        // Don't suggest `format!`, which doesn't encode values and so could name a different lock.
+        let replacement = if self.position == Position::Value {
+            format!("`distlock::key!({template:?})?.to_string()`")
+        } else {
+            "the whole key as one template, or use `distlock::key!(..)?`".to_owned()
         };
         Some(format!(
             "the placeholder `{shown}` won't be filled in, because this key is an expression \
              rather than a template; write {replacement}"
         ))
-    }
-
-    // Input:
-    //     "order:<id>:<shop.id:04>"
-    //
-    // Output:
-    //     format!("order:{id}:{:04}", shop.id)
-    //
-    /// Returns the code to suggest in place of the literal. For a format string, that is another
-    /// format string with its arguments.
-    fn replacement(&self, pieces: &[Piece]) -> String {
-        let mut format = String::new();
-        let mut values = Vec::new();
-        for piece in pieces {
-            match piece {
-                Piece::Literal(text) if self.position == Position::Format => format.push_str(text),
-                Piece::Literal(text) => {
-                    format.push_str(&text.replace('{', "{{").replace('}', "}}"));
-                }
-                Piece::Placeholder(placeholder) => {
-                    let value = placeholder.value();
-                    let braces = placeholder.format.value();
-                    if syn::parse_str::<Ident>(value).is_ok() {
-                        let name = value.trim_start_matches("r#");
-                        format.push_str(&braces.replacen('{', &format!("{{{name}"), 1));
-                    } else {
-                        format.push_str(&braces);
-                        values.push(value);
-                    }
-                }
-            }
-        }
-
-        let arguments = [&*format!("{format:?}")]
-            .into_iter()
-            .chain(values)
-            .collect::<Vec<_>>()
-            .join(", ");
-        if self.position == Position::Format {
-            arguments
-        } else {
-            format!("format!({arguments})")
-        }
     }
 }
 
@@ -197,48 +156,49 @@ mod tests {
 
     #[test]
     fn a_template_is_found_wherever_it_stands() -> syn::Result<()> {
+        let whole = "the whole key as one template, or use `distlock::key!(..)?`";
         let table = [
-            (r#"format!("order:<id>")"#, r#"`"order:{id}"`"#),
-            (r#"format!("{kind}:<id>")"#, r#"`"{kind}:{id}"`"#),
-            (
-                r#"format!("{}:<order.id>", kind)"#,
-                r#"`"{}:{}", order.id`"#,
-            ),
+            (r#"format!("order:<id>")"#, whole),
+            (r#"format!("{kind}:<id>")"#, whole),
+            (r#"format!("{}:<order.id>", kind)"#, whole),
             (
                 r#"format!("{}", "order:{id}")"#,
-                r#"`format!("order:{id}")`"#,
+                r#"`distlock::key!("order:{id}")?.to_string()`"#,
             ),
             (
                 r#""order:<id>".to_owned() + kind"#,
-                r#"`format!("order:{id}")`"#,
+                r#"`distlock::key!("order:<id>")?.to_string()`"#,
             ),
             (
                 r#"["order:<id>", kind].join("/")"#,
-                r#"`format!("order:{id}")`"#,
+                r#"`distlock::key!("order:<id>")?.to_string()`"#,
             ),
             (
                 r#"tenant_key(kind, "order:<id>")"#,
-                r#"`format!("order:{id}")`"#,
+                r#"`distlock::key!("order:<id>")?.to_string()`"#,
             ),
             (
                 r#"match kind { "a" => "a:<id>".into(), _ => other(id) }"#,
-                r#"`format!("a:{id}")`"#,
+                r#"`distlock::key!("a:<id>")?.to_string()`"#,
             ),
             (
                 r#"{ let key = "order:{id}"; key }"#,
-                r#"`format!("order:{id}")`"#,
+                r#"`distlock::key!("order:{id}")?.to_string()`"#,
             ),
-            (
-                r#"concat!("order:", "{id}")"#,
-                "`format!(..)` instead of `concat!(..)`",
-            ),
-            (r#"custom!(id, "order:<id>")"#, r#"`"order:{id}"`"#),
+            (r#"concat!("order:", "{id}")"#, whole),
+            (r#"custom!(id, "order:<id>")"#, whole),
             (
                 r#"f("<self.shop>:<id:04>:<r#type>")"#,
-                r#"`format!("{}:{id:04}:{type}", self.shop)`"#,
+                r#"`distlock::key!("<self.shop>:<id:04>:<r#type>")?.to_string()`"#,
             ),
-            (r#"f("\"<id>\"")"#, r#"`format!("\"{id}\"")`"#),
-            (r#"f("{{<id>}}")"#, r#"`format!("{{{id}}}")`"#),
+            (
+                r#"f("\"<id>\"")"#,
+                r#"`distlock::key!("\"<id>\"")?.to_string()`"#,
+            ),
+            (
+                r#"f("{{<id>}}")"#,
+                r#"`distlock::key!("{{<id>}}")?.to_string()`"#,
+            ),
         ];
         for (key, replacement) in table {
             assert_eq!(told(key)?, [replacement], "`{key}`");

@@ -180,12 +180,26 @@ const ADVICE: &[(&[&str], &str)] = &[
          `max_hold` for the maximum time to hold it",
     ),
     (
-        &["expire", "expires", "expiry", "expiration", "duration"],
-        "use `idempotent` for how long to keep a saved result, or `ttl` for how long the lock \
-         stays held after a crash",
+        &[
+            "expire",
+            "expires",
+            "expiry",
+            "expiration",
+            "duration",
+            "ex",
+            "px",
+        ],
+        "use `ttl` for how long the lock stays held after a crash or, if the function saves its \
+         result, `idempotent` for how long to keep that result",
     ),
     (
-        &["attempts", "tries", "max_attempts"],
+        &[
+            "attempts",
+            "tries",
+            "max_attempts",
+            "retries",
+            "max_retries",
+        ],
         "use `retry` for the number of additional attempts to acquire the lock. It never reruns a \
          function that has failed",
     ),

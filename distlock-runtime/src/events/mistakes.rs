@@ -100,7 +100,8 @@ pub(crate) fn max_hold_ignored(function: Option<&'static str>) {
             target: "distlock",
             function,
             "`max_hold` has no effect on this call, because the calling function already holds \
-             its lock; set the same `max_hold` on the calling function"
+             its lock; remove it here, and set a `max_hold` on the calling function that is long \
+             enough for all of its work"
         );
     }
 }

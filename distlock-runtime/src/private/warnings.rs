@@ -36,7 +36,7 @@ pub const fn retry_overrides_wait() {}
             another order (as a `HashSet` does) would repeat the work. Give this attribute one \
             key that identifies the work, such as `key = \"batch:<id>\"`, and lock the list with \
             `#[distributed_lock(keys = ..)]` below it. Note that after you change the key, earlier \
-            calls are no longer recognized. If the order never changes, add \
+            calls are no longer recognized. If the first key always identifies the work, add \
             `#[allow(deprecated)]` to the function"
 )]
 pub const fn first_key_may_vary() {}

@@ -390,8 +390,8 @@ impl Options {
         if self.min_hold.is_some() && self.idempotent.is_some() {
             return Err(invalid(
                 "min_hold",
-                "an idempotent call doesn't support it; move `min_hold` to a nested call with its \
-                 own key",
+                "an idempotent call doesn't support it; remove `min_hold` if it only suppresses \
+                 duplicates, or move it to a nested call with its own key if it is a rate limit",
             ));
         }
 

@@ -8,7 +8,13 @@ use crate::shop::Shop;
 
 /// Ships a parcel. With `keys=bare` and an empty prefix, this uses the same lock as the old code.
 // Keep `wait` short, because requests also wait this long when the store is down.
-#[distributed_lock(key = "order:<id>", wait = "5s", backoff = "10ms..20ms", or_else = no_lock)]
+#[distributed_lock(
+    key = "order:<id>",
+    wait = "5s",
+    backoff = "10ms..20ms",
+    on_drop = cancel, // as in the old code, dropping the request cancels the work
+    or_else = no_lock
+)]
 pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.ship(id).await
 }

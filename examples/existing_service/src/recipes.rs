@@ -85,7 +85,7 @@ pub fn to_status<T>(error: LockError) -> Result<T, Status> {
 }
 
 /// Reserves a seat. Returns a `Status` on failure, so that a gRPC method can call it directly.
-#[distributed_lock(key = "seat:<seat>", or_else = to_status)]
+#[distributed_lock(key = "seat:<seat>", on_drop = finish, or_else = to_status)]
 pub async fn reserve(seat: u32) -> Result<String, Status> {
     Ok(format!("seat {seat} is reserved"))
 }

@@ -57,6 +57,7 @@ impl Report {
     key = "reconcile",
     global,
     max_hold = LONGEST.max(app.config.ttl),
+    on_drop = cancel, // the next run recovers any remaining payments
     or_else = Report::skipped_if_busy,
     manager = app.locks
 )]

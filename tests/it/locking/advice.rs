@@ -130,6 +130,39 @@ async fn a_lost_outer_lock_or_a_shutdown_does_not_advise_on_drop() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_dropped_nested_call_warns_only_if_it_adds_keys() {
+    slow!(reenters);
+
+    #[distributed_lock(keys = ["reenters", "added"])]
+    async fn adds_a_key() -> Result<(), LockError> {
+        sleep(3 * SECOND).await;
+        Ok(())
+    }
+
+    let (_, locks) = start().await;
+    let outer = locks.lock("reenters").run(async {
+        timeout(SECOND, reenters()).await.unwrap_err();
+        timeout(SECOND, adds_a_key()).await.unwrap_err();
+        Ok::<_, LockError>(())
+    });
+    outer.await.unwrap();
+
+    assert_eq!(warnings("reenters"), [""; 0]);
+    assert_eq!(warnings("adds_a_key").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_a_leader_drops_does_not_advise_on_drop() {
+    slow!(helps_a_leader);
+    let (_, locks) = start().await;
+
+    let task = |_| async { timeout(SECOND, helps_a_leader()).await.unwrap_err() };
+    locks.scope(locks.lock("leader").lead(task)).await.unwrap();
+
+    assert_eq!(warnings("helps_a_leader"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_loss_after_the_work_says_that_it_may_be_done() {
     let (store, locks) = start().await;
     let call = locks.lock("k").run(async {

@@ -42,7 +42,7 @@ pub(super) fn busy(
 fn wait_hint(request: &Request, waited: Duration) -> Option<WaitHint> {
     let settings = &request.settings;
     if let Some(wait) = settings.wait {
-        let was_capped = waited < wait && settings.wait_budget(wait) < wait;
+        let was_capped = waited < wait && settings.wait_retry.is_some();
         return was_capped.then_some(WaitHint::RemoveRetry);
     }
 

@@ -16,6 +16,7 @@ use tokio::task;
 
 use crate::lease::{Lease, Retention};
 use crate::store::LockMode;
+use crate::types::options::Origin;
 
 thread_local! {
     /// The functions that are being polled on this thread, from the outermost to the innermost.
@@ -114,6 +115,12 @@ impl HeldLocks {
 /// Returns whether this thread is polling a locked function.
 pub(in crate::call) fn any() -> bool {
     read(|frames| !frames.is_empty())
+}
+
+/// Returns whether this thread is polling a job or a leader.
+pub(in crate::call) fn in_background() -> bool {
+    let is_background = |frame: &Frame| frame.lease.settings().origin != Origin::Application;
+    read(|frames| frames.iter().any(is_background))
 }
 
 /// Returns the leases of the calling task, from the outermost to the innermost.

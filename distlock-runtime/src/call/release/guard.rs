@@ -85,7 +85,7 @@ pub struct LockGuard {
     /// The permits that a nested call holds to exclude its siblings.
     nested_locks: Vec<OwnedSemaphorePermit>,
     /// The locks that a nested call acquired in addition to those that the outer calls hold.
-    added: Option<Box<LockGuard>>,
+    pub(in crate::call) added: Option<Box<LockGuard>>,
     /// Lets the acquiring task acquire more locks during a shutdown. Locked functions never set
     /// this field, so it is boxed to keep their futures small.
     counted: Option<Box<CountedGuard>>,

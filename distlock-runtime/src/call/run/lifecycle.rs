@@ -28,7 +28,7 @@ use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::at_most_once::MarkedAttempt;
 use crate::call::engine::Engine;
-use crate::call::nested::frames::Polling;
+use crate::call::nested::frames::{self, Polling};
 use crate::call::release::guard::LockGuard;
 use crate::call::release::{NotReleased, min_hold};
 use crate::events::CallSpans;
@@ -233,6 +233,7 @@ where
                         running: Running {
                             guard: Some(guard),
                             cell: this.lease.take(),
+                            is_in_background: frames::in_background(),
                         },
                     }),
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
@@ -338,6 +339,8 @@ struct Running {
     /// `Running` is dropped, the call was cancelled.
     guard: Option<LockGuard>,
     cell: Option<LeaseCell>,
+    /// Whether the caller is a job or a leader, which drops its calls whenever it has to stop.
+    is_in_background: bool,
 }
 
 impl Running {
@@ -367,12 +370,12 @@ impl Drop for Running {
 
         // Catch any panic from logging. The caller may already be unwinding, and a second panic
         // would abort the process.
-        let _ = events::contained(|| report_drop(&guard));
+        let _ = events::contained(|| report_drop(&guard, self.is_in_background));
     }
 }
 
 /// Reports that a call was dropped while its function was running, unless that is expected.
-fn report_drop(guard: &LockGuard) {
+fn report_drop(guard: &LockGuard, is_in_background: bool) {
     let lease = guard.lease();
     let settings = lease.settings();
     if settings.at_most_once || !lease.is_held() {
@@ -382,10 +385,12 @@ fn report_drop(guard: &LockGuard) {
         return lease.reporter().dropped();
     }
 
-    // A reader changes nothing, and a reentrant call leaves the lock with its caller.
-    let is_harmless = settings.mode == LockMode::Read || lease.is_nested();
+    // A reader changes nothing, and a reentrant call that adds no keys releases nothing.
+    let is_harmless =
+        settings.mode == LockMode::Read || (lease.is_nested() && guard.added.is_none());
     let is_expected = settings.is_quiet_on_drop
         || settings.origin != Origin::Application
+        || is_in_background
         || guard.engine().is_closing()
         || IS_STOPPING.get();
     if !is_harmless

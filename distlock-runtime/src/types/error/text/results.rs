@@ -65,16 +65,16 @@ pub(super) fn in_doubt(
     }
 
     f.write_str(
-        ". Run `distlock resolve` if the work was done, or `distlock forget --in-doubt` if it \
-         wasn't",
+        ". Check whether the work was done, then run `distlock resolve` if so, or \
+         `distlock forget --in-doubt` if not (in code, `resolve` or `forget_doubt`)",
     )?;
     if let Some(expires) = expires {
         let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
-        write!(f, "; otherwise, it can run again in {left}")?;
+        write!(f, ". If you do nothing, it can run again in {left}")?;
     }
 
     f.write_str(
-        ". For future calls, set `recover`, and `definite` for errors that prove nothing \
+        ". For future calls, use `recover`, and `definite` for errors that prove nothing \
          happened",
     )
 }
