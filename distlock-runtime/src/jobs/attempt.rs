@@ -359,12 +359,10 @@ impl RunCall<'_> {
         };
         if job.locks.sleep(LONG_WAIT).await.is_ok() {
             while self.is_waiting() {
+                let handled = job.triggers.wake.count();
                 let _ = boxed(job.change(Purpose::Progress, take)).await;
                 job.set_gauges(Wait::ForLock);
-
-                // It is safe to consume this wake-up, because the replica checks for a trigger
-                // again when the run finishes.
-                job.triggers.wake.notified().await;
+                job.triggers.wake.after(handled).await;
             }
         }
 

@@ -52,6 +52,8 @@ pub(super) struct Job {
     pub(super) schedule: Schedule,
     pub(super) state: StateRecord,
     pub(super) triggers: Subscription,
+    /// The number of wake-ups that the loop has handled.
+    pub(super) handled: Mutex<u64>,
     pub(super) stop: Arc<StopSignal>,
     pub(super) limiter: Arc<StepLimiter>,
     /// The last due time for which this job received a permit from the limiter in time to start.
@@ -98,6 +100,7 @@ impl Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
             triggers: Announcements::of(&locks).subscribe(&name),
             limiter: StepLimiter::of(&locks, &name),
+            handled: Mutex::default(),
             stop: Arc::default(),
             last_turn: Mutex::default(),
             listed: Mutex::default(),

@@ -161,10 +161,10 @@ impl Job {
         time: Duration,
     ) -> Result<Option<Permit>, LockError> {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
-        match select(pin!(self.enter(priority, time)), pin!(wake.notified())).await {
+        let handled = *self.handled.lock();
+        match select(pin!(self.enter(priority, time)), pin!(wake.after(handled))).await {
             Either::Left((entered, _)) => return entered,
-            // We consumed a wake-up that the job's loop still needs, so send it again.
-            Either::Right(_) => wake.notify_one(),
+            Either::Right(_) => {}
         }
 
         self.enter(Priority::Woken, deadline.remaining()).await
@@ -202,11 +202,11 @@ impl Job {
         time: Duration,
     ) -> Result<Option<Run>, LockError> {
         let (deadline, wake) = (Time::after(time), &self.triggers.wake);
+        let handled = *self.handled.lock();
         let sleep = self.sleep(self.look_delay(id).min(time / 2));
-        match select(pin!(sleep), pin!(wake.notified())).await {
+        match select(pin!(sleep), pin!(wake.after(handled))).await {
             Either::Left((slept, _)) => slept?,
-            // We consumed a wake-up that the job's loop still needs, so send it again.
-            Either::Right(_) => wake.notify_one(),
+            Either::Right(_) => {}
         }
 
         // Limit the wait for a permit, to leave time for taking over the run.
@@ -223,10 +223,9 @@ impl Job {
         }
 
         let outcome = |state: &State| {
-            // If a trigger is still queued, wake the job's loop, because `take_triggers` may have
-            // consumed the original wake-up.
+            // The trigger's announcement may not have reached this replica yet.
             if state.trigger.is_some() {
-                wake.notify_one();
+                wake.send();
             }
             state.find(id).filter(|run| run.is_over()).cloned()
         };
@@ -355,7 +354,7 @@ impl Job {
         // A run can be skipped while an unfinished or triggered run is still waiting. If there is
         // such a run, wake this replica's loop to handle it.
         if self.change(Purpose::Progress, end).await? {
-            self.triggers.wake.notify_one();
+            self.triggers.wake.send();
         }
         Ok(())
     }

@@ -187,7 +187,7 @@ impl Job {
 
         self.track_run(started, Seconds::now());
         if has_work {
-            self.triggers.wake.notify_one();
+            self.triggers.wake.send();
         }
         Ok(missed)
     }
@@ -283,14 +283,16 @@ impl Job {
     ) -> Result<(), LockError> {
         let deadline = Time::after(time);
         let wake = &self.triggers.wake;
+        let handled = *self.handled.lock();
         let sleep = self.sleep(time.min(MAX_SLEEP));
-        if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.notified())).await {
+        if let Either::Left((slept, _)) = select(pin!(sleep), pin!(wake.after(handled))).await {
             return slept;
         }
+        *self.handled.lock() = wake.count();
 
         if let Err(error) = Box::pin(self.serve_next_in_line(deadline, work)).await {
             // The run may still be waiting, so interrupt the next sleep immediately to try again.
-            wake.notify_one();
+            wake.send();
             self.back_off(error).await?;
         }
         Ok(())
@@ -326,7 +328,7 @@ impl Job {
 
         // Wake the loop again if this run is still pending, or if another trigger is queued.
         if self.state.with_latest(next_in_line).flatten().is_some() {
-            self.triggers.wake.notify_one();
+            self.triggers.wake.send();
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ mod list;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use super::time::Seconds;
 use super::value::SharedValue;
 use crate::base::clock::{self, Time};
 use crate::base::erased::boxed;
-use crate::base::sync::Mutex;
+use crate::base::sync::{Mutex, when};
 use crate::base::task;
 use crate::call::Purpose;
 use crate::types::reserved::TRIGGERS_KEY;
@@ -47,7 +48,7 @@ thread_local! {
 pub(super) struct Announcements {
     locks: LockManager,
     /// The subscribed jobs, indexed by the hash of the job's key and a random subscription ID.
-    jobs: Mutex<BTreeMap<(u32, u64), Arc<Notify>>>,
+    jobs: Mutex<BTreeMap<(u32, u64), Arc<WakeUps>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
     /// The announcements that have yet to be written, keyed by a random ID.
@@ -60,8 +61,31 @@ pub(super) struct Announcements {
 pub(super) struct Subscription {
     announcements: Arc<Announcements>,
     id: (u32, u64),
-    /// Notified when the job needs to read its state.
-    pub(super) wake: Arc<Notify>,
+    pub(super) wake: Arc<WakeUps>,
+}
+
+/// Counts the requests for a job to read its state. Each reader remembers the count that it has
+/// handled, so no reader can miss a wake-up or take it from another.
+#[derive(Default)]
+pub(super) struct WakeUps {
+    count: AtomicU64,
+    changed: Notify,
+}
+
+impl WakeUps {
+    pub(super) fn send(&self) {
+        self.count.fetch_add(1, Ordering::SeqCst);
+        self.changed.notify_waiters();
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.count.load(Ordering::SeqCst)
+    }
+
+    /// Waits until there have been more than `handled` wake-ups.
+    pub(super) async fn after(&self, handled: u64) {
+        when(&self.changed, || (self.count() > handled).then_some(())).await;
+    }
 }
 
 impl Announcements {
@@ -109,7 +133,7 @@ impl Announcements {
     /// Subscribes to the announcements for `job`.
     pub(super) fn subscribe(self: Arc<Self>, job: &str) -> Subscription {
         let id = (hash(job), task::uuid().as_u64_pair().1);
-        let wake = Arc::<Notify>::default();
+        let wake = Arc::<WakeUps>::default();
         self.jobs.lock().insert(id, wake.clone());
         Subscription {
             announcements: self,
@@ -125,11 +149,11 @@ impl Announcements {
         let jobs = self.jobs.lock();
         for &Announcement { job, .. } in new {
             for (_, wake) in jobs.range((job, 0)..=(job, u64::MAX)) {
-                wake.notify_one();
+                wake.send();
             }
         }
         if has_gap {
-            jobs.values().for_each(|wake| wake.notify_one());
+            jobs.values().for_each(|wake| wake.send());
         }
     }
 }
