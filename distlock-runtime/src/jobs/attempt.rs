@@ -14,6 +14,7 @@
 
 use std::future::{pending, poll_fn};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -23,6 +24,7 @@ use serde_json::Value;
 use super::JobRun;
 use super::job::{Job, MAX_SLEEP, Work};
 use super::limiter::{Permit, Priority};
+use super::plan::{Event, Source, StepResult, retry_pause};
 use super::run::{JobOutcome, MAX_ERROR_CHARS, Run, RunId, SkipReason};
 use super::schedule::FailedOn;
 use super::start::{Decision, StartKind};
@@ -30,9 +32,7 @@ use super::state::{State, Wait};
 use super::time::{Millis, Seconds};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::base::sync::Mutex;
-use crate::call::Purpose;
-use crate::call::{Started, finishers};
+use crate::call::{Purpose, Started, finishers};
 use crate::events::contained;
 use crate::types::options::{Options, Origin};
 use crate::types::reserved::RESULT_NAME;
@@ -45,41 +45,16 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 /// first. If the process crashes during this time, the run is repeated.
 pub(super) const MAX_END_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a call waits for the job's lock before it starts acknowledging queued triggers (see
-/// `take_triggers`).
+/// How long a call waits for the job's lock before it starts acknowledging queued triggers.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
 /// The longest that a standby can take to notice that a lock is free. A run that can't afford this
 /// delay waits in the store's queue instead.
 const STANDBY_DELAY: Duration = Duration::from_secs(2);
 
-/// The outcome of a run, and how this replica found out about it.
-pub(super) struct Ended {
-    pub(super) run: Run,
-    pub(super) source: Source,
-}
-
-/// How this replica found out about an outcome.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Source {
-    /// This replica ran the job's function and recorded the outcome in the state.
-    OwnRun,
-    /// The outcome is already in the job's state. This replica either read or inferred that state,
-    /// or recorded the outcome itself without running the job's function.
-    State,
-    /// This replica found the saved result of another replica's call, and hasn't read the state
-    /// since.
-    Result,
-}
-
-/// The reason why a call returned without an outcome.
-pub(super) enum NoOutcome {
-    /// The given run has to finish first.
-    After(Box<Run>),
-    /// Another replica holds the outer lock.
-    Held,
-    /// The wait for the job's lock timed out, but the run may still start later.
-    JobIsBusy,
+/// The reason why the holder of the outer lock has no outcome to save.
+enum NoOutcome {
+    NotYet(Event),
     Error(LockError),
 }
 
@@ -89,25 +64,13 @@ impl From<LockError> for NoOutcome {
     }
 }
 
-/// The progress of a call.
-enum Stage {
-    /// The call hasn't acquired the outer lock yet.
-    Acquiring,
-    /// The call is waiting for the job's lock.
-    Waiting,
-    /// The call holds the job's lock, and is checking the job's state.
-    Locked,
-    /// The job's function has started. Contains the run and its start time.
-    Started(Box<Run>, Time),
-}
-
 /// What a call does if another replica holds the outer lock.
 #[derive(Clone, Copy)]
-enum IfHeld {
+pub(super) enum IfHeld {
     Leave,
     /// Wait in the store's queue. This is used when the other replica's run should already be over.
     Queue,
-    /// Wait as a standby, because the other replica's run may take hours.
+    /// Wait as a standby if the job can afford to, because the run may take hours.
     StandBy,
 }
 
@@ -117,97 +80,69 @@ pub(super) struct RunCall<'a> {
     id: RunId,
     /// When the call stops waiting for either lock.
     deadline: Time,
-    if_held: IfHeld,
-    stage: Mutex<Stage>,
     /// The permit for the current step, which is either starting or ending the run.
-    permit: Mutex<Permit>,
+    permit: Permit,
+    /// The run and its start time, once the job's function has started.
+    started: Option<(Box<Run>, Time)>,
 }
 
 impl RunCall<'_> {
-    /// Prepares a call that gives up if another replica holds the outer lock. The call waits up to
-    /// `wait` for the job's lock.
-    pub(super) fn first(job: &Job, id: RunId, wait: Duration, permit: Permit) -> RunCall<'_> {
-        RunCall {
-            if_held: IfHeld::Leave,
-            permit: Mutex::new(permit),
-            ..RunCall::waiting(job, id, wait)
-        }
-    }
-
-    /// Prepares a call that waits up to `wait` for another replica's run to finish. If that replica
-    /// crashes, the call takes over the run.
-    pub(super) fn standby(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
-        let if_held = if job.tolerates_standby(id) {
-            IfHeld::StandBy
-        } else {
-            IfHeld::Queue
-        };
-        RunCall {
-            if_held,
-            ..RunCall::waiting(job, id, wait)
-        }
-    }
-
-    /// Prepares a call that waits up to `wait` for both locks, so that it can take over the run.
-    pub(super) fn waiting(job: &Job, id: RunId, wait: Duration) -> RunCall<'_> {
+    /// Prepares a call that waits up to `wait` for its locks.
+    pub(super) fn new(job: &Job, id: RunId, wait: Duration, permit: Permit) -> RunCall<'_> {
         RunCall {
             job,
             id,
             deadline: Time::after(wait),
-            if_held: IfHeld::Queue,
-            stage: Mutex::new(Stage::Acquiring),
-            permit: Mutex::default(),
+            permit,
+            started: None,
         }
     }
 
     /// Runs the job on this replica, or returns the outcome that another replica saved.
     pub(super) async fn outcome<F: Work>(
-        self,
+        mut self,
+        if_held: IfHeld,
         work: &mut impl FnMut(JobRun) -> F,
-    ) -> Result<Ended, NoOutcome> {
+    ) -> StepResult {
         let RunCall { job, id, .. } = self;
+        let keep = job.schedule.keep(id.time().seconds());
+        let request = self.outer_lock(if_held).idempotent(keep).name(RESULT_NAME);
 
         // `decided` is set if this replica produces the outcome instead of finding a saved result.
         // Its value is a guard that delays a shutdown until the job's state is written.
         let mut decided = None;
+        let has_lock = AtomicBool::new(false);
         let decide = async {
-            *self.stage.lock() = Stage::Waiting;
+            has_lock.store(true, Relaxed);
 
-            // Box the run, so that the future stays small for a job that only sleeps or gives up
-            // immediately.
+            // Box the run, so that the future stays small for a call that gives up immediately.
             let outcome = Box::pin(self.run_locked(work)).await?;
             decided = Some(job.locks.delay_shutdown());
             Ok::<_, NoOutcome>(self.prepare_to_save(outcome).await)
         };
 
-        let keep = job.schedule.keep(id.time().seconds());
-        let request = self.outer_lock().idempotent(keep).name(RESULT_NAME);
-        let saved = match select(
-            pin!(self.stopped_while_acquiring()),
-            pin!(request.run(decide)),
-        )
-        .await
-        {
-            Either::Left(_) => Err(LockError::ShuttingDown.into()),
+        // `stop_job` cancels the wait, which could otherwise last as long as another replica's run.
+        let saved = match select(pin!(job.stop.stopped()), pin!(request.run(decide))).await {
+            Either::Left(((), call)) if has_lock.load(Relaxed) => call.await,
+            Either::Left(_) => return Err(LockError::ShuttingDown),
             Either::Right((saved, _)) => saved,
         };
 
         let run = match saved {
             Ok(saved) => Run::parse_outcome(id, &saved),
-            Err(NoOutcome::Error(LockError::Busy { .. })) => return Err(NoOutcome::Held),
+            Err(NoOutcome::Error(LockError::Busy { .. })) => return Ok(Event::Held),
             // The store refused to save the outcome, so a placeholder (a tombstone) was saved
             // instead. The placeholder doesn't say how the run ended.
             Err(NoOutcome::Error(LockError::UnreadableResult { .. })) => {
                 Run::skipped(id, SkipReason::NotSaved, Seconds::now())
             }
-            Err(other) => return Err(other),
+            Err(NoOutcome::Error(error)) => return Err(error),
+            Err(NoOutcome::NotYet(event)) => return Ok(event),
         };
 
-        // If another replica produced the outcome, leave it to that replica to update the job's
-        // state.
+        // If another replica produced the outcome, that replica also updates the job's state.
         if decided.is_none() {
-            let source = Source::Result;
-            return Ok(Ended { run, source });
+            return Ok(Event::Ended(Box::new(run), Source::Result));
         }
 
         if let Err(error) = job.record_outcome(&run).await {
@@ -215,26 +150,11 @@ impl RunCall<'_> {
             job.log.state_not_saved(&error);
         }
 
-        let source = if self.has_started() {
-            Source::OwnRun
-        } else {
-            Source::State
-        };
-        Ok(Ended { run, source })
+        let source = self.started.map_or(Source::State, |_| Source::OwnRun);
+        Ok(Event::Ended(Box::new(run), source))
     }
 
-    /// Completes if the job is stopped while the call is still waiting for the outer lock. The
-    /// caller then cancels the wait, which could otherwise last as long as another replica's run.
-    async fn stopped_while_acquiring(&self) {
-        self.job.stop.stopped().await;
-
-        let has_lock = !matches!(*self.stage.lock(), Stage::Acquiring);
-        if has_lock {
-            pending::<()>().await;
-        }
-    }
-
-    fn outer_lock(&self) -> LockRequest {
+    fn outer_lock(&self, if_held: IfHeld) -> LockRequest {
         let RunCall { job, id, .. } = *self;
 
         // Use `OnLost::Finish` so that losing the outer lock doesn't drop `run_locked`, which stops
@@ -243,61 +163,59 @@ impl RunCall<'_> {
             .lock([id.key(&job.name)])
             .with(|options| options.made_by(Origin::JobRun))
             .fencing_token(false)
-            .on_lost(OnLost::Finish);
-        let wait = self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT);
-        match self.if_held {
+            .on_lost(OnLost::Finish)
+            .wait(self.deadline.remaining().clamp(MIN_WAIT, Options::MAX_WAIT));
+        match if_held {
             IfHeld::Leave => request.wait(Duration::ZERO).retry(0),
-            IfHeld::Queue => request.wait(wait),
-            IfHeld::StandBy => request.wait(wait).with(Options::standby),
+            IfHeld::StandBy if tolerates_standby(job, id) => request.with(Options::standby),
+            IfHeld::StandBy | IfHeld::Queue => request,
         }
-    }
-
-    /// Returns the request for the job's lock.
-    ///
-    /// The run always joins the store's queue. If it polled as a standby, a stream of overlapping
-    /// shared locks on the job's key could keep it out forever.
-    fn inner_lock(&self, wait: Duration) -> LockRequest {
-        // Release in the background, so that saving the outcome doesn't wait for the release.
-        let request = self.job.own_lock().release(Release::Background);
-        request.wait(wait.clamp(MIN_WAIT, Options::MAX_WAIT))
     }
 
     /// Acquires the job's lock and runs the job, or skips the run. If this returns an `Err`, no
     /// outcome is saved and another replica takes over.
     async fn run_locked<F: Work>(
-        &self,
+        &mut self,
         work: &mut impl FnMut(JobRun) -> F,
     ) -> Result<Run, NoOutcome> {
         let (job, id) = (self.job, self.id);
         let time_to_start = job.last_start(id, StartKind::Repeat).remaining();
-        // If it is too late to start the run, even as a repeat after an interruption, skip it
-        // without acquiring the job's lock.
+        // A run that is too late even as a repeat doesn't need the job's lock.
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;
         }
 
-        let outer = current_lease()?;
-        let run = async {
-            *self.stage.lock() = Stage::Locked;
-            self.start(&outer, &current_lease()?, work).await
-        };
-
+        // Always join the store's queue, because overlapping shared locks could keep a standby out
+        // forever. Release in the background, so that saving the outcome doesn't wait for that.
         let wait = self.deadline.remaining().min(time_to_start);
-        let call = self.inner_lock(wait).run(run);
+        let wait = wait.clamp(MIN_WAIT, Options::MAX_WAIT);
+        let request = job.own_lock().release(Release::Background).wait(wait);
+        let outer = current_lease()?;
+        let has_lock = AtomicBool::new(false);
+        let call = request.run(async {
+            has_lock.store(true, Relaxed);
+            self.start(&outer, &current_lease()?, work).await
+        });
 
-        let ended = match select(pin!(self.stopped(&outer)), pin!(call)).await {
-            Either::Left(_) => Err(interruption(&outer).into()),
+        let ended = match select(pin!(must_cancel(job, &outer, &has_lock)), pin!(call)).await {
+            Either::Left((true, _)) => Err(stop_error(&outer).into()),
+            Either::Left((false, call)) => call.await,
             Either::Right((ended, _)) => ended,
         };
+        match ended {
+            Err(NoOutcome::Error(error)) => boxed(self.interrupted(error)).await,
+            ended => ended,
+        }
+    }
 
-        let Err(NoOutcome::Error(error)) = &ended else {
-            return ended;
-        };
-        match error {
+    /// Says why a run, or its wait for the job's lock, was interrupted, and what becomes of the run.
+    async fn interrupted(&self, error: LockError) -> Result<Run, NoOutcome> {
+        let RunCall { job, id, .. } = *self;
+        match &error {
             LockError::Busy { .. } => self.skip_without_lock(SkipReason::LockHeld).await,
             LockError::Lost { reason, .. } if *reason == LostReason::HeldTooLong => {
                 let failure = Err("it was stopped after `max_hold`".to_owned());
-                self.ended(failure).map_or(ended, Ok)
+                self.ended(failure).ok_or(NoOutcome::Error(error))
             }
             LockError::Lost { reason, .. }
                 if *reason == LostReason::Revoked && job.is_stale(id, Seconds::now()) =>
@@ -309,7 +227,8 @@ impl RunCall<'_> {
                 let _ = job.record_outcome(&skip).await;
                 Ok(skip)
             }
-            _ => ended,
+            // After a shutdown, a store error or any other loss of a lock, the run is repeated.
+            _ => Err(error.into()),
         }
     }
 
@@ -318,60 +237,13 @@ impl RunCall<'_> {
     async fn skip_without_lock(&self, reason: SkipReason) -> Result<Run, NoOutcome> {
         let job = self.job;
         let skip = |state: &State| job.outcome_without_start(state, self.id, reason, Millis::now());
-        boxed(job.look(skip)).await?.ok_or(NoOutcome::JobIsBusy)
-    }
-
-    /// Completes when the wait for the job's lock, or the run that follows, should be cancelled.
-    /// `outer` is the lease on the outer lock.
-    ///
-    /// The wait is cancelled when the job is stopped or `outer` signals that work should stop. Once
-    /// the job's lock is acquired, only the loss of the outer lock can complete this future.
-    async fn stopped(&self, outer: &Lease) {
-        // A shutdown doesn't cancel the waits of a call that already holds a lock. This call holds
-        // the outer lock, so it has to watch for the shutdown and cancel its wait for the job's
-        // lock itself.
-        let (stopping, stopped) = (outer.stopping(), self.job.stop.stopped());
-        select(
-            select(pin!(stopping), pin!(stopped)),
-            pin!(self.take_triggers()),
-        )
-        .await;
-        if self.is_waiting() {
-            return;
-        }
-
-        // A run that has already started is allowed to continue until the shutdown's deadline.
-        if self.job.on_lost == OnLost::Finish {
-            pending::<()>().await;
-        }
-        outer.lost().await;
-    }
-
-    /// Acknowledges queued triggers while the call is waiting for the job's lock. Setting
-    /// `is_taken` tells the sender that a replica has seen its trigger.
-    ///
-    /// Also updates the gauges to reflect the wait. Never returns.
-    async fn take_triggers(&self) {
-        let job = self.job;
-        let take = |state: &mut State| {
-            state.trigger.iter_mut().for_each(|run| run.is_taken = true);
-            Ok(())
-        };
-        if job.locks.sleep(LONG_WAIT).await.is_ok() {
-            while self.is_waiting() {
-                let handled = job.triggers.wake.count();
-                let _ = boxed(job.change(Purpose::Progress, take)).await;
-                job.set_gauges(Wait::ForLock);
-                job.triggers.wake.after(handled).await;
-            }
-        }
-
-        pending::<()>().await;
+        let skipped = boxed(job.reconcile(skip)).await?;
+        skipped.ok_or(NoOutcome::NotYet(Event::JobIsBusy))
     }
 
     /// Starts the run if the job's state allows it. `lease` is the lease on the job's lock.
     async fn start<F: Work>(
-        &self,
+        &mut self,
         outer: &Lease,
         lease: &Lease,
         work: &mut impl FnMut(JobRun) -> F,
@@ -389,7 +261,7 @@ impl RunCall<'_> {
         match boxed(self.record_start(&run, lease)).await? {
             Decision::Start => {}
             Decision::Ended(outcome) => return Ok(outcome),
-            Decision::After(earlier) => return Err(NoOutcome::After(Box::new(earlier))),
+            Decision::After(first) => return Err(NoOutcome::NotYet(Event::After(first.into()))),
         }
 
         // The requests may have outlasted the lease.
@@ -397,25 +269,23 @@ impl RunCall<'_> {
 
         // Return the permit before the job's function runs. It is only needed for the store
         // requests that start or end a run.
-        self.replace_permit(Permit::default());
+        self.permit = Permit::default();
         let _running = job.log.started(&job.describe(self.id), overrun.0);
         let started = Time::now();
-        *self.stage.lock() = Stage::Started(Box::new(run), started);
+        self.started = Some((Box::new(run), started));
 
-        let limits = async {
-            let warning = self.warn_at(overrun, started);
-            select(pin!(warning), pin!(held_too_long(lease))).await;
+        // Reaching `max_hold` stops the function even with `OnLost::Finish`.
+        let (call, warning) = (pin!(self.call(lease, work)), self.warn_at(overrun, started));
+        let result = match select(pin!(alongside(call, warning)), pin!(lease.lost())).await {
+            Either::Left((result, _)) => Some(result),
+            Either::Right((LostReason::HeldTooLong, _)) => None,
+            Either::Right((_, call)) => Some(call.await),
         };
-        let ended = match select(pin!(self.call(lease, work)), pin!(limits)).await {
-            // If the function returns an `Err` after the lease has told it to stop, treat the run
-            // as interrupted rather than failed.
-            Either::Left((result, _)) if result.is_ok() || !lease.is_stopping() => {
-                self.ended(result)
-            }
-            // If the run reached `max_hold`, `run_locked` turns this interruption into a failure.
-            _ => None,
-        };
-        ended.ok_or_else(|| interruption(lease).into())
+
+        // An `Err` after the lease has told the function to stop is an interruption, not a failure.
+        let result = result.filter(|result| result.is_ok() || !lease.is_stopping());
+        let ended = result.and_then(|result| self.ended(result));
+        ended.ok_or_else(|| stop_error(lease).into())
     }
 
     /// Decides from the state whether `run` starts, and records the start. This is separate from
@@ -472,26 +342,23 @@ impl RunCall<'_> {
         result
     }
 
-    /// Warns once if the run is still in progress at `time`. Never returns.
+    /// Warns once if the run is still in progress at `time`.
     async fn warn_at(&self, time: Seconds, started: Time) {
         let engine = &self.job.locks.engine;
         while !time.remaining().is_zero() {
             let wake = Time::after(time.remaining().min(MAX_SLEEP));
             if engine.until(wake, pending::<()>()).await.is_err() {
-                pending::<()>().await;
+                return;
             }
         }
 
         let run = self.job.describe(self.id);
         self.job.log.overrun(&run, started.age());
-        pending::<()>().await;
     }
 
     /// Returns the outcome of the job's function, or `None` if this replica hasn't started it.
     fn ended(&self, result: Result<(), String>) -> Option<Run> {
-        let Stage::Started(run, start) = &*self.stage.lock() else {
-            return None;
-        };
+        let (run, start) = self.started.as_ref()?;
         let outcome = match result {
             Ok(()) => JobOutcome::Succeeded,
             Err(_) => JobOutcome::Failed,
@@ -507,12 +374,12 @@ impl RunCall<'_> {
 
     /// Reports a finished run and waits for a permit to save its outcome. Returns the outcome as
     /// JSON.
-    async fn prepare_to_save(&self, outcome: Run) -> Value {
+    async fn prepare_to_save(&mut self, outcome: Run) -> Value {
         let job = self.job;
-        if self.has_started() && outcome.has_finished() {
+        if self.started.is_some() && outcome.has_finished() {
             job.report(&outcome);
             let delay = MAX_END_DELAY.min(self.deadline.remaining() / 4);
-            self.replace_permit(job.limiter.enter_soon(Priority::End, delay).await);
+            self.permit = job.limiter.enter_soon(Priority::End, delay).await;
         }
 
         // Truncate the saved error. The full message has already been logged.
@@ -522,46 +389,65 @@ impl RunCall<'_> {
         debug_assert!(saved.is_ok(), "a run is a map with text keys");
         saved.unwrap_or_default()
     }
+}
 
-    fn replace_permit(&self, new: Permit) {
-        // Dropping a permit wakes another job, which mustn't happen under this mutex.
-        let _old = std::mem::replace(&mut *self.permit.lock(), new);
+/// Returns `true` when the wait for the job's lock, or the run that follows, has to be cancelled,
+/// and `false` once nothing can cancel it. `outer` is the lease on the outer lock.
+async fn must_cancel(job: &Job, outer: &Lease, has_lock: &AtomicBool) -> bool {
+    // A shutdown doesn't cancel the waits of a call that already holds a lock, as this call does.
+    let (stopping, stopped) = (pin!(outer.stopping()), pin!(job.stop.stopped()));
+    alongside(select(stopping, stopped), take_triggers(job, has_lock)).await;
+    if !has_lock.load(Relaxed) {
+        return true;
     }
 
-    fn is_waiting(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::Waiting)
+    // A run that has already started is allowed to continue until the shutdown's deadline.
+    if job.on_lost == OnLost::Finish {
+        return false;
     }
+    outer.lost().await;
+    true
+}
 
-    fn has_started(&self) -> bool {
-        matches!(*self.stage.lock(), Stage::Started(..))
+/// Acknowledges queued triggers, and updates the gauges, while the call is waiting for the job's
+/// lock. Setting `is_taken` tells the sender that a replica has seen its trigger.
+async fn take_triggers(job: &Job, has_lock: &AtomicBool) {
+    let take = |state: &mut State| {
+        state.trigger.iter_mut().for_each(|run| run.is_taken = true);
+        Ok(())
+    };
+    if job.locks.sleep(LONG_WAIT).await.is_ok() {
+        while !has_lock.load(Relaxed) {
+            let mut wake_ups = job.triggers.wake.subscribe();
+            let _ = boxed(job.change(Purpose::Progress, take)).await;
+            job.set_gauges(Wait::ForLock);
+            let _ = wake_ups.changed().await;
+        }
     }
 }
 
-impl Job {
-    /// Returns whether this replica can afford to wait for the run `id` as a standby, which may
-    /// take up to [`STANDBY_DELAY`] to notice that the lock is free.
-    fn tolerates_standby(&self, id: RunId) -> bool {
-        let RunId::Due { due, attempt } = id else {
-            return true;
-        };
-
-        // After a failed attempt, the other replicas should be the first to retry. If the backoff
-        // is short, the replica that failed could retry before a standby notices the failure.
-        let pause = self
-            .schedule
-            .pause_after(due, attempt, FailedOn::ThisReplica);
-        let has_quick_retry = attempt < self.schedule.attempts && pause < STANDBY_DELAY;
-
-        let time_to_start = self.last_start(id, StartKind::First).since(due);
-        time_to_start > STANDBY_DELAY && !has_quick_retry
+/// Awaits `main`, and runs `side` in the meantime.
+async fn alongside<F: Future + Unpin>(main: F, side: impl Future<Output = ()>) -> F::Output {
+    match select(main, pin!(side)).await {
+        Either::Left((output, _)) => output,
+        Either::Right(((), main)) => main.await,
     }
 }
 
-/// Completes when the run reaches `max_hold`. This stops the run even with `OnLost::Finish`.
-async fn held_too_long(lease: &Lease) {
-    if lease.lost().await != LostReason::HeldTooLong {
-        pending::<()>().await;
-    }
+/// Returns whether this replica can afford to wait for the run `id` as a standby, which may
+/// take up to [`STANDBY_DELAY`] to notice that the lock is free.
+fn tolerates_standby(job: &Job, id: RunId) -> bool {
+    let Some(due) = id.due_time() else {
+        return true;
+    };
+
+    // After a failed attempt, the other replicas should be the first to retry. If the backoff
+    // is short, the replica that failed could retry before a standby notices the failure.
+    let pause = retry_pause(&job.schedule, id, FailedOn::ThisReplica);
+    let has_quick_retry = pause.is_some_and(|pause| pause < STANDBY_DELAY);
+
+    let time_to_start = job.last_start(id, StartKind::First).since(due);
+    time_to_start > STANDBY_DELAY && !has_quick_retry
 }
 
 /// Returns the lease of the innermost lock.
@@ -573,6 +459,6 @@ fn current_lease() -> Result<Lease, LockError> {
 
 /// Returns the error for a `lease` that is stopping: `Lost` if the lock is no longer held, and
 /// `ShuttingDown` otherwise.
-fn interruption(lease: &Lease) -> LockError {
+fn stop_error(lease: &Lease) -> LockError {
     lease.ensure_held().err().unwrap_or(LockError::ShuttingDown)
 }

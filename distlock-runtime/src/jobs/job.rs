@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::order::FutureRun;
-use super::limiter::{Permit, Priority, StepLimiter};
+use super::limiter::StepLimiter;
 use super::run::{JobOutcome, Run, RunId, SkipReason};
 use super::schedule::Schedule;
 use super::state::{Repair, State, StateRecord, Wait};
@@ -15,6 +15,7 @@ use super::stop::StopSignal;
 use super::time::{Millis, Seconds};
 use super::triggers::{Announcements, Subscription};
 use crate::base::clock::Time;
+use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::call::{Purpose, source_path};
 use crate::events::{HAS_METRICS, JobLog, LoggedRun};
@@ -29,6 +30,9 @@ pub(super) const MAX_SLEEP: Duration = Duration::from_secs(60);
 
 /// How long a replica retries a request for the job's state.
 const REPLICA_PATIENCE: Duration = Duration::from_secs(30);
+
+/// The backoff after a permanent store error. It is long, because each retry is logged.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(10);
 
 /// The future of one run. Its `Err` contains the function's error message.
 pub(super) trait Work: Future<Output = Result<(), String>> {}
@@ -52,12 +56,8 @@ pub(super) struct Job {
     pub(super) schedule: Schedule,
     pub(super) state: StateRecord,
     pub(super) triggers: Subscription,
-    /// The number of wake-ups that the loop has handled.
-    pub(super) handled: Mutex<u64>,
     pub(super) stop: Arc<StopSignal>,
     pub(super) limiter: Arc<StepLimiter>,
-    /// The last due time for which this job received a permit from the limiter in time to start.
-    pub(super) last_turn: Mutex<Seconds>,
     /// When this replica last checked the job's entry in the list of jobs.
     pub(super) listed: Mutex<Time>,
     future_run: Mutex<FutureRun>,
@@ -100,9 +100,7 @@ impl Job {
             state: StateRecord::new(&locks, &name, REPLICA_PATIENCE)?,
             triggers: Announcements::of(&locks).subscribe(&name),
             limiter: StepLimiter::of(&locks, &name),
-            handled: Mutex::default(),
             stop: Arc::default(),
-            last_turn: Mutex::default(),
             listed: Mutex::default(),
             log: JobLog::new(options.job(), &name, locks.engine.shown_keys),
             traced_as,
@@ -146,15 +144,19 @@ impl Job {
         self.stop.unless_stopped(self.locks.sleep(time)).await
     }
 
-    /// Waits for a permit, as [`StepLimiter::enter`] does, unless the job is stopped.
-    pub(super) async fn enter(
-        &self,
-        priority: Priority,
-        time: Duration,
-    ) -> Result<Option<Permit>, LockError> {
-        self.stop
-            .unless_stopped(self.limiter.enter(priority, time))
-            .await
+    /// Sleeps before a retry after a transient error, a lost lock or a request that the store
+    /// rejected. Any other `error` is returned to the caller.
+    pub(super) async fn back_off(&self, error: LockError) -> Result<(), LockError> {
+        let pause = if error.is_transient() || error.is_lost() {
+            Duration::from_millis(fastrand::u64(500..1_000))
+        } else if let LockError::Store { .. } = error {
+            self.log.store_refuses(&error);
+            PAUSE_AFTER_REFUSAL
+        } else {
+            return Err(error);
+        };
+
+        self.sleep(pause).await
     }
 
     /// Changes the job's state, and reports the skips and interruptions that the change records.
@@ -203,10 +205,55 @@ impl Job {
         Ok(changed.output)
     }
 
-    /// Reads the job's state, and repairs it if the store has lost writes.
-    pub(super) async fn look<T>(&self, look: impl Fn(&State) -> T) -> Result<T, LockError> {
-        self.change(Purpose::Progress, |state| Ok(look(state)))
-            .await
+    /// Reads the job's state. Like any change, this writes too if the store has lost writes, or if
+    /// the job has been stopped and has to be withdrawn.
+    pub(super) async fn reconcile<T>(&self, read: impl Fn(&State) -> T) -> Result<T, LockError> {
+        let read = |state: &mut State| Ok(read(state));
+        self.change(Purpose::Progress, read).await
+    }
+
+    /// Records an outcome in the job's state, unless it is already recorded.
+    pub(super) async fn record_outcome(&self, run: &Run) -> Result<(), LockError> {
+        let end = |state: &mut State| {
+            state.end(&self.schedule, run, Seconds::now());
+            Ok(state.next_in_line().is_some())
+        };
+
+        // A run can be skipped while an unfinished or triggered run is still waiting. If there is
+        // such a run, wake this replica's loop to handle it.
+        if boxed(self.change(Purpose::Progress, end)).await? {
+            self.triggers.wake.send_replace(());
+        }
+        Ok(())
+    }
+
+    /// Puts the job on the list of jobs.
+    pub(super) async fn list(&self) -> Result<(), LockError> {
+        self.state.list().await?;
+        *self.listed.lock() = Time::now();
+        Ok(())
+    }
+
+    /// Warns that another program may be using this job's key, if `state` names a function that
+    /// this lock manager has never scheduled. Each such function causes only one warning, even if
+    /// it appears in the states of several jobs.
+    ///
+    /// If the function was only moved or renamed, its old name soon disappears, because each run
+    /// overwrites the name in the state when it starts.
+    fn warn_of_other_program(&self, state: &State) {
+        let Some(other) = &state.function else {
+            return;
+        };
+        // Don't warn about a removed job, because another program is free to reuse its key.
+        if *other == self.function || !state.is_job() {
+            return;
+        }
+
+        let known = &self.locks.engine.jobs.known_functions;
+        let is_new = known.lock().insert(other.clone());
+        if is_new {
+            self.log.shared_key(&self.function, other);
+        }
     }
 
     /// Sets the gauges that the alerts use to decide whether the job needs attention.

@@ -1,6 +1,6 @@
 //! Scheduled jobs: a distributed cron, built on locks and idempotent calls.
 //!
-//! There is no leader and no scheduler process. Every replica runs the same loop (see `replica`),
+//! There is no leader and no scheduler process. Every replica runs the same loop (see `plan`),
 //! and the replicas coordinate through these keys:
 //!
 //! | Key | Use |
@@ -13,7 +13,7 @@
 //!
 //! A run takes six requests: the replica acquires and releases two locks, and writes the state when
 //! the run starts and when it ends. If the previous run was on another replica, it reads the state
-//! first. Each additional replica adds two requests, or three after a failure (see `outcome`). The
+//! first. Each additional replica adds two requests, or three after a failure (see `follow`). The
 //! jobs of a lock manager take turns sending these requests (see `limiter`).
 //!
 //! # Invariants
@@ -32,8 +32,11 @@ mod request;
 mod schedule;
 mod time;
 mod job;
+mod plan;
 mod replica;
-mod outcome;
+mod registration;
+mod follow;
+mod turns;
 mod limiter;
 mod attempt;
 mod start;

@@ -3,9 +3,9 @@
 use std::any::type_name_of_val;
 use std::fmt::Display;
 
-use super::JobRun;
 use super::job::Job;
 use super::schedule::Schedule;
+use super::{JobRun, replica};
 use crate::manager::scope;
 use crate::types::options::Origin;
 use crate::{LockError, LockRequest, events};
@@ -136,6 +136,6 @@ impl LockRequest {
         let log = |error: &_| events::job_not_scheduled(function, key.as_deref(), shown, error);
 
         let job = Job::new(request, schedule, traced_as).inspect_err(log)?;
-        Box::pin(job.run(work)).await.inspect_err(log)
+        Box::pin(replica::run(job, work)).await.inspect_err(log)
     }
 }

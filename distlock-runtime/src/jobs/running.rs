@@ -11,7 +11,6 @@ use std::sync::{Arc, LazyLock};
 use tokio::task::JoinHandle;
 
 use super::job::Job;
-use super::state::State;
 use super::status::PATIENCE;
 use super::stop::StopSignal;
 use crate::base::clock::Time;
@@ -154,30 +153,6 @@ impl LockManager {
         let mut jobs = RUNNING.lock().get(key).cloned().unwrap_or_default();
         jobs.retain(|job| job.locks.engine.number == self.engine.number);
         jobs
-    }
-}
-
-impl Job {
-    /// Warns that another program may be using this job's key, if `state` names a function that
-    /// this lock manager has never scheduled. Each such function causes only one warning, even if
-    /// it appears in the states of several jobs.
-    ///
-    /// If the function was only moved or renamed, its old name soon disappears, because each run
-    /// overwrites the name in the state when it starts.
-    pub(super) fn warn_of_other_program(&self, state: &State) {
-        let Some(other) = &state.function else {
-            return;
-        };
-        // Don't warn about a removed job, because another program is free to reuse its key.
-        if *other == self.function || !state.is_job() {
-            return;
-        }
-
-        let known = &self.locks.engine.jobs.known_functions;
-        let is_new = known.lock().insert(other.clone());
-        if is_new {
-            self.log.shared_key(&self.function, other);
-        }
     }
 }
 

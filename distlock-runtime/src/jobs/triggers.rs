@@ -13,12 +13,11 @@ mod list;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::select;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch::Sender};
 
 use self::list::{Announcement, List, hash};
 use super::per_manager::per_manager;
@@ -26,7 +25,7 @@ use super::time::Seconds;
 use super::value::SharedValue;
 use crate::base::clock::{self, Time};
 use crate::base::erased::boxed;
-use crate::base::sync::{Mutex, when};
+use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::call::Purpose;
 use crate::types::reserved::TRIGGERS_KEY;
@@ -48,7 +47,7 @@ thread_local! {
 pub(super) struct Announcements {
     locks: LockManager,
     /// The subscribed jobs, indexed by the hash of the job's key and a random subscription ID.
-    jobs: Mutex<BTreeMap<(u32, u64), Arc<WakeUps>>>,
+    jobs: Mutex<BTreeMap<(u32, u64), Sender<()>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
     /// The announcements that have yet to be written, keyed by a random ID.
@@ -61,31 +60,9 @@ pub(super) struct Announcements {
 pub(super) struct Subscription {
     announcements: Arc<Announcements>,
     id: (u32, u64),
-    pub(super) wake: Arc<WakeUps>,
-}
-
-/// Counts the requests for a job to read its state. Each reader remembers the count that it has
-/// handled, so no reader can miss a wake-up or take it from another.
-#[derive(Default)]
-pub(super) struct WakeUps {
-    count: AtomicU64,
-    changed: Notify,
-}
-
-impl WakeUps {
-    pub(super) fn send(&self) {
-        self.count.fetch_add(1, Ordering::SeqCst);
-        self.changed.notify_waiters();
-    }
-
-    pub(super) fn count(&self) -> u64 {
-        self.count.load(Ordering::SeqCst)
-    }
-
-    /// Waits until there have been more than `handled` wake-ups.
-    pub(super) async fn after(&self, handled: u64) {
-        when(&self.changed, || (self.count() > handled).then_some(())).await;
-    }
+    /// Changes when the job needs to read its state. Each receiver tracks what it has seen, so none
+    /// can miss a wake-up or take it from another.
+    pub(super) wake: Sender<()>,
 }
 
 impl Announcements {
@@ -133,7 +110,7 @@ impl Announcements {
     /// Subscribes to the announcements for `job`.
     pub(super) fn subscribe(self: Arc<Self>, job: &str) -> Subscription {
         let id = (hash(job), task::uuid().as_u64_pair().1);
-        let wake = Arc::<WakeUps>::default();
+        let wake = Sender::new(());
         self.jobs.lock().insert(id, wake.clone());
         Subscription {
             announcements: self,
@@ -149,11 +126,11 @@ impl Announcements {
         let jobs = self.jobs.lock();
         for &Announcement { job, .. } in new {
             for (_, wake) in jobs.range((job, 0)..=(job, u64::MAX)) {
-                wake.send();
+                wake.send_replace(());
             }
         }
         if has_gap {
-            jobs.values().for_each(|wake| wake.send());
+            jobs.values().for_each(|wake| wake.send_replace(()));
         }
     }
 }
