@@ -31,7 +31,7 @@
 //! 2. If the acquisition didn't create the mark, `gate.rs` does. If the key already has a mark, the
 //!    attempt that wrote it has lost the lock, and will therefore stop within one lease. The call
 //!    shortens that mark's horizon to one lease (`slot.rs`), and then either fails or runs
-//!    `recover`.
+//!    `recover` (`question.rs`).
 //! 3. The function runs. Once a third of the horizon has passed, `horizon.rs` rewrites the mark in
 //!    the background with a horizon that is twice as long.
 //! 4. `closing.rs` makes the last write. After a success, it deletes the mark, or sets it to expire
@@ -104,6 +104,8 @@
 
 mod first_write;
 mod gate;
+mod question;
+mod time_limits;
 mod comparison;
 mod attempt;
 mod horizon;

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::first_write::{FirstWrite, first_horizon};
 use super::format::{OwnMark, StoredMark, Write, mark_key};
 use super::slot::{MAX_SWAPS, MarkSlot};
-use super::state::{Horizon, Report, State};
+use super::state::{Horizon, NextWrite, Replaceable, Report, State};
 use crate::base::clock::Time;
 use crate::base::sync::{Mutex, MutexGuard};
 use crate::base::task;
@@ -100,51 +100,31 @@ impl MarkedAttempt {
         self.state.lock()
     }
 
-    /// Writes this attempt's mark and returns `None`, or returns the mark that an earlier attempt
-    /// left behind.
-    ///
-    /// An earlier mark is overwritten instead of being returned in two cases:
-    ///
-    /// - `LockManager::recover` found that the earlier attempt had no effect (`is_checked`), and
-    ///   this call has no `recover` of its own.
-    /// - The stored mark equals `replaceable`. The gate passes this argument if `recover` found no
-    ///   effect after `settle` had passed, by which time any effect would have been visible.
-    pub(super) async fn write_mark(
-        &self,
-        replaceable: Option<&str>,
-    ) -> Result<Option<StoredMark>, StoreError> {
+    /// Writes this attempt's mark and returns `None`, or returns the earlier attempt's mark that
+    /// prevents the write.
+    pub(super) async fn write_mark(&self) -> Result<Option<StoredMark>, StoreError> {
+        // Most keys have no mark, so assume that and save a read. If the assumption is wrong, the
+        // swap returns the actual mark.
+        let mut stored = self.state().replaceable_text();
+        if stored.is_none() && self.state().has_earlier() {
+            stored = self.slot.read().await?;
+        }
+
         let has_recover = self.lease.settings().settle.is_some();
-        let earlier = self.state().earlier();
-        let mut stored = match replaceable {
-            Some(text) => Some(text.to_owned()),
-            None if earlier.is_some() => self.slot.read().await?,
-            // Most keys have no mark, so assume that and save a read. If the assumption is wrong,
-            // the swap returns the actual mark.
-            None => None,
-        };
-
         for _ in 0..MAX_SWAPS {
-            // If the earlier mark has disappeared, restore it. Its attempt may still have had an
-            // effect, so the key must stay in doubt.
-            if let (None, Some(earlier)) = (&stored, &earlier) {
-                let restored = self.restore(earlier).await?;
-                self.state().found_earlier(restored.clone());
-                return Ok(Some(restored));
-            }
+            let is_own = stored.as_ref().is_some_and(|text| self.mark.is(text));
+            let next = self.state().begin_write(stored, is_own, has_recover);
+            let old = match next {
+                NextWrite::OwnMark(old) => old,
+                NextWrite::Blocked(earlier) => return Ok(Some(earlier)),
+                NextWrite::Restore(earlier) => {
+                    let restored = self.restore(&earlier).await?;
+                    self.state().found_earlier(restored.clone());
+                    return Ok(Some(restored));
+                }
+            };
 
-            // Ignore this attempt's own mark, which doesn't put the key in doubt. We can find it
-            // here if a write succeeded but its reply was lost.
-            let other = stored
-                .clone()
-                .filter(|text| !self.mark.is(text) && Some(text.as_str()) != replaceable);
-            if let Some(other) = other.and_then(StoredMark::parse)
-                && (has_recover || !other.is_checked)
-            {
-                self.state().found_earlier(other.clone());
-                return Ok(Some(other));
-            }
-
-            match self.write_first(stored.as_deref()).await? {
+            match self.write_first(old).await? {
                 Swap::Done => return Ok(None),
                 Swap::Found(found) => stored = found,
             }
@@ -154,7 +134,7 @@ impl MarkedAttempt {
     }
 
     /// Writes this attempt's mark by compare-and-swap. `old` is the expected value in the store.
-    async fn write_first(&self, old: Option<&str>) -> Result<Swap, StoreError> {
+    async fn write_first(&self, old: Replaceable) -> Result<Swap, StoreError> {
         let key = self.slot.key();
         let horizon = Horizon {
             from: Time::now(),
@@ -166,9 +146,7 @@ impl MarkedAttempt {
             ),
         };
         let write = self.mark.running(horizon.length);
-
-        self.state().mark_sent();
-        let swap = self.slot.swap(old, &write, Purpose::Start).await;
+        let swap = self.slot.swap(old.text(), &write, Purpose::Start).await;
 
         match &swap {
             Ok(Swap::Done) => self.state().mark_confirmed(write.text, horizon),
@@ -257,8 +235,7 @@ impl MarkedAttempt {
 /// Returns the initial state of an attempt whose mark was sent with its first lock request.
 /// `attempts` is the number of tries that it took to acquire the lock.
 fn state_after(first: &FirstWrite, attempts: u32) -> State {
-    let mut state = State::default();
-    state.mark_sent();
+    let mut state = State::marking();
 
     // Only trust the confirmation if the first request acquired the lock. Otherwise, another holder
     // may have changed the mark between the requests.

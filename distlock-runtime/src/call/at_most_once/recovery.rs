@@ -23,6 +23,7 @@ use serde::Serialize;
 use super::format::StoredMark;
 use super::operator::{MAX_SETTLE_WAIT, may_still_run, save_resolved};
 use super::slot::{DatedMark, MarkSlot};
+use super::state::Lookup;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::engine::Engine;
@@ -38,9 +39,8 @@ pub(crate) struct PendingRecovery {
     lease: Lease,
     slot: MarkSlot,
     mark: StoredMark,
-    /// How much of `settle` was left before the lookup started.
-    left: Duration,
-    /// When `left` was measured.
+    lookup: Lookup,
+    /// When the lookup began.
     at: Time,
 }
 
@@ -76,7 +76,7 @@ impl PendingRecovery {
         lease.ensure_held()?;
         lease.set_doubt(dated.mark.doubt(&doubt.key, dated.expires));
         Ok(Some(PendingRecovery {
-            left: dated.until_over_for(settle(&dated.mark)),
+            lookup: Lookup::begin(&dated, settle(&dated.mark)),
             at: Time::now(),
             mark: dated.mark,
             lease,
@@ -100,16 +100,19 @@ impl PendingRecovery {
     /// Handles a lookup that found no effect. If the lookup started after `settle` had passed, any
     /// effect would have been visible, so the key is no longer in doubt.
     pub(crate) async fn found_nothing<T>(self) -> Result<Recovery<T>, LockError> {
-        if !self.left.is_zero() {
-            let retry_after = self.at.saturating_add(self.left).remaining();
+        let Some(old) = self.lookup.found_nothing() else {
+            let retry_after = self
+                .at
+                .saturating_add(self.lookup.settle_left())
+                .remaining();
             return Ok(Recovery::TooEarly { retry_after });
-        }
+        };
 
         // An attempt that is still running without its lock may have rewritten the mark during the
         // lookup. In that case, the compare-and-swap fails.
         self.lease.ensure_held()?;
-        let (old, checked) = (Some(self.mark.text.as_str()), self.mark.checked());
-        let swap = self.slot.swap(old, &checked, Purpose::Operator);
+        let checked = self.mark.checked();
+        let swap = self.slot.swap(old.text(), &checked, Purpose::Operator);
         match boxed(swap).await {
             Ok(Swap::Done) => {
                 let text = "`LockManager::recover` found no result after the `settle` time, so \

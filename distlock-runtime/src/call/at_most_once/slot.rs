@@ -36,7 +36,7 @@ pub(super) struct MarkSlot {
 pub(super) struct DatedMark {
     pub(super) mark: StoredMark,
     /// A lower bound for the time since the mark was written.
-    age: Duration,
+    pub(super) age: Duration,
     pub(super) expires: Option<SystemTime>,
     /// Whether the store reported the age. If it didn't, the age is measured from when this process
     /// first read the mark.

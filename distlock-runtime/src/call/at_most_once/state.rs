@@ -17,8 +17,10 @@
 //!
 //! ```text
 //! recovery_started    Unmarked                                              ─▶ Recovering
-//! recovery_ended      Recovering                                            ─▶ Unmarked
-//! mark_sent           Unmarked                                              ─▶ Marking
+//! found_nothing       Recovering                                            ─▶ Unmarked
+//! found_other_result  Recovering                                            ─▶ Unmarked
+//! begin_write         Unmarked                                              ─▶ Marking
+//! begin_write         Marking                                               ─▶ Unmarked
 //! found_earlier       Marking                                               ─▶ Unmarked
 //! mark_confirmed      Marking                                               ─▶ Marked
 //! start_body          Marked                                                ─▶ Running
@@ -58,6 +60,12 @@
 //! 4. While the function may be running, the mark has a horizon to extend, and no last write is
 //!    due.
 //! 5. Once the work and the save have ended, any mark that may be in the store gets its last write.
+//! 6. Another attempt's mark is overwritten only if a lookup that began after `settle` found nothing
+//!    for that very version of the mark. The lookup is the call's own `recover`, or, for a call
+//!    without one, the `LockManager::recover` that checked the mark. The function therefore runs
+//!    again only after such a lookup, or after the earlier attempt or an operator cleared the mark.
+//!
+//! The types enforce the last rule: the write takes a [`Replaceable`], which only this file can make.
 
 #[cfg(test)]
 mod tests;
@@ -66,6 +74,7 @@ use std::mem;
 use std::time::Duration;
 
 use super::format::StoredMark;
+use super::slot::DatedMark;
 use crate::base::clock::Time;
 
 /// The state of one attempt.
@@ -76,6 +85,8 @@ pub(super) struct State {
     own_text: Option<String>,
     /// The mark of an earlier attempt, if this call has found one.
     earlier: Option<StoredMark>,
+    /// Set if `recover` has proved that the attempt in `earlier` had no effect.
+    proof: Option<Replaceable>,
     /// Set if a request to create this attempt's mark received no reply. Such a request could still
     /// reach the store.
     has_unanswered_write: bool,
@@ -87,7 +98,7 @@ enum Phase {
     #[default]
     Unmarked,
     /// The application's `recover` is looking for the effect of an earlier attempt.
-    Recovering,
+    Recovering(Lookup),
     /// The mark has been sent, but the store hasn't confirmed it.
     Marking,
     /// The store has confirmed the mark, and the function hasn't started.
@@ -127,6 +138,60 @@ pub(super) struct Horizon {
     /// time.
     pub(super) from: Time,
     pub(super) length: Duration,
+}
+
+/// A search for the effect of an earlier attempt.
+#[derive(Clone, Debug)]
+pub(super) struct Lookup {
+    mark_text: String,
+    settle_left: Duration,
+}
+
+impl Lookup {
+    /// Measures how much of `settle` is left. Call this before the search starts.
+    pub(super) fn begin(earlier: &DatedMark, settle: Duration) -> Lookup {
+        // A mark is only checked after `settle` has passed.
+        let settle_left = if earlier.mark.is_checked {
+            Duration::ZERO
+        } else {
+            earlier.until_over_for(settle)
+        };
+        Lookup {
+            mark_text: earlier.mark.text.clone(),
+            settle_left,
+        }
+    }
+
+    pub(super) fn settle_left(&self) -> Duration {
+        self.settle_left
+    }
+
+    /// Returns what an empty result proves. It proves nothing if the search began before `settle`
+    /// had passed, because the effect might not have been visible yet.
+    pub(super) fn found_nothing(&self) -> Option<Replaceable> {
+        let is_conclusive = self.settle_left.is_zero();
+        is_conclusive.then(|| Replaceable(Some(self.mark_text.clone())))
+    }
+}
+
+/// Proof that a stored value doesn't put the key in doubt, so a compare-and-swap may replace it.
+#[derive(Clone, Debug)]
+pub(super) struct Replaceable(Option<String>);
+
+impl Replaceable {
+    pub(super) fn text(&self) -> Option<&str> {
+        self.0.as_deref()
+    }
+}
+
+/// What an attempt has to do about the value that it expects to find in place of its mark.
+pub(super) enum NextWrite {
+    OwnMark(Replaceable),
+    /// The store has lost this earlier mark. Its attempt may still have had an effect, so the mark
+    /// has to be written again.
+    Restore(StoredMark),
+    /// Nothing may be written while this earlier mark is unresolved.
+    Blocked(StoredMark),
 }
 
 /// Permission for the function to start.
@@ -188,26 +253,67 @@ pub(super) struct Deletion {
 
 /// # Events before the function
 impl State {
-    /// Records that the call is about to run `recover`.
-    pub(super) fn recovery_started(&mut self) {
-        if let Phase::Unmarked = self.phase {
-            self.phase = Phase::Recovering;
+    /// Returns the state after an acquisition that carried the mark, which never replaces a value.
+    pub(super) fn marking() -> State {
+        State {
+            phase: Phase::Marking,
+            ..State::default()
         }
     }
 
-    /// Records that `recover` has found nothing that the call can return.
-    pub(super) fn recovery_ended(&mut self) {
-        if let Phase::Recovering = self.phase {
+    /// Records that the call is about to run `recover`.
+    pub(super) fn recovery_started(&mut self, lookup: Lookup) {
+        if let Phase::Unmarked = self.phase {
+            self.phase = Phase::Recovering(lookup);
+            self.proof = None;
+        }
+    }
+
+    /// Records that `recover` has found nothing. Returns whether that answer is conclusive.
+    pub(super) fn found_nothing(&mut self) -> bool {
+        if let Phase::Recovering(lookup) = &self.phase {
+            self.proof = lookup.found_nothing();
+            self.phase = Phase::Unmarked;
+        }
+        self.proof.is_some()
+    }
+
+    /// Records that `recover` has found the result of a different request.
+    pub(super) fn found_other_result(&mut self) {
+        if let Phase::Recovering(_) = self.phase {
             self.phase = Phase::Unmarked;
         }
     }
 
-    /// Records the mark's first write. Call this *before* sending the request, because the write
-    /// may reach the store even if the call is dropped.
-    pub(super) fn mark_sent(&mut self) {
+    /// Decides whether this attempt's mark may replace `stored`, and if so, records the write. It
+    /// is recorded before it is sent, because it may reach the store even if the call is dropped.
+    ///
+    /// `is_own` means that `stored` is this attempt's mark, from a write whose reply was lost.
+    pub(super) fn begin_write(
+        &mut self,
+        stored: Option<String>,
+        is_own: bool,
+        has_recover: bool,
+    ) -> NextWrite {
+        if let (None, Some(earlier)) = (&stored, &self.earlier) {
+            return NextWrite::Restore(earlier.clone());
+        }
+
+        // A cleared mark doesn't parse. A checked mark still blocks a call that has its own
+        // `recover`, because only that lookup has the real parameters.
+        if !is_own
+            && stored != self.replaceable_text()
+            && let Some(other) = stored.clone().and_then(StoredMark::parse)
+            && (has_recover || !other.is_checked)
+        {
+            self.found_earlier(other.clone());
+            return NextWrite::Blocked(other);
+        }
+
         if let Phase::Unmarked = self.phase {
             self.phase = Phase::Marking;
         }
+        NextWrite::OwnMark(Replaceable(stored))
     }
 
     /// Records that a request to create this attempt's mark received no reply.
@@ -221,6 +327,7 @@ impl State {
         if let Phase::Unmarked | Phase::Marking = self.phase {
             self.phase = Phase::Unmarked;
             self.earlier = Some(earlier);
+            self.proof = None;
         }
     }
 
@@ -291,7 +398,7 @@ impl State {
         let (error, report) = match &mut self.phase {
             // Keep the error, because the mark has to record it if a transaction rolls back.
             Phase::Running { error, .. } => (error.take(), None),
-            Phase::Recovering => (None, Some(Report::Recovered { was_checked })),
+            Phase::Recovering(_) => (None, Some(Report::Recovered { was_checked })),
             Phase::Unmarked | Phase::Marking | Phase::Marked(_) | Phase::NoEffect(_) => {
                 (None, None)
             }
@@ -307,7 +414,7 @@ impl State {
     pub(super) fn returned_no_result(&mut self) -> Option<Report> {
         let was_checked = self.was_checked();
         let (phase, report) = match mem::take(&mut self.phase) {
-            Phase::Recovering => (
+            Phase::Recovering(_) => (
                 Phase::Unmarked,
                 Some(Report::RecoveryFailed { was_checked }),
             ),
@@ -450,8 +557,13 @@ impl State {
         self.own_text.clone()
     }
 
-    pub(super) fn earlier(&self) -> Option<StoredMark> {
-        self.earlier.clone()
+    pub(super) fn has_earlier(&self) -> bool {
+        self.earlier.is_some()
+    }
+
+    /// Returns the earlier mark for which `recover` has conclusively found nothing.
+    pub(super) fn replaceable_text(&self) -> Option<String> {
+        self.proof.clone()?.0
     }
 
     fn known_text(&self) -> Option<&String> {

@@ -4,8 +4,20 @@
 //! of those facts.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::LazyLock;
 
 use super::*;
+use crate::store::CLEARED_MARK;
+
+const SETTLE: Duration = Duration::from_secs(30);
+
+const OWN: &str = "first";
+const EARLIER: &str = r#"{"ttl":60000,"state":"running","write":0}"#;
+const REWRITTEN: &str = r#"{"ttl":60000,"state":"running","write":1}"#;
+const CHECKED: &str = r#"{"ttl":0,"state":"ended","checked":1000}"#;
+
+/// The age at which the horizon of `EARLIER` and `SETTLE` have both passed, in milliseconds.
+const SETTLED: u64 = 90_000;
 
 const HORIZON: Horizon = Horizon {
     from: Time::FAR_FUTURE,
@@ -28,37 +40,56 @@ struct Facts {
     /// Whether a request has closed the mark, or the store has reported that it did.
     is_closed: bool,
     has_earlier: bool,
+    /// The mark for which `recover` is running, if it began after `settle` or the mark is checked.
+    settled_lookup: Option<&'static str>,
+    /// The mark for which the latest lookup was such a lookup, and found nothing.
+    without_effect: Option<&'static str>,
+    /// Whether the attempt has found an earlier mark, and no justified write has followed.
+    is_in_doubt: bool,
+    /// Whether the state has allowed an unjustified write, or refused a justified one.
+    is_misjudged: bool,
 }
 
 type Event = fn(&mut State, &mut Facts);
 
-const EVENTS: [(&str, Event); 18] = [
-    ("recovery_started", |state, _| state.recovery_started()),
-    ("recovery_ended", |state, _| state.recovery_ended()),
-    ("mark_sent", |state, facts| {
-        // The gate sends a mark only after `recover` has ended, and before the call has.
-        facts.is_sent |= matches!(state.phase, Phase::Unmarked);
-        state.mark_sent();
+/// The first `BEFORE_FUNCTION` events lead up to the function's start.
+const BEFORE_FUNCTION: usize = 8;
+
+const EVENTS: [(&str, Event); 20] = [
+    ("recovery_started", |state, facts| {
+        start_lookup(state, facts, EARLIER, SETTLED);
     }),
-    ("mark_unanswered", |state, facts| {
-        facts.is_unanswered = true;
-        state.mark_unanswered();
+    ("found_nothing", |state, facts| {
+        facts.without_effect = facts.settled_lookup.take().or(facts.without_effect);
+        state.found_nothing();
+    }),
+    ("found_other_result", |state, facts| {
+        facts.settled_lookup = None;
+        state.found_other_result();
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, None, true);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(EARLIER), true);
     }),
     ("found_earlier", |state, facts| {
-        facts.is_sent &= facts.is_confirmed;
-        // The gate doesn't read the store while `recover` is running.
-        facts.has_earlier |= !facts.is_confirmed && !matches!(state.phase, Phase::Recovering);
-        state.found_earlier(StoredMark::parse("earlier".to_owned()).unwrap());
+        note_earlier(state, facts);
+        state.found_earlier(mark(EARLIER));
     }),
     ("mark_confirmed", |state, facts| {
         facts.is_confirmed |= facts.is_sent;
-        state.mark_confirmed("first".to_owned(), HORIZON);
+        state.mark_confirmed(OWN.to_owned(), HORIZON);
     }),
     ("start_body", |state, facts| {
         if state.start_body().is_some() {
             facts.starts = (facts.starts + 1).min(2);
             facts.may_have_effect = true;
         }
+    }),
+    ("mark_unanswered", |state, facts| {
+        facts.is_unanswered = true;
+        state.mark_unanswered();
     }),
     ("horizon_moved", |state, _| {
         state.horizon_moved("moved".to_owned(), HORIZON);
@@ -78,6 +109,7 @@ const EVENTS: [(&str, Event); 18] = [
         return_result(state, facts, None);
     }),
     ("returned_no_result", |state, facts| {
+        facts.settled_lookup = None;
         facts.has_returned |= facts.starts > 0;
         let _ = state.returned_no_result();
     }),
@@ -103,7 +135,91 @@ const EVENTS: [(&str, Event); 18] = [
     }),
 ];
 
+/// The other lookups and stored values. They only matter until the function starts, so combining
+/// them with the later events would only multiply the states.
+const VARIANTS: [(&str, Event); 8] = [
+    ("recovery_started", |state, facts| {
+        start_lookup(state, facts, EARLIER, SETTLED - 1);
+    }),
+    ("recovery_started", |state, facts| {
+        start_lookup(state, facts, CHECKED, 0);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(EARLIER), false);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(REWRITTEN), true);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(CHECKED), true);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(CHECKED), false);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(CLEARED_MARK), true);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(OWN), true);
+    }),
+];
+
+fn mark(text: &str) -> StoredMark {
+    StoredMark::parse(text.to_owned()).unwrap()
+}
+
+fn start_lookup(state: &mut State, facts: &mut Facts, text: &'static str, age: u64) {
+    if matches!(state.phase, Phase::Unmarked) {
+        facts.settled_lookup = (age >= SETTLED || text == CHECKED).then_some(text);
+        facts.without_effect = None;
+    }
+
+    let earlier = DatedMark {
+        mark: mark(text),
+        age: Duration::from_millis(age),
+        expires: None,
+        is_dated_by_store: true,
+    };
+    state.recovery_started(Lookup::begin(&earlier, SETTLE));
+}
+
+fn write(state: &mut State, facts: &mut Facts, stored: Option<&str>, has_recover: bool) {
+    let is_justified = match stored {
+        None => !facts.has_earlier,
+        Some(OWN | CLEARED_MARK) => true,
+        Some(CHECKED) if !has_recover => true,
+        Some(_) => stored == facts.without_effect,
+    };
+    if is_justified && is_at_gate(state) {
+        facts.is_sent = true;
+        facts.is_in_doubt = false;
+    } else if !is_justified && stored.is_some() {
+        note_earlier(state, facts);
+    }
+
+    let next = state.begin_write(stored.map(str::to_owned), stored == Some(OWN), has_recover);
+    facts.is_misjudged |= match next {
+        NextWrite::OwnMark(old) => !is_justified || old.text() != stored,
+        NextWrite::Restore(_) | NextWrite::Blocked(_) => is_justified,
+    };
+}
+
+fn note_earlier(state: &State, facts: &mut Facts) {
+    if is_at_gate(state) {
+        facts.is_sent = false;
+        facts.has_earlier = true;
+        facts.is_in_doubt = true;
+        facts.without_effect = None;
+    }
+}
+
+/// The gate sends requests only until the mark is confirmed, and never while `recover` is running.
+fn is_at_gate(state: &State) -> bool {
+    matches!(state.phase, Phase::Unmarked | Phase::Marking)
+}
+
 fn return_result(state: &mut State, facts: &mut Facts, result_end: Option<Time>) {
+    facts.settled_lookup = None;
     facts.has_result = true;
     facts.has_returned = true;
     let _ = state.returned_result(result_end);
@@ -131,14 +247,21 @@ impl Reached {
     }
 }
 
+static ALL_STATES: LazyLock<Vec<Reached>> = LazyLock::new(|| {
+    let before_function = EVENTS.into_iter().take(BEFORE_FUNCTION).chain(VARIANTS);
+    let mut states = explore(&before_function.collect::<Vec<_>>());
+    states.extend(explore(&EVENTS));
+    states
+});
+
 /// Applies every event to every known state, until that finds no new one.
-fn all_states() -> Vec<Reached> {
+fn explore(events: &[(&'static str, Event)]) -> Vec<Reached> {
     let (mut states, mut seen) = (vec![Reached::default()], HashSet::new());
     let mut index = 0;
     while let Some(from) = states.get(index).cloned() {
-        let successors = EVENTS.map(|event| from.after(event));
+        let successors = events.iter().map(|event| from.after(*event));
         let is_new = |next: &Reached| seen.insert(format!("{:?}", (&next.state, next.facts)));
-        states.extend(successors.into_iter().filter(is_new));
+        states.extend(successors.filter(is_new));
         index += 1;
     }
     states
@@ -147,7 +270,7 @@ fn all_states() -> Vec<Reached> {
 /// Checks that `holds` is true in each state that `applies` selects, and that there is such a state.
 #[track_caller]
 fn check(applies: fn(&Reached) -> bool, holds: fn(&Reached) -> bool) {
-    let states: Vec<_> = all_states().into_iter().filter(applies).collect();
+    let states: Vec<_> = ALL_STATES.iter().filter(|it| applies(it)).collect();
     assert!(!states.is_empty(), "the rule applies to no state");
 
     let broken = states.iter().find(|reached| !holds(reached));
@@ -245,6 +368,19 @@ fn a_start_after_an_earlier_mark_is_a_rerun() {
 }
 
 #[test]
+fn a_rerun_needs_a_lookup_that_began_after_settle() {
+    check(
+        |it| it.facts.starts > 0 && it.facts.has_earlier,
+        |it| !it.facts.is_in_doubt,
+    );
+}
+
+#[test]
+fn exactly_the_values_that_leave_no_doubt_are_replaced() {
+    check(|_| true, |it| !it.facts.is_misjudged);
+}
+
+#[test]
 fn an_unanswered_write_is_blocked_by_a_tombstone() {
     check(
         |it| it.facts.is_unanswered,
@@ -255,7 +391,7 @@ fn an_unanswered_write_is_blocked_by_a_tombstone() {
 #[test]
 fn the_documentation_lists_every_transition() {
     let mut transitions = BTreeSet::new();
-    for from in all_states() {
+    for from in &*ALL_STATES {
         for event @ (name, _) in EVENTS {
             let (before, after) = (from.phase(), from.after(event).phase());
             if before != after {

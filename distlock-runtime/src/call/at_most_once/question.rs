@@ -1,0 +1,148 @@
+//! Prepares each run of a call's `recover`, and paces those runs until `settle` has passed.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select;
+
+use super::attempt::MarkedAttempt;
+use super::format::StoredMark;
+use super::slot::DatedMark;
+use super::state::Lookup;
+use super::time_limits::{end_of_recovery, end_of_wait, with_retries};
+use crate::LockError;
+use crate::base::clock::Time;
+use crate::base::erased::boxed;
+use crate::call::Purpose;
+
+/// The pause before `recover` is called again.
+const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The minimum time between the starts of two runs of `recover`. A store that rounds a mark's age
+/// can keep reporting that `settle` is almost over.
+const MIN_RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// One call of `recover`, for the mark of an earlier attempt.
+#[derive(Debug)]
+pub(super) struct Question {
+    pub(super) earlier: DatedMark,
+    pub(super) lookup: Lookup,
+    /// When the lookup began.
+    at: Time,
+    /// The error that the call must fail with, if `recover` found a result that belongs to a
+    /// different request.
+    pub(super) refusal: Option<LockError>,
+}
+
+/// Tries to write the mark. Returns `None` if the function may start, or a `Question` if `recover`
+/// has to run first.
+pub(super) async fn mark_or_question(
+    attempt: &MarkedAttempt,
+) -> Result<Option<Box<Question>>, LockError> {
+    // Check the lease, because `recover` may have taken a long time. With `on_lost = finish`,
+    // nothing else would stop a call that has lost its lock.
+    attempt.lease.ensure_held()?;
+    let earlier = with_retries(attempt, || attempt.write_mark()).await?;
+    attempt.lease.ensure_held()?;
+
+    match earlier {
+        Some(mark) => boxed(question(attempt, mark)).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Prepares to run `recover` for the earlier attempt that wrote `mark`.
+///
+/// Fails if the call has no `recover`, or if the mark belongs to a different request. Both checks
+/// are skipped if `LockManager::recover` has already found that the attempt had no effect
+/// (`is_checked`).
+async fn question(attempt: &MarkedAttempt, mark: StoredMark) -> Result<Box<Question>, LockError> {
+    let earlier = with_retries(attempt, || attempt.slot.date(mark.clone(), Purpose::Start)).await?;
+    let at = Time::now();
+    attempt.state().found_earlier(earlier.mark.clone());
+
+    // The attempt of a checked mark is believed to have had no effect, so even a call with other
+    // parameters may continue. If `recover` finds an effect after all, `accept_found` rejects it.
+    let settle = if earlier.mark.is_checked {
+        Duration::ZERO
+    } else {
+        settle_for(attempt, &earlier)?
+    };
+
+    attempt.lease.ensure_held()?;
+    attempt
+        .lease
+        .set_doubt(earlier.mark.doubt(attempt.lease.key(), earlier.expires));
+    Ok(Box::new(Question {
+        lookup: Lookup::begin(&earlier, settle),
+        earlier,
+        at,
+        refusal: None,
+    }))
+}
+
+/// Returns the call's `settle`. Fails if this call can't recover the attempt that wrote `earlier`.
+pub(super) fn settle_for(
+    attempt: &MarkedAttempt,
+    earlier: &DatedMark,
+) -> Result<Duration, LockError> {
+    let is_same_request = attempt.compare_with(&earlier.mark)?;
+
+    let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
+        attempt.report(
+            "refused",
+            "the key is in doubt, so the function didn't run; check whether the work was done, \
+             then call `resolve` or `forget_doubt`",
+        );
+        return Err(earlier.in_doubt(attempt.lease.key(), None));
+    };
+
+    Ok(settle)
+}
+
+/// Waits until it is time to run `recover` again. Fails if the call's `wait` or its time to hold
+/// the lock runs out before `settle` has passed.
+pub(super) async fn pause(attempt: &MarkedAttempt, question: &Question) -> Result<(), LockError> {
+    let Question { earlier, at, .. } = question;
+    let now = Time::now();
+    let settled = at.saturating_add(question.lookup.settle_left());
+    let end_of_wait = end_of_wait(attempt);
+    let mut next = now
+        .saturating_add(RECOVERY_PAUSE)
+        .min(settled)
+        .min(end_of_wait);
+
+    // If the lock leaves time for only one more run, save that run for when it is conclusive.
+    let run_time = now.saturating_since(*at);
+    let last_start = end_of_recovery(attempt).saturating_sub(run_time);
+    if next.saturating_add(run_time + RECOVERY_PAUSE) > last_start {
+        next = settled;
+    }
+
+    let is_out_of_time = now >= end_of_wait || next > end_of_wait.min(last_start);
+    if now < settled && is_out_of_time {
+        attempt.report(
+            "settling",
+            "the function didn't run because the key is in doubt and the `settle` time hasn't \
+             passed yet",
+        );
+        return Err(earlier.in_doubt(attempt.lease.key(), Some(settled.saturating_since(now))));
+    }
+
+    let engine = &attempt.slot.engine;
+    let until = next.max(at.saturating_add(MIN_RECOVERY_INTERVAL));
+    let is_stopped = engine
+        .until(
+            until,
+            select(pin!(engine.closing()), pin!(attempt.lease.lost())),
+        )
+        .await?
+        .is_some();
+
+    attempt.lease.ensure_held()?;
+    if is_stopped {
+        Err(LockError::ShuttingDown)
+    } else {
+        Ok(())
+    }
+}
