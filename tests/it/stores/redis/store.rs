@@ -330,7 +330,7 @@ async fn a_release_behind_a_request_on_an_idle_runtime_times_out() {
 
     let (store, locks) = (manager.store(), [hasty()]);
     let release = store.release(&locks, &|_, answer| {
-        assert!(!answer.is_ok_and(|it| it.settled))
+        assert!(!answer.is_ok_and(|it| it.settled));
     });
     tokio::time::timeout(LONG, release)
         .await

@@ -168,7 +168,7 @@ impl Socket {
     pub(crate) fn send(&self, outgoing: Outgoing<'_>, timeout: Duration) -> Reply {
         let (sender, reply) = oneshot::channel();
         self.submit(timeout, |queue, deadline| {
-            queue.add(outgoing, sender, deadline)
+            queue.add(outgoing, sender, deadline);
         });
         Reply(reply)
     }
