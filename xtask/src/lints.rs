@@ -23,7 +23,7 @@ pub(crate) fn all(run: &Run) {
     formatting(run);
 
     if needs::provide(run, &["lints"]) {
-        let pages = "*.md docs distlock-*/**/*.md examples/**/*.md fuzz/*.md tests/*.md tests/*/*.md xtask/*.md";
+        let pages = "*.md docs benches/*.md distlock-*/**/*.md examples/**/*.md fuzz/*.md tests/*.md tests/*/*.md xtask/*.md";
         run.quiet_command(
             "links",
             &format!(
