@@ -296,6 +296,8 @@ impl State {
         has_recover: bool,
     ) -> NextWrite {
         if let (None, Some(earlier)) = (&stored, &self.earlier) {
+            // The lost mark may have been a later version than the one that `recover` ruled out.
+            self.proof = None;
             return NextWrite::Restore(earlier.clone());
         }
 

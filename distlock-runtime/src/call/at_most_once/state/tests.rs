@@ -195,6 +195,8 @@ fn write(state: &mut State, facts: &mut Facts, stored: Option<&str>, has_recover
         facts.is_in_doubt = false;
     } else if !is_justified && stored.is_some() {
         note_earlier(state, facts);
+    } else if !is_justified {
+        facts.without_effect = None;
     }
 
     let next = state.begin_write(stored.map(str::to_owned), stored == Some(OWN), has_recover);
