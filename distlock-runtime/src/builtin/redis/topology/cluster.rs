@@ -5,9 +5,8 @@
 //! - `view` parses and merges what the nodes report.
 //! - `redirects` handles `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN` for one request.
 //!
-//! The `redis` crate has its own cluster client, but that client drives the connections to all
-//! nodes from a single task. While the task reconnects to one node, commands to all the other nodes
-//! have to wait, including renewals.
+//! The `redis` crate has its own cluster client, but while that client refreshes its map of slots,
+//! it holds back the commands to all nodes, including renewals.
 
 mod redirects;
 mod topology;
