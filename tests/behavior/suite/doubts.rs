@@ -292,7 +292,7 @@ async fn keep_doubt_outlasts_idempotent(cx: &Context) {
     assert!(
         refused
             .to_string()
-            .contains("after which a call runs the work again."),
+            .contains("If you do nothing, it can run again in 36"),
         "{refused}"
     );
 
