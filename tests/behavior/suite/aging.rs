@@ -26,13 +26,13 @@ async fn nothing_piles_up(test: &Context) {
     // Some counts are those of a whole server, so no other test may use it.
     let cx = &test.on_other_servers().await;
     run_period(cx, "period1").await;
-    until_keys_are_gone(cx).await;
+    until_keys_are_gone(test, cx).await;
     let first = settled_counts(cx).await;
 
     // On a slow machine, the waits of one period can take most of a test's time.
     test.restart_deadline();
     run_period(cx, "period2").await;
-    until_keys_are_gone(cx).await;
+    until_keys_are_gone(test, cx).await;
     let begin = Instant::now();
     loop {
         let second = counts(cx).await;
@@ -171,12 +171,12 @@ async fn crash(cx: &Context, period: &str) {
 
 /// Lets the times pass, and starts short-lived processes until they have deleted every object that
 /// is named after a key of a period or a run.
-async fn until_keys_are_gone(cx: &Context) {
+async fn until_keys_are_gone(test: &Context, cx: &Context) {
     let is_dead = |object: &Object| {
         let run = object.name.split_once("job@").map(|(_, run)| run);
         object.name.contains("period") || run.is_some_and(|run| run.starts_with(char::is_numeric))
     };
-    let begin = Instant::now();
+    let (mut fewest, mut fell) = (usize::MAX, Instant::now());
     loop {
         let poll = Instant::now();
         cx.fixture.age(&cx.namespace).await;
@@ -186,7 +186,13 @@ async fn until_keys_are_gone(cx: &Context) {
         if left.is_empty() {
             return;
         }
-        assert!(begin.elapsed() < LONG, "objects are left: {left:?}");
+
+        // Each process sweeps for a limited time, so a slow machine needs more of them.
+        if left.len() < fewest {
+            (fewest, fell) = (left.len(), Instant::now());
+            test.restart_deadline();
+        }
+        assert!(fell.elapsed() < LONG, "objects are left: {left:?}");
         // The pause leaves CPU time to the other tests.
         sleep(poll.elapsed().min(SECOND)).await;
     }
