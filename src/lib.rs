@@ -170,7 +170,8 @@
 //! # The manual
 //!
 //! The manual starts at `docs/README.md`. It includes a getting-started guide, explanations of the
-//! concepts, and recipes such as `docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages` and `docs/recipes/payments.md#charge-a-card-once`.
+//! concepts, and recipes such as `docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages`
+//! and `docs/recipes/payments.md#charge-a-card-once`.
 //! For a complete service that you can use as a starting point, see `docs/start/service.md`.
 
 #![forbid(unsafe_code)]

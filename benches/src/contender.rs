@@ -9,7 +9,7 @@ use crate::workloads::kind::Workload;
 /// The first argument of a process that runs a contender.
 pub(crate) const ROLE: &str = "--party";
 
-/// Distinguishes the rows of the build that `--against` names.
+/// The suffix that marks the rows of the build passed to `--against`.
 const OTHER_BUILD: &str = " (other build)";
 
 pub(crate) struct Contender {
@@ -19,7 +19,7 @@ pub(crate) struct Contender {
     pub(crate) serve: fn(&[String]),
     /// Whether the process has a log subscriber, as every service has.
     pub(crate) has_subscriber: bool,
-    /// The build of this program that runs the contender, unless it is the current one.
+    /// The path of the executable that runs the contender, or `None` for the current executable.
     pub(crate) program: Option<&'static str>,
 }
 

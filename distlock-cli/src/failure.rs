@@ -290,7 +290,7 @@ mod tests {
             code(&root.join("distlock-runtime/src"))? + &code(&root.join("distlock-duration/src"))?;
         assert!(library.contains("\"option `{option}`"));
 
-        // Some messages insert the name of an option, which is then a string of its own.
+        // Some messages interpolate an option's name, so the name is a separate string literal.
         let is_used = |term: &str| {
             let name = term.trim_start_matches("option ").replace('`', "\"");
             library.contains(term) || library.contains(&name)

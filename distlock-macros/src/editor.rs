@@ -10,7 +10,7 @@
 //! reason, the code for an argument doesn't depend on whether any argument is valid, and errors are
 //! emitted after the function.
 //!
-//! Nothing is completed inside a key template.
+//! The editor offers no completions inside a key template.
 
 mod arguments;
 mod choice;

@@ -76,7 +76,7 @@ mod tests {
         }
     }
 
-    /// So no two keys are taken for one.
+    /// Accepting any form other than bare or quoted could make two different keys parse as equal.
     #[test]
     fn only_these_two_forms_are_accepted() {
         let (mut random, mut accepted) = (fastrand::Rng::with_seed(1), 0);

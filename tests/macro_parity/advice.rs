@@ -1,4 +1,4 @@
-//! Provokes a message of the macros, does what it says, and checks that the compiler is satisfied.
+//! Triggers the macros' diagnostics, follows their advice, and checks that the result compiles.
 
 use crate::compiler::RUSTC;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
-/// The values that these variables have unless they are set. A first build is quicker and far
-/// smaller without incremental compilation and debug information.
+/// Default values for environment variables. A first build is quicker and far smaller without
+/// incremental compilation and debug information.
 ///
 /// `CARGO_INCREMENTAL=0` would also override the manifest's settings for the libraries, and Cargo
 /// would then rebuild what the quickstart has built.

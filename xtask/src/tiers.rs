@@ -122,7 +122,7 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
     run.quiet_command("quickstart", &built("examples/quickstart"));
     robustness::test(run, TOPOLOGIES, FIXED_SEED);
 
-    // Without clock faults, the checks excuse less.
+    // The checks are stricter when there are no clock faults.
     let options = format!("--no-clock-faults {FIXED_SEED}");
     robustness::test(run, &["single", "bare"], &options);
 }

@@ -81,7 +81,7 @@ impl ByHand {
             let mut renew = cmd("EVAL");
             renew.arg(RENEW).arg(1).arg(&key);
             renew.arg(TTL.as_millis()).arg(&token);
-            // If a renewal fails, the next one is still in time.
+            // Ignore a failure, because the next renewal is still sent before the lock expires.
             let _ = renew.exec_async(&mut self.connection).await;
         }
     }

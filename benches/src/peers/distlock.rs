@@ -117,7 +117,7 @@ fn install_recorder() {
     });
 }
 
-/// Has exactly the README's first attribute.
+/// Uses the same attribute as the README's first example.
 #[distributed_lock(key = "order:<id>", ttl = "30s", retry = 3)]
 async fn plain(id: u64) -> Result<u64, LockError> {
     Ok(id)

@@ -71,7 +71,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     }
 }
 
-/// Returns the same rounds twice, without and with the server's CPU time in the compared figure.
+/// Returns two cases for the same rounds. Only the second includes the server's CPU time.
 fn cases(client: Measured) -> Vec<Case> {
     let mut total = client.clone();
     for (_, rounds) in &mut total {

@@ -2,7 +2,7 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Workload {
-    /// Free locks on Redis.
+    /// Uncontended locks on Redis.
     Shared,
     Idempotent,
     AtMostOnce,

@@ -1,4 +1,4 @@
-//! Provokes the command's warnings and hints, and does what they say.
+//! Triggers the command's warnings and hints, and follows their advice.
 
 use super::*;
 

@@ -217,8 +217,8 @@ pub(crate) fn contradictions(options: &[(Ident, Value)], errors: &mut Errors) {
     }
 }
 
-/// Returns the advice for a `setting` that conflicts with another argument. Just removing either
-/// of them would also remove its protection.
+/// Returns the advice for a `setting` that conflicts with another argument. Simply removing one of
+/// the two would lose the protection that it provides, so the advice offers a replacement.
 pub(crate) fn conflict_advice(setting: &str, has_permits: bool) -> String {
     if setting == "mode = read" {
         return "move `mode = read` and the key that the writers use to a second attribute below \

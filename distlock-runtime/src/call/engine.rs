@@ -63,7 +63,7 @@ pub(crate) struct Engine {
     failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
-    /// `None` if the application skips this check.
+    /// The warning about asynchronous replicas, or `None` if the application skips that check.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) replica_warning: Option<Arc<ReplicaWarning>>,
     /// The tasks that are treated as holders during a shutdown because they have a guard.

@@ -180,7 +180,7 @@ impl RunCall<'_> {
     ) -> Result<Run, NoOutcome> {
         let (job, id) = (self.job, self.id);
         let time_to_start = job.last_start(id, StartKind::Repeat).remaining();
-        // A run that is too late even as a repeat doesn't need the job's lock.
+        // If it is too late even to repeat an interrupted run, skip it without the job's lock.
         if time_to_start.is_zero() {
             return self.skip_without_lock(SkipReason::TooLate).await;
         }
@@ -208,7 +208,8 @@ impl RunCall<'_> {
         }
     }
 
-    /// Says why a run, or its wait for the job's lock, was interrupted, and what becomes of the run.
+    /// Handles an error that interrupted a run or its wait for the job's lock. Returns the failed
+    /// or skipped run, or an `Err` if there is no outcome to save.
     async fn interrupted(&self, error: LockError) -> Result<Run, NoOutcome> {
         let RunCall { job, id, .. } = *self;
         match &error {

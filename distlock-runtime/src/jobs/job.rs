@@ -205,8 +205,8 @@ impl Job {
         Ok(changed.output)
     }
 
-    /// Reads the job's state. Like any change, this writes too if the store has lost writes, or if
-    /// the job has been stopped and has to be withdrawn.
+    /// Reads the job's state. Also writes the state back if the store has lost writes, or if the
+    /// job has been stopped and has to be withdrawn.
     pub(super) async fn reconcile<T>(&self, read: impl Fn(&State) -> T) -> Result<T, LockError> {
         let read = |state: &mut State| Ok(read(state));
         self.change(Purpose::Progress, read).await

@@ -36,7 +36,8 @@ pub(super) enum Step {
     Sleep(Time),
     /// Sleep until the backoff after a failed attempt is over.
     AwaitRetry(Time),
-    /// Read the state to find an unfinished or triggered run. Contains the end of the sleep.
+    /// Read the state to find an unfinished or triggered run. Contains the time at which the
+    /// interrupted sleep would have ended.
     FindRun(Time),
     /// Wait for a permit and run the job, unless another replica is handling the run.
     Start(Goal),
@@ -44,7 +45,7 @@ pub(super) enum Step {
     Follow(Goal),
     /// Wait for the other replica's lock, and take over the run if that replica crashes.
     StandBy(Goal),
-    /// Finish a run that has to go before the goal.
+    /// Finish an earlier run that blocks the goal's run.
     FinishFirst(Goal, Box<Run>),
     /// Cache another replica's outcome, so that the next run's first write doesn't conflict.
     Learn(Goal, Box<Run>),
@@ -91,7 +92,7 @@ pub(super) enum Source {
     Result,
 }
 
-/// A run whose outcome the replica is trying to get.
+/// A run that this replica needs an outcome for, either by running the job or from another replica.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Goal {
     pub(super) id: RunId,
@@ -100,14 +101,15 @@ pub(super) struct Goal {
     pub(super) is_elsewhere: bool,
 }
 
-/// Why the replica has a goal, and when it gives up. The next run then repeats or skips this one.
+/// The reason for a goal, with the deadline at which the replica gives up on it. After that
+/// deadline, the next run repeats or skips the unfinished run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Cause {
     Schedule(Seconds),
     WakeUp(Time),
 }
 
-/// One reading of the clocks.
+/// The current wall-clock time, monotonic time and era, which the caller reads for the plan.
 #[derive(Clone, Copy)]
 pub(super) struct Now {
     pub(super) wall: Millis,

@@ -75,7 +75,7 @@ impl<W: FnMut(JobRun) -> F, F: Work> Replica<'_, W> {
     async fn perform(&mut self, step: &Step) -> StepResult {
         let (job, turns) = (self.turns.job, &mut self.turns);
         let end_of = |goal: Goal| Time::after(goal.time_left(now()));
-        // If handling a wake-up fails, the run may still be waiting.
+        // If handling a wake-up fails, wake the job again, because the run may still be pending.
         let try_again = |_: &LockError| job.triggers.wake.send_replace(());
 
         match *step {
@@ -103,7 +103,7 @@ impl<W: FnMut(JobRun) -> F, F: Work> Replica<'_, W> {
         Ok(Event::Done)
     }
 
-    /// Makes the call for the goal's run. A standby needs no permit, because it mostly waits.
+    /// Makes the lock call for the goal's run. A standby needs no permit, because it mostly waits.
     async fn pursue(&mut self, goal: Goal, if_held: IfHeld) -> StepResult {
         let job = self.turns.job;
         let permit = match if_held {

@@ -29,7 +29,7 @@ const REGISTRATION_PATIENCE: Range<u64> = 60..600;
 /// A permit, or `None` if none became available in time. Fails if the job has to stop.
 type Turn = Result<Option<Permit>, LockError>;
 
-/// What determines a job's priority.
+/// Acquires the limiter's permits for a job, and tracks the state that determines their priority.
 pub(super) struct Turns<'a> {
     pub(super) job: &'a Job,
     /// The last due time for which the job received a permit in time to start.
@@ -134,7 +134,7 @@ impl Turns<'_> {
         }
     }
 
-    /// Waits for a permit, with a priority that no wake-up changes.
+    /// Waits for a permit at a fixed priority, ignoring wake-ups.
     pub(super) async fn enter_fixed(&self, priority: Priority, time: Duration) -> Turn {
         let permit = self.job.limiter.enter(priority, time);
         self.job.stop.unless_stopped(permit).await

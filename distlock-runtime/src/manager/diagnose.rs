@@ -50,7 +50,7 @@ impl LockManager {
     pub async fn diagnose(&self) -> Vec<Finding> {
         let mut findings = self.run_checks().await;
 
-        // Don't report that there are no replicas next to a problem with one of them.
+        // Drop "no replicas are connected" if another finding reports a problem with a replica.
         let troubled: Vec<_> = findings
             .iter()
             .filter(|finding| finding.check == "replicas" && finding.severity >= Severity::Warning)

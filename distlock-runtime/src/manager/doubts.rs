@@ -282,8 +282,9 @@ impl LockManager {
         }
     }
 
-    /// Requests the lock with the lock manager's defaults. If those say to try only once, the
-    /// request says so too, so that its error doesn't advise a `wait` that the caller can't pass.
+    /// Builds a lock request with the lock manager's defaults. If they allow only one try, this
+    /// sets `retry(0)` explicitly, so that the error doesn't suggest a `wait` that the caller can't
+    /// pass.
     fn operator_lock(&self, key: impl Into<String>) -> LockRequest {
         let defaults = &self.engine.defaults;
         match (defaults.wait, defaults.retry) {

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use super::{Cause, StoreError};
 use crate::base::text::OneLine;
 
-/// The end of a finding about replicas that no write waits for.
+/// The text that ends every finding about asynchronous replicas.
 const ASYNCHRONOUS: &str =
     "replication is asynchronous, so locks and results can be lost in a failover";
 

@@ -32,7 +32,8 @@ impl ReplicaWarning {
         }
     }
 
-    /// Waits for [`enable`](Self::enable), so that other applications cost the store no query.
+    /// Waits for [`enable`](Self::enable). Stores await this before they query their replicas, so
+    /// that applications without at-most-once calls never send that query.
     #[cfg(any(feature = "postgres", feature = "mysql"))]
     pub(crate) async fn enabled(&self) {
         self.enabled.notified().await;

@@ -47,8 +47,8 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// A retry has to wait for the crashed call's `ttl` and `settle`, so pause the clock and call
 /// [`follow_tokio_clock`](super::follow_tokio_clock). However, a paused clock also jumps forward
 /// while a socket is waiting for a reply. If you use a mock HTTP server, leave the clock running,
-/// and advance it between the crash and the retry. See `docs/recipes/testing.md#testing-crashes` for an
-/// example.
+/// and advance it between the crash and the retry. See `docs/recipes/testing.md#testing-crashes`
+/// for an example.
 ///
 /// # Panics
 ///

@@ -258,7 +258,7 @@ pub struct BusyHints {
     pub(crate) wait: Option<WaitHint>,
 }
 
-/// What a call would have to change in order to wait for a busy lock.
+/// The advice that an error gives about how to wait for a busy lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WaitHint {
     SetWait,

@@ -172,7 +172,8 @@ async fn webhook(body: String) -> axum::response::Result<()> {
 )]
 async fn handle_event(id: String) -> Result<(), LockError> {
     // A crash can repeat this function. If your work changes data, insert `id` into a unique
-    // column in the same transaction, as docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages shows.
+    // column in the same transaction, as
+    // docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages shows.
     tracing::info!(id, "handling an event");
     Ok(())
 }

@@ -530,7 +530,7 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     }
 
     // On a slow machine, three freshly started JVMs can need more than the short ttl for a burst.
-    // This one warms them up and measures them. It uses the long default ttl, so it renews nothing.
+    // Send a trial burst to warm them up and time them. With the default ttl, it needs no renewals.
     let begin = Instant::now();
     let charges = (0..calls).map(|order| {
         let request = cx.locks.lock(format!("warm-up:{order}")).wait(LONG);

@@ -1,4 +1,4 @@
-//! Provokes the messages about plain locks, does what they say, and checks that it helps.
+//! Triggers the messages about plain locks, follows their advice, and checks that it works.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};

@@ -1,6 +1,6 @@
 //! Gives a person at a terminal the chance to notice a mistyped key before `forget` deletes it.
 //!
-//! This is a delay instead of a question, so that a script that runs at a terminal still finishes.
+//! We wait instead of asking for confirmation, so that a script run from a terminal doesn't hang.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::target::Target;
 
 const DELAY: Duration = Duration::from_secs(5);
 
-/// At a terminal, says what is about to be deleted, and leaves time for Ctrl-C.
+/// At a terminal, prints what is about to be deleted, and waits so that the user can press Ctrl-C.
 pub(super) async fn allow_cancelling(target: &Target, key: &str) {
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() || target.output.json {
         return;

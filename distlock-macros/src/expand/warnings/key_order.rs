@@ -12,7 +12,7 @@ use crate::parse::function::{Binding, Function};
 use crate::syntax::mentions::Mentions;
 use crate::syntax::types;
 
-/// Code that suggests that a key sorts a collection, or doesn't iterate over it.
+/// Code fragments that suggest that a key expression sorts a collection or doesn't iterate over it.
 const ORDER_INDEPENDENT: &[&str] = &["sort", "BTree", ".get(", ".len(", ".contains"];
 
 /// Finds `keys = expression`, unless the expression lists its keys, as `vec![a, b]` does.

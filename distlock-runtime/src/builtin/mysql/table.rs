@@ -46,7 +46,7 @@ pub(super) struct Table {
     cache: Mutex<Cache>,
     /// Whether [`RIGHTS`] has succeeded once.
     has_rights: AtomicBool,
-    /// `None` once a task is in charge of the warning.
+    /// The warning about asynchronous replicas, until `warn_of_replicas` moves it to a task.
     replica_warning: Mutex<Option<Arc<ReplicaWarning>>>,
     /// The position at which the sweep resumes, even after an error. `None` before the first page.
     sweep: Mutex<Option<Position>>,

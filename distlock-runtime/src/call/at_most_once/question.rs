@@ -22,7 +22,7 @@ const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
 /// can keep reporting that `settle` is almost over.
 const MIN_RECOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One call of `recover`, for the mark of an earlier attempt.
+/// The context for a single run of `recover`, which checks whether an earlier attempt took effect.
 #[derive(Debug)]
 pub(super) struct Question {
     pub(super) earlier: DatedMark,

@@ -148,7 +148,7 @@ pub(super) struct Lookup {
 }
 
 impl Lookup {
-    /// Measures how much of `settle` is left. Call this before the search starts.
+    /// Records how much of `settle` is left. Call this before the lookup starts.
     pub(super) fn begin(earlier: &DatedMark, settle: Duration) -> Lookup {
         // A mark is only checked after `settle` has passed.
         let settle_left = if earlier.mark.is_checked {
@@ -166,8 +166,8 @@ impl Lookup {
         self.settle_left
     }
 
-    /// Returns what an empty result proves. It proves nothing if the search began before `settle`
-    /// had passed, because the effect might not have been visible yet.
+    /// Returns proof that the mark may be replaced, given that the lookup found nothing. Returns
+    /// `None` if it began before `settle` had passed, when the effect might not have been visible.
     pub(super) fn found_nothing(&self) -> Option<Replaceable> {
         let is_conclusive = self.settle_left.is_zero();
         is_conclusive.then(|| Replaceable(Some(self.mark_text.clone())))
@@ -184,13 +184,13 @@ impl Replaceable {
     }
 }
 
-/// What an attempt has to do about the value that it expects to find in place of its mark.
+/// The write that an attempt may send next, given the value that it expects under the mark's key.
 pub(super) enum NextWrite {
     OwnMark(Replaceable),
     /// The store has lost this earlier mark. Its attempt may still have had an effect, so the mark
     /// has to be written again.
     Restore(StoredMark),
-    /// Nothing may be written while this earlier mark is unresolved.
+    /// An earlier attempt's mark keeps the key in doubt, so this attempt must not overwrite it.
     Blocked(StoredMark),
 }
 
@@ -253,7 +253,8 @@ pub(super) struct Deletion {
 
 /// # Events before the function
 impl State {
-    /// Returns the state after an acquisition that carried the mark, which never replaces a value.
+    /// Returns the initial state for a mark that was sent with the acquisition. No proof is needed,
+    /// because an acquisition never overwrites an existing mark.
     pub(super) fn marking() -> State {
         State {
             phase: Phase::Marking,

@@ -1,5 +1,5 @@
-//! Fits the gate's requests, `recover` and a rerun into the call's `wait` and its time to hold the
-//! lock.
+//! Keeps the gate's requests, `recover` and a rerun within the call's time limits: its `wait`, and
+//! how long it may hold the lock.
 
 use std::time::Duration;
 

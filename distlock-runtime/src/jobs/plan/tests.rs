@@ -42,7 +42,7 @@ fn elsewhere(goal: Goal) -> Goal {
     }
 }
 
-/// The monotonic clock has another origin than the wall clock.
+/// Converts a wall-clock second to monotonic time. The offset exposes code that mixes up the two.
 const fn at(second: u64) -> Time {
     Time::from_nanos((second + 7) * 1_000_000_000)
 }

@@ -181,7 +181,7 @@ async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
     waiter.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// The client can't tell whether the failed batch deleted the lock that is gone.
+/// A missing lock doesn't prove a loss, because the failed batch may have released it.
 #[tokio::test]
 async fn a_failed_batch_reports_no_loss() {
     let server = Server::options()

@@ -254,7 +254,7 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     join_all(servers.iter().map(until_empty)).await;
 }
 
-/// The batch script leaves a lock with readers to the full script.
+/// The batch script can't handle a lock that has readers, so the request needs the full script.
 #[tokio::test]
 async fn a_cancelled_member_is_not_resent() {
     let server = Server::start().await;
@@ -305,7 +305,7 @@ async fn a_member_that_is_polled_late_still_gets_its_answer() {
     assert!(matches!(answer, Ok(Acquired::Refused(_))), "{answer:?}");
 }
 
-/// Nothing reads the replies or runs the timers of the idle runtime's connection.
+/// While a runtime is idle, its connection neither reads replies nor enforces timeouts.
 #[tokio::test]
 async fn a_release_behind_a_request_on_an_idle_runtime_times_out() {
     let server = Server::start().await;

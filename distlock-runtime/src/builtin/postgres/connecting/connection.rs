@@ -275,7 +275,8 @@ impl Connection {
             rows => return rows,
         };
 
-        // The retry has only the rest of this request's time, which may be too short for the next.
+        // The retry's timeouts cover only this request's remaining time, so don't let the next
+        // request reuse them.
         *session.timeouts.lock() = None;
         let time = deadline.remaining();
         if time.is_zero() {

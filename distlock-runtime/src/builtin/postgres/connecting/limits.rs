@@ -92,7 +92,7 @@ impl ServerTimeouts {
         format!("SET {scope} statement_timeout = {statement}; SET {scope} lock_timeout = {lock}")
     }
 
-    /// Returns whether a session with these timeouts can try a request that has `wanted`.
+    /// Returns whether a request that asks for the timeouts `wanted` may use these ones instead.
     pub(super) fn can_serve(self, wanted: ServerTimeouts, reuse: Reuse) -> bool {
         let fits = self.statement <= wanted.statement && self.lock <= wanted.lock;
         match reuse {
@@ -104,7 +104,7 @@ impl ServerTimeouts {
         }
     }
 
-    /// Returns whether `error` comes from one of these timeouts that is shorter than in `wanted`.
+    /// Returns whether `error` was caused by a timeout that was shorter than `wanted` allows.
     pub(super) fn expired_early(self, wanted: ServerTimeouts, error: &Error) -> bool {
         match error.code() {
             Some(&SqlState::QUERY_CANCELED) => self.statement < wanted.statement,

@@ -387,7 +387,7 @@ impl PostgresStore {
             object
         };
 
-        // A large result may need all of its time, and shouldn't be uploaded twice.
+        // Give a large result the full timeout, so that it doesn't have to be uploaded twice.
         let limits = if result.is_some_and(|result| result.len() > MAX_MEMBER_BYTES) {
             Limits::within(time)
         } else {

@@ -42,7 +42,7 @@ struct Facts {
     has_earlier: bool,
     /// The mark for which `recover` is running, if it began after `settle` or the mark is checked.
     settled_lookup: Option<&'static str>,
-    /// The mark for which the latest lookup was such a lookup, and found nothing.
+    /// The value of `settled_lookup` for the latest lookup, if that lookup found nothing.
     without_effect: Option<&'static str>,
     /// Whether the attempt has found an earlier mark, and no justified write has followed.
     is_in_doubt: bool,
