@@ -65,7 +65,9 @@
 //!    without one, the `LockManager::recover` that checked the mark. The function therefore runs
 //!    again only after such a lookup, or after the earlier attempt or an operator cleared the mark.
 //!
-//! The types enforce the last rule: the write takes a [`Replaceable`], which only this file can make.
+//! An attempt's first write takes a [`Replaceable`], which only this file can create. The types
+//! don't enforce the rest of the last rule: callers must pass the correct `settle` and `is_own`,
+//! and must not bypass the proof by calling `MarkSlot::swap` directly.
 
 #[cfg(test)]
 mod tests;
