@@ -5,6 +5,7 @@
 //!
 //! | Step | A trigger, a pause or a resume (a *wake-up*) | A shutdown or `stop_job` |
 //! |---|---|---|
+//! | the first registration, `Register` | raises the priority of the wait for a permit, and stays pending | ends the loop at the next wait. `stop_job` waits for writes that are in flight |
 //! | `Sleep`, `AwaitRetry` | ends the sleep, and leads to `FindRun` | ends the loop |
 //! | `Follow`, `Learn` | ends the delay before the read | ends the loop |
 //! | any wait for a permit, before a run | raises the priority | ends the loop |

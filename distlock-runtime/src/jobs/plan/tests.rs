@@ -138,6 +138,9 @@ fn each_event_leads_to_its_step() {
         (Leave(TRIGGERED), Done, 1_010, sleep()),
         (Learn(DUE, other()), Done, 1_010, sleep()),
         (Record(other()), Error, 1_010, sleep()),
+
+        (Register, Done, 1_010, sleep()),
+        (Register, Done, 1_105, Sleep(at(1_105))),
     ];
     for (step, event, second, expected) in table {
         walk(step, [(event, second, expected)]);
