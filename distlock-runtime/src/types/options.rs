@@ -287,6 +287,39 @@ impl Options {
 
     /// Validates the options, and fills in unset values from `defaults`.
     pub(crate) fn resolve(&self, defaults: &Defaults) -> Result<Settings, LockError> {
+        let ttl = self.resolve_ttl(defaults)?;
+        let wait = self.resolve_wait(defaults, ttl)?;
+        self.check_retention()?;
+
+        Ok(Settings {
+            mode: self.lock_mode()?,
+            ttl,
+            retry: self.retries(defaults),
+            backoff: self.backoff.unwrap_or(defaults.backoff),
+            wait,
+            wait_retry: self.retry,
+            fencing_token: self.fencing_token,
+            reentrant: !self.not_reentrant,
+            watchdog: !self.no_watchdog,
+            min_hold: self.min_hold,
+            max_hold: self.max_hold,
+            on_lost: self.on_lost,
+            release: self.release.unwrap_or(defaults.release),
+            idempotent: self.idempotent,
+            at_most_once: self.at_most_once,
+            marks_with_lock: self.at_most_once && !self.is_stacked,
+            keep_doubt: self.keep_doubt,
+            settle: self.settle,
+            is_quiet_on_drop: self.is_quiet_on_drop,
+            origin: self.origin,
+            is_standby: self.is_standby,
+            transaction: self.transaction,
+            command_timeout: defaults.command_timeout.min(ttl / 3),
+        })
+    }
+
+    /// Returns the call's ttl, after checking it against `min_hold` and `max_hold`.
+    fn resolve_ttl(&self, defaults: &Defaults) -> Result<Duration, LockError> {
         check_range(
             "max_hold",
             self.max_hold,
@@ -317,8 +350,21 @@ impl Options {
             format_args!("it must be at least as long as `ttl` ({ttl:?})"),
         )?;
 
+        Ok(ttl)
+    }
+
+    /// Returns how long the call waits for a busy lock, or `None` if it doesn't wait.
+    fn resolve_wait(
+        &self,
+        defaults: &Defaults,
+        ttl: Duration,
+    ) -> Result<Option<Duration>, LockError> {
         check_wait("wait", self.wait)?;
         check_wait("settle", self.settle)?;
+
+        if self.origin == Origin::Leader {
+            return Ok(Some(NO_DEADLINE));
+        }
 
         // After a crash, a retry waits one ttl for the lock to expire, a second ttl until the
         // crashed attempt must have stopped, and then for `settle`. Add a third ttl as a safety
@@ -333,8 +379,10 @@ impl Options {
         } else {
             defaults.wait.max(recovery)
         };
-        let wait = self.wait.or(default_wait).filter(|wait| !wait.is_zero());
+        Ok(self.wait.or(default_wait).filter(|wait| !wait.is_zero()))
+    }
 
+    fn check_retention(&self) -> Result<(), LockError> {
         check_range(
             "idempotent",
             self.idempotent,
@@ -346,37 +394,7 @@ impl Options {
             self.keep_doubt,
             Options::MIN_KEEP..=Options::MAX_KEEP,
             "it must be between 1s and 365 days",
-        )?;
-
-        Ok(Settings {
-            mode: self.lock_mode()?,
-            ttl,
-            retry: self.retries(defaults),
-            backoff: self.backoff.unwrap_or(defaults.backoff),
-            wait: if self.origin == Origin::Leader {
-                Some(NO_DEADLINE)
-            } else {
-                wait
-            },
-            wait_retry: self.retry,
-            fencing_token: self.fencing_token,
-            reentrant: !self.not_reentrant,
-            watchdog: !self.no_watchdog,
-            min_hold: self.min_hold,
-            max_hold: self.max_hold,
-            on_lost: self.on_lost,
-            release: self.release.unwrap_or(defaults.release),
-            idempotent: self.idempotent,
-            at_most_once: self.at_most_once,
-            marks_with_lock: self.at_most_once && !self.is_stacked,
-            keep_doubt: self.keep_doubt,
-            settle: self.settle,
-            is_quiet_on_drop: self.is_quiet_on_drop,
-            origin: self.origin,
-            is_standby: self.is_standby,
-            transaction: self.transaction,
-            command_timeout: defaults.command_timeout.min(ttl / 3),
-        })
+        )
     }
 
     fn retries(&self, defaults: &Defaults) -> u32 {
