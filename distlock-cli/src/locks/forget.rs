@@ -2,7 +2,7 @@
 
 mod preview;
 
-use distlock::{Doubt, LockError, LockManager};
+use distlock::{Doubt, JobStatus, LockError, LockManager};
 
 use super::{json, text};
 use crate::arguments::Forget;
@@ -16,7 +16,7 @@ const LIST_ENTRY: &str = "%distlock.job";
 
 /// Deletes a key's saved result, in-doubt attempt or job, and prints what was deleted.
 pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
-    let Target { locks, output, .. } = target;
+    let locks = &target.locks;
     let key = &what.key;
     let owner = job_of_record(locks, key).await;
     let is_record = owner.is_some() && (key.ends_with("@status") || key.ends_with(LIST_ENTRY));
@@ -24,7 +24,29 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         preview::allow_cancelling(target, key).await;
     }
 
-    let doubt = match locks.doubt(key).await {
+    let found = inspect(locks, what).await?;
+    let forgotten = delete(locks, what, &found).await?;
+
+    print_outcome(target, what, &found, forgotten)?;
+    if let Some(job) = owner {
+        note_job_record(job, what, &found, forgotten);
+    }
+    note_pause_or_holder(locks, key, found.job.as_ref()).await;
+
+    Ok(if forgotten { 0 } else { NEGATIVE })
+}
+
+/// The state of a key before the deletion.
+struct Found {
+    doubt: Option<Doubt>,
+    /// Whether the in-doubt attempt has a different token than `--token`.
+    is_other_attempt: bool,
+    job: Option<JobStatus>,
+}
+
+/// Reads the key's in-doubt attempt and job, and warns if the deletion may have to wait.
+async fn inspect(locks: &LockManager, what: &Forget) -> Result<Found, Failure> {
+    let doubt = match locks.doubt(&what.key).await {
         Ok(doubt) => doubt,
         Err(error) if what.in_doubt => return Err(error.into()),
         // Ignore the error, because the store might not support saved results, or this user might
@@ -32,11 +54,11 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         Err(_) => None,
     };
 
-    let is_other = doubt
+    let is_other_attempt = doubt
         .as_ref()
         .zip(what.token.as_ref())
         .is_some_and(|(doubt, token)| !doubt.token.eq_ignore_ascii_case(token.trim()));
-    if !is_other && doubt.as_ref().is_some_and(|doubt| doubt.ended.is_none()) {
+    if !is_other_attempt && doubt.as_ref().is_some_and(|doubt| doubt.ended.is_none()) {
         note(
             "the last attempt never reported that it finished; confirming that it has stopped may \
              take as long as the lock's `ttl`",
@@ -45,23 +67,43 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
 
     // Read the job's status before `forget` removes the job. The status only affects what we print,
     // so ignore any error.
-    let job = locks.job_status(key).await.ok().flatten();
-    let forgotten = match &doubt {
-        _ if is_other => false,
+    let job = locks.job_status(&what.key).await.ok().flatten();
+    Ok(Found {
+        doubt,
+        is_other_attempt,
+        job,
+    })
+}
+
+/// Performs the deletion that the flags ask for, and returns whether anything was deleted.
+async fn delete(locks: &LockManager, what: &Forget, found: &Found) -> Result<bool, Failure> {
+    let key = &what.key;
+    let forgotten = match &found.doubt {
+        _ if found.is_other_attempt => false,
         _ if !what.in_doubt => locks.forget(key).await?,
         Some(doubt) if !what.force => locks.forget_doubt(doubt).await.map_err(explain)?,
         seen => forget_if_unchanged(locks, key, seen.as_ref()).await?,
     };
+    Ok(forgotten)
+}
 
-    let said = match (forgotten, &doubt) {
+/// Prints what was deleted, or why nothing was.
+fn print_outcome(
+    target: &Target,
+    what: &Forget,
+    found: &Found,
+    forgotten: bool,
+) -> Result<(), Failure> {
+    let key = &what.key;
+    let said = match (forgotten, &found.doubt) {
         (true, Some(_)) => {
             "is no longer in doubt, so the next call will do the work. This attempt was cleared:"
         }
-        (true, None) if job.is_some() => {
+        (true, None) if found.job.is_some() => {
             "was removed from the job list; it will reappear if a replica still schedules the job"
         }
         (true, None) => "no longer has a saved result; the next call will do the work again",
-        (false, _) if is_other => {
+        (false, _) if found.is_other_attempt => {
             "is in doubt, but `--token` doesn't match the attempt below, so nothing was deleted:"
         }
         (false, Some(_)) => "changed while this command was running; nothing was deleted",
@@ -71,31 +113,38 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         (false, None) => &format!("had no saved result in {target}"),
     };
 
-    let shown = if forgotten || is_other {
-        doubt.as_ref()
+    let shown = if forgotten || found.is_other_attempt {
+        found.doubt.as_ref()
     } else {
         None
     };
-    output.print(
+    target.output.print(
         || serde_json::json!({ "key": key, "forgotten": forgotten, "doubt": shown.map(json::doubt) }),
         || {
             let attempt = shown.map(text::attempt).unwrap_or_default();
             format!("`{}` {said}\n{attempt}", quoted(key))
         },
-    )?;
+    )
+}
 
-    match owner.map(quoted) {
-        Some(job) if forgotten && key.ends_with(LIST_ENTRY) => note(&format!(
+/// Explains the outcome for a key that is one of `job`'s records.
+fn note_job_record(job: &str, what: &Forget, found: &Found, forgotten: bool) {
+    let job = quoted(job);
+    if forgotten && what.key.ends_with(LIST_ENTRY) {
+        note(&format!(
             "deleting this key only takes the job `{job}` off the job list; its schedule and its \
              past runs are unchanged"
-        )),
-        Some(job) if !forgotten && !what.in_doubt && doubt.is_none() => note(&format!(
+        ));
+    } else if !forgotten && !what.in_doubt && found.doubt.is_none() {
+        note(&format!(
             "this key is a record that the job `{job}` needs, so nothing was deleted; to remove \
              the job, run `distlock forget {job}`"
-        )),
-        _ => {}
+        ));
     }
+}
 
+/// Warns if the job is paused or the lock is held, because `forget` changes neither.
+async fn note_pause_or_holder(locks: &LockManager, key: &str, job: Option<&JobStatus>) {
     match job {
         Some(job) if job.pause.is_some() => {
             note("the job will still be paused if it is scheduled again");
@@ -105,8 +154,6 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
         }
         _ => {}
     }
-
-    Ok(if forgotten { 0 } else { NEGATIVE })
 }
 
 /// Returns the job's key if `key` has a value and is named like a record of an existing job.
