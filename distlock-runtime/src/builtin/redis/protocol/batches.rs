@@ -65,7 +65,7 @@ pub(crate) enum RequestSize {
     SeveralLocks,
 }
 
-/// One caller's part of a batch.
+/// A single caller's keys and arguments, encoded so that they can be appended to a batch.
 pub(crate) struct Member {
     pub(crate) script: &'static BatchScript,
     pub(crate) key_count: usize,

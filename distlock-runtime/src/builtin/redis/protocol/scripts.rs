@@ -306,7 +306,7 @@ impl Eval<'_> {
     }
 }
 
-/// Returns the name of the key whose result is the mark.
+/// Returns the name of the key under which the mark is stored as a result.
 pub(super) fn mark_name<'a>(mark: &'a MarkChange, identity: &'a Identity) -> Name<'a> {
     identity.name_of(&Lock::new(&mark.key, "", Duration::ZERO))
 }

@@ -186,7 +186,7 @@ impl Connection {
         }))
     }
 
-    /// Returns our own socket, if commands can be sent on it as they are.
+    /// Returns our own socket, or `None` if the link doesn't use it or commands need `ASKING`.
     pub(crate) fn socket(&self) -> Option<&Socket> {
         self.link.socket().filter(|_| !self.asking)
     }

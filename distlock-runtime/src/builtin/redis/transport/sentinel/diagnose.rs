@@ -11,7 +11,7 @@ use crate::builtin::net::dial::handshake;
 use crate::builtin::redis::protocol::command::Command;
 use crate::store::Finding;
 
-/// What one sentinel knows about the others.
+/// The number of sentinels and the state of their quorum, as reported by one sentinel.
 struct Peers {
     /// The number of sentinels, including this one and any that are down.
     count: u64,

@@ -42,7 +42,7 @@ const MAX_BATCH_LEN: usize = 16;
 /// The maximum number of closed batches whose buffers are retained.
 const MAX_SPARE_BATCHES: usize = 4;
 
-/// Something to send, which receives one reply.
+/// A command or batch member to send. Each receives exactly one reply.
 #[derive(Clone, Copy)]
 pub(crate) enum Outgoing<'a> {
     /// A command that is written after everything that was queued before it.
@@ -72,7 +72,7 @@ pub(super) struct Queue {
     loaded: Vec<&'static BatchScript>,
 }
 
-/// The recipient of one reply.
+/// A caller that is waiting for a reply.
 struct Caller {
     /// `None` once the caller has timed out.
     sender: Option<Sender>,
