@@ -290,7 +290,8 @@ impl Pools {
                     &pool.established
                 };
                 let is_empty = usable.get() == 0;
-                is_urgent = (is_urgent || is_empty) && is_full && self.make_room(pool).await;
+                is_urgent =
+                    (is_urgent || is_empty) && is_full && self.make_room(pool, is_empty).await;
                 if is_empty && !is_urgent {
                     return Err(error);
                 }
@@ -404,7 +405,10 @@ impl Pools {
     /// We first try to close a connection in the largest other pool, provided that it has several.
     /// Failing that, we close the notification listener's connection. As a last resort, the
     /// application's runtimes give up their own pools and move to the shared pool.
-    async fn make_room(&self, needy: &Arc<Pool>) -> bool {
+    ///
+    /// `is_empty` comes from the caller, because another thread may have started to connect since
+    /// the caller found that `needy` has no connection.
+    async fn make_room(&self, needy: &Arc<Pool>, is_empty: bool) -> bool {
         let pools = self.runtimes.all();
         let others = pools.into_iter().filter(|pool| !Arc::ptr_eq(pool, needy));
         match others
@@ -417,7 +421,7 @@ impl Pools {
                 donor.close_one();
             }
             None if self.evict_listener.send(()).is_ok() => {}
-            None if needy.connections.get() == 0 && self.runtimes.retire_own_pools(needy) => {}
+            None if is_empty && self.runtimes.retire_own_pools(needy) => {}
             None => return false,
         }
 
