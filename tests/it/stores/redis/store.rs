@@ -1,6 +1,6 @@
 //! Answers of the trait `Store` that a lock manager doesn't show.
 
-use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, WaitEvent};
+use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, StoreError, WaitEvent};
 use futures_util::FutureExt;
 
 use super::*;
@@ -280,29 +280,41 @@ async fn a_cancelled_member_is_not_resent() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_polled_late_still_gets_its_answer() {
+async fn a_script_that_is_polled_late_still_gets_its_answer() {
+    for is_batched in [true, false] {
+        // A slow machine may really time out, so it is given longer timeouts.
+        let mut timeout = TIMEOUT;
+        while let Err(error) = acquire_and_poll_late(is_batched, timeout).await {
+            assert!(timeout < LONG, "{error}");
+            timeout *= 4;
+        }
+    }
+}
+
+/// Sends an acquisition that has to be resent, and doesn't poll it again until `timeout` has passed.
+/// A batch can't handle the shared lock, and a lone request finds that its script isn't loaded.
+async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<(), StoreError> {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = connect(&link.url()).await;
     warm_up(&manager).await;
     let _reader = hold(Read.lock(&manager, "k").ttl(FOREVER)).await;
     let mut locks = [hasty()];
-    (locks[0].idempotent, locks[0].timeout) = (true, 4 * TIMEOUT);
+    (locks[0].idempotent, locks[0].timeout) = (true, timeout);
 
     let store = manager.store();
-    assert!(
-        store
-            .acquire(&[lock("first", OURS)])
-            .now_or_never()
-            .is_none()
-    );
-    let mut member = store.acquire(&locks);
-    assert!(member.as_mut().now_or_never().is_none());
-    sleep(5 * TIMEOUT).await;
+    if is_batched {
+        let first = [lock("first", OURS)];
+        assert!(store.acquire(&first).now_or_never().is_none());
+    }
+    let mut acquiring = store.acquire(&locks);
+    assert!(acquiring.as_mut().now_or_never().is_none());
+    sleep(timeout + TIMEOUT / 10).await;
 
     link.arm("{k}", 0, Trip::LateReply(TIMEOUT / 10));
-    let answer = member.await;
-    assert!(matches!(answer, Ok(Acquired::Refused(_))), "{answer:?}");
+    let answer = acquiring.await?;
+    assert!(matches!(answer, Acquired::Refused(_)), "{answer:?}");
+    Ok(())
 }
 
 /// While a runtime is idle, its connection neither reads replies nor enforces timeouts.

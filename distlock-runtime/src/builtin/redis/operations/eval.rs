@@ -266,10 +266,9 @@ impl Future for Running<'_> {
                 }
             };
 
-            // The batch replied in time, so if the deadline has passed, the caller wasn't polled for
+            // The reply arrived in time, so if the deadline has passed, the caller wasn't polled for
             // a while. Don't blame the server for that.
             if let Reply::Socket(.., timeout) = self.reply
-                && self.form == Form::Hash
                 && self.deadline < Time::now()
             {
                 self.deadline = Time::after(timeout);
