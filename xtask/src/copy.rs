@@ -1,13 +1,11 @@
 //! Copies of the repository, for checks that change its files.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
 use crate::command::{BUILD_DIR, ROOT, TARGET, command, succeed};
-
-/// These aren't copied, and a copy keeps its own.
-const LEFT_OUT: [&str; 2] = ["target", ".git"];
 
 /// Makes `target/<name>` a copy of the repository, and returns its path.
 pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
@@ -40,6 +38,12 @@ pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
     command
 }
 
+/// Returns whether `name` in `folder` belongs to Git or Cargo. Such an entry isn't copied, and the
+/// copy keeps its own. A `target` directory without a manifest beside it is a Rust module.
+fn is_left_out(folder: &Path, name: &OsStr) -> bool {
+    name == ".git" || name == "target" && folder.join("Cargo.toml").exists()
+}
+
 /// Writes only files that differ, so that the next run builds little.
 fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_file() {
@@ -54,7 +58,7 @@ fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let name = entry?.file_name();
-        if !LEFT_OUT.iter().any(|left_out| name == *left_out) {
+        if !is_left_out(from, &name) {
             mirror(&from.join(&name), &to.join(&name))?;
         }
     }
@@ -67,7 +71,7 @@ fn remove_deleted(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(to)? {
         let entry = entry?;
         let name = entry.file_name();
-        if LEFT_OUT.iter().any(|left_out| name == *left_out) || from.join(&name).exists() {
+        if is_left_out(from, &name) || from.join(&name).exists() {
             continue;
         }
 
@@ -78,4 +82,11 @@ fn remove_deleted(from: &Path, to: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[test]
+fn a_module_named_target_is_copied() {
+    let (root, name) = (Path::new(ROOT), OsStr::new("target"));
+    assert!(is_left_out(root, name));
+    assert!(!is_left_out(&root.join("src"), name));
 }
