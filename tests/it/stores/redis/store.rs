@@ -299,6 +299,9 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
     let manager = connect(&link.url()).await;
     warm_up(&manager).await;
     let _reader = hold(Read.lock(&manager, "k").ttl(FOREVER)).await;
+    if !is_batched {
+        server.flush_scripts().await;
+    }
     let mut locks = [hasty()];
     (locks[0].idempotent, locks[0].timeout) = (true, timeout);
 
