@@ -1,5 +1,6 @@
 //! The forms of `#[scheduled]`, and what a job logs.
 
+mod function;
 mod reserved_keys;
 mod shared_keys;
 mod spawning;

@@ -65,6 +65,12 @@ impl Drop for Polling {
 pub(crate) struct HeldLocks(Vec<Lease>);
 
 impl HeldLocks {
+    /// Takes `leases` in order from the outermost to the innermost.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn new(leases: Vec<Lease>) -> HeldLocks {
+        HeldLocks(leases)
+    }
+
     pub(crate) fn of_this_task() -> HeldLocks {
         HeldLocks(leases())
     }

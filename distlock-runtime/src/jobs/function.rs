@@ -1,0 +1,234 @@
+//! Calls a job's function on behalf of the job's loop.
+//!
+//! The loop is compiled once and boxed, so it can't own the function, which may borrow or may not
+//! be `Send`. Instead, the job's future holds the two side by side, and they exchange [`Messages`]
+//! through a [`Mailbox`]. Each time the future is polled, it polls the loop, and then does what the
+//! loop has asked for. If the function has returned or has been dropped, the future polls the loop
+//! again straight away, so neither side has to wake the other.
+//!
+//! # Invariants
+//!
+//! - The function is polled only if the loop has just asked for that. The loop asks from inside
+//!   the job's lock, so the lease has just been checked.
+//! - The function's future is dropped before its locks are released. If the loop cancels a run, its
+//!   `Stop` request retains the locks until the future has been dropped.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::BoxFuture;
+use pin_project_lite::pin_project;
+use tracing::Span;
+
+use super::JobRun;
+use crate::base::sync::Mutex;
+use crate::call::{HeldLocks, Started, finishers};
+use crate::events::contained;
+use crate::lease::Retention;
+use crate::{Lease, LockError};
+
+/// The loop's handle to the job's function.
+#[derive(Clone, Default)]
+pub(super) struct Mailbox(Arc<Mutex<Messages>>);
+
+#[derive(Default)]
+struct Messages {
+    /// The message from the loop.
+    request: Option<Request>,
+    /// The message to the loop, after the function has returned or panicked.
+    result: Option<Result<(), String>>,
+}
+
+enum Request {
+    /// Poll the function, and call it first if it isn't running.
+    Poll(Arc<Invocation>),
+    /// Drop the function's future, because the run was cancelled.
+    Stop(Arc<Invocation>),
+}
+
+/// The argument and the surroundings of one call of the function.
+struct Invocation {
+    run: JobRun,
+    locks: HeldLocks,
+    _retentions: Vec<Retention>,
+    span: Span,
+    /// No caller can cancel a job, so its function is polled as a finisher (a future that keeps
+    /// running if its caller goes away). Locked functions inside the job can then run to completion
+    /// even if they borrow their arguments.
+    finisher: Started,
+}
+
+impl Mailbox {
+    /// Calls the function in `span`, under the `outer` lock and the lock of `run`. Converts any
+    /// panic into an error.
+    ///
+    /// After dropping the returned future, await [`stopped`](Self::stopped).
+    pub(super) async fn call(&self, run: JobRun, outer: &Lease, span: Span) -> Result<(), String> {
+        let locks = HeldLocks::new(vec![outer.clone(), run.lease.clone()]);
+        let invocation = Arc::new(Invocation {
+            run,
+            _retentions: locks.retain(),
+            locks,
+            span,
+            finisher: Started::default(),
+        });
+
+        let mut stop = StopOnDrop {
+            mailbox: self,
+            invocation: Some(invocation.clone()),
+        };
+        let result = poll_fn(|_| {
+            let mut messages = self.0.lock();
+            if let Some(result) = messages.result.take() {
+                return Poll::Ready(result);
+            }
+
+            messages.request = Some(Request::Poll(invocation.clone()));
+            Poll::Pending
+        })
+        .await;
+
+        stop.invocation = None;
+        result
+    }
+
+    /// Returns whether the function has returned a result that [`call`](Self::call) hasn't seen
+    /// yet.
+    pub(super) fn has_returned(&self) -> bool {
+        self.0.lock().result.is_some()
+    }
+
+    /// Waits until the future of a cancelled run has been dropped.
+    pub(super) async fn stopped(&self) {
+        poll_fn(|_| match self.0.lock().request {
+            Some(Request::Stop(_)) => Poll::Pending,
+            _ => Poll::Ready(()),
+        })
+        .await;
+    }
+}
+
+/// A guard that asks for the function to be stopped if the loop drops its call.
+struct StopOnDrop<'a> {
+    mailbox: &'a Mailbox,
+    /// Removed when the function has returned.
+    invocation: Option<Arc<Invocation>>,
+}
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(invocation) = self.invocation.take() {
+            *self.mailbox.0.lock() = Messages {
+                request: Some(Request::Stop(invocation)),
+                result: None,
+            };
+        }
+    }
+}
+
+/// A job's loop, which hasn't been given its function yet.
+pub(crate) struct JobLoop {
+    pub(super) steps: BoxFuture<'static, Result<(), LockError>>,
+    pub(super) mailbox: Mailbox,
+}
+
+impl JobLoop {
+    /// Runs the loop. For each run, `start` creates a future and `of_run` converts its output.
+    pub(crate) fn run<W, F, T>(self, start: W, of_run: OfRun<T>) -> JobFuture<W, F, T> {
+        JobFuture {
+            function: Function {
+                running: None,
+                start,
+                of_run,
+            },
+            job_loop: self,
+        }
+    }
+
+    #[inline(never)]
+    fn poll(&mut self, work: &mut dyn Work, cx: &mut Context<'_>) -> Poll<Result<(), LockError>> {
+        loop {
+            if let Poll::Ready(ended) = self.steps.as_mut().poll(cx) {
+                return Poll::Ready(ended);
+            }
+
+            let request = self.mailbox.0.lock().request.take();
+            match request {
+                Some(Request::Poll(invocation)) => {
+                    let result = ready!(invocation.poll(work, cx));
+                    self.mailbox.0.lock().result = Some(result);
+                }
+                Some(Request::Stop(_retains_the_locks)) => work.stop(),
+                None => return Poll::Pending,
+            }
+        }
+    }
+}
+
+impl Invocation {
+    fn poll(&self, work: &mut dyn Work, cx: &mut Context<'_>) -> Poll<Result<(), String>> {
+        let poll = || {
+            contained(|| finishers::poll_in(&self.finisher, || work.poll(&self.run, cx)))
+                .unwrap_or_else(|panic| Poll::Ready(Err(format!("panicked: {panic}"))))
+        };
+        self.locks.in_scope(|| self.span.in_scope(poll))
+    }
+}
+
+// Only the rest of this file is compiled for each job.
+
+/// Converts the output of a job's function into the result of its run.
+type OfRun<T> = fn(T) -> Result<(), String>;
+
+pin_project! {
+    /// The future of a job. It is `Send` if the job's closure and the closure's futures are.
+    pub(crate) struct JobFuture<W, F, T> {
+        // Fields are dropped in declaration order, so a run is dropped before its locks are
+        // released.
+        function: Function<W, F, T>,
+        job_loop: JobLoop,
+    }
+}
+
+impl<W: FnMut(JobRun) -> F, F: Future<Output = T>, T> Future for JobFuture<W, F, T> {
+    type Output = Result<(), LockError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        this.job_loop.poll(this.function, cx)
+    }
+}
+
+/// A job's function, with its type erased.
+trait Work {
+    /// Polls the function's future, and calls the function with `run` first if there is none. Drops
+    /// the future if it completes or panics.
+    fn poll(&mut self, run: &JobRun, cx: &mut Context<'_>) -> Poll<Result<(), String>>;
+
+    /// Drops the function's future.
+    fn stop(&mut self);
+}
+
+struct Function<W, F, T> {
+    running: Option<Pin<Box<F>>>,
+    start: W,
+    of_run: OfRun<T>,
+}
+
+impl<W: FnMut(JobRun) -> F, F: Future<Output = T>, T> Work for Function<W, F, T> {
+    fn poll(&mut self, run: &JobRun, cx: &mut Context<'_>) -> Poll<Result<(), String>> {
+        // Move the future out of `self` while polling it, so that unwinding drops it.
+        let start = || Box::pin((self.start)(run.clone()));
+        let mut running = self.running.take().unwrap_or_else(start);
+
+        let polled = running.as_mut().poll(cx);
+        self.running = polled.is_pending().then_some(running);
+        polled.map(self.of_run)
+    }
+
+    fn stop(&mut self) {
+        self.running = None;
+    }
+}

@@ -1,0 +1,190 @@
+//! How the loop calls a job's function, and when it drops the function's future.
+
+use std::cell::{Cell, RefCell};
+use std::future::{pending, ready};
+use std::rc::Rc;
+use std::thread;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use distlock::JobOutcome::{Failed, Succeeded};
+use distlock::test_util::{TestStore, follow_tokio_clock, held_keys};
+use distlock::{JobRun, Lease, LockError, LockManager, OnLost, Schedule};
+use futures_util::FutureExt;
+use harness::eventually::soon;
+use rstest::rstest;
+use tokio::sync::Notify;
+
+use crate::fixture::LONG;
+
+/// A `ttl` with which a holder soon notices that its lock is gone.
+const SHORT_TTL: Duration = Duration::from_secs(4);
+
+fn every_second() -> Schedule {
+    Schedule::every(Duration::from_secs(1)).start_within(LONG)
+}
+
+async fn manager(store: &TestStore) -> LockManager {
+    let builder = LockManager::builder().store(store.clone());
+    builder.build().await.unwrap()
+}
+
+/// Returns the key of the lock that decides which replica makes this run.
+fn outer_key(run: &JobRun) -> String {
+    let due = run.due.duration_since(UNIX_EPOCH).unwrap();
+    format!("job@{}", due.as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_may_borrow_and_need_not_be_send() {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let (locks, runs) = (manager(&store).await, Rc::new(Cell::new(0)));
+
+    let job = locks.lock("job").schedule(every_second(), |_| async {
+        let runs = runs.clone();
+        tokio::task::yield_now().await;
+        runs.set(runs.get() + 1);
+        Ok::<_, LockError>(())
+    });
+    store.fire("job", job).await.unwrap();
+    assert_eq!(runs.get(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_runs_under_the_lease_of_its_job_and_can_reenter_the_lock() {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let locks = &manager(&store).await;
+
+    let job = locks
+        .lock("job")
+        .schedule(every_second(), |run| async move {
+            tokio::task::yield_now().await;
+            assert_eq!(Lease::current().unwrap().token(), run.lease.token());
+            assert_eq!(held_keys(), [outer_key(&run), "job".to_owned()]);
+            locks.lock("job").run(ready(Ok::<_, LockError>(()))).await
+        });
+    assert_eq!(store.fire("job", job).await.unwrap().last_error, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_panic_fails_only_its_own_run() {
+    follow_tokio_clock(SystemTime::now());
+    let locks = &manager(&TestStore::new()).await;
+
+    let mut runs = 0;
+    let job = locks.lock("job").schedule(every_second(), |_| {
+        runs += 1;
+        assert!(runs != 1, "in the closure");
+        async move {
+            tokio::task::yield_now().await;
+            assert!(runs != 2, "in the future");
+            locks.stop_job("job").await;
+            Ok::<_, LockError>(())
+        }
+    });
+    job.await.unwrap();
+
+    let status = locks.job_status("job").await.unwrap().unwrap();
+    let outcomes = Vec::from_iter(status.history.iter().map(|run| run.outcome));
+    assert_eq!(outcomes, [Succeeded, Failed, Failed], "newest first");
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cancellation {
+    MaxHold(OnLost),
+    OuterLockLost,
+    Shutdown,
+    JobDropped,
+}
+
+/// Runs a closure when it is dropped.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+#[rstest]
+#[case(Cancellation::MaxHold(OnLost::Cancel))]
+#[case(Cancellation::MaxHold(OnLost::Finish))]
+#[case(Cancellation::OuterLockLost)]
+#[case(Cancellation::Shutdown)]
+#[case(Cancellation::JobDropped)]
+#[tokio::test]
+async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_is_saved(
+    #[case] cancellation: Cancellation,
+) {
+    let store = &TestStore::new();
+    let (locks, observer) = (manager(store).await, manager(store).await);
+    let (started, dropped, seen) = (&Notify::new(), &Notify::new(), RefCell::new(None));
+
+    // The destructor is slow, so that the watchdog has time to send any release that is too early.
+    let destructor = || {
+        thread::sleep(Duration::from_millis(200));
+        let lock = observer.status("job").now_or_never().unwrap().unwrap();
+        let job = observer.job_status("job").now_or_never().unwrap().unwrap();
+        let has_failed = job.unwrap().history.iter().any(|run| run.outcome == Failed);
+        seen.replace(Some((lock.holders.len(), has_failed)));
+        dropped.notify_one();
+    };
+    let request = match cancellation {
+        Cancellation::MaxHold(on_lost) => {
+            let request = locks.lock("job").ttl(LONG).on_lost(on_lost);
+            request.max_hold(Duration::from_secs(2))
+        }
+        Cancellation::OuterLockLost => locks.lock("job").ttl(SHORT_TTL),
+        Cancellation::Shutdown | Cancellation::JobDropped => locks.lock("job").ttl(LONG),
+    };
+    let job = request.schedule(every_second(), |run| async move {
+        let _destructor = OnDrop(destructor);
+        if cancellation == Cancellation::OuterLockLost {
+            assert!(store.lose(&outer_key(&run)));
+        }
+        started.notify_one();
+        pending::<Result<(), LockError>>().await
+    });
+
+    let cancel = async {
+        started.notified().await;
+        match cancellation {
+            Cancellation::JobDropped => {}
+            Cancellation::Shutdown => _ = locks.shutdown(Duration::ZERO).await,
+            Cancellation::MaxHold(_) | Cancellation::OuterLockLost => dropped.notified().await,
+        }
+    };
+    let first_run = async {
+        tokio::select! {
+            biased;
+            () = cancel => {}
+            ended = job => ended.unwrap(),
+        }
+    };
+    soon("the run is cancelled", first_run).await;
+    assert_eq!(seen.take(), Some((1, false)), "(holders, has_failed)");
+}
+
+#[tokio::test]
+async fn a_run_that_returns_right_after_losing_the_outer_lock_has_succeeded() {
+    let store = &TestStore::new();
+    let locks = &manager(store).await;
+
+    let request = locks.lock("job").ttl(SHORT_TTL);
+    let job = request.schedule(every_second(), |run| async move {
+        locks.stop_job("job").await;
+
+        // Block the thread, so that the loop can't cancel the run.
+        assert!(store.lose(&outer_key(&run)));
+        while held_keys().contains(&outer_key(&run)) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        Ok::<_, LockError>(())
+    });
+    soon("the job stops", job).await.unwrap();
+
+    let status = locks.job_status("job").await.unwrap().unwrap();
+    let outcomes = Vec::from_iter(status.history.iter().map(|run| run.outcome));
+    assert!(outcomes.contains(&Succeeded), "{outcomes:?}");
+}
