@@ -136,16 +136,18 @@ impl LockManager {
     /// assert!(locks.doubts("order:").await?.is_empty());
     /// # Ok(()) }
     /// ```
-    pub async fn recover<T, E>(
+    pub fn recover<T, E>(
         &self,
         doubt: &Doubt,
         lookup: impl Future<Output = Result<Option<T>, E>>,
-    ) -> Result<Recovery<T>, E>
+    ) -> impl Future<Output = Result<Recovery<T>, E>>
     where
         T: Serialize,
         E: From<LockError>,
     {
-        let locked = async {
+        // Box the lookup, because both blocks below would otherwise store a copy of it.
+        let lookup = Box::pin(lookup);
+        let locked = async move {
             let lease = Lease::current().unwrap_or_else(Lease::none);
             let beginning = PendingRecovery::begin(self.engine.clone(), lease, doubt);
             let Some(recovery) = boxed(beginning).await? else {
@@ -159,7 +161,7 @@ impl LockManager {
             })
         };
 
-        self.operator_lock(doubt.key.as_str()).run(locked).await
+        async move { self.operator_lock(doubt.key.as_str()).run(locked).await }
     }
 
     /// Resolves an in-doubt key by saving the result that you provide.

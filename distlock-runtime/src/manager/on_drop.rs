@@ -1,11 +1,17 @@
 //! The builder API for the `on_drop` option.
 
+use std::pin::Pin;
+
 use futures_util::future::Either;
 
 use super::LockRequest;
 use super::finish::finish_on_drop;
 use crate::LockError;
 use crate::call::{Started, Tracked};
+
+/// The future of a detachable request. It is boxed, so that it isn't copied each time that it is
+/// wrapped or passed on.
+type Body<F> = Either<Pin<Box<F>>, Tracked<Pin<Box<F>>>>;
 
 /// What happens to a running function when its call is dropped.
 ///
@@ -92,16 +98,17 @@ impl<R> DetachableRequest<R> {
     pub(super) fn run_by<F, C>(
         self,
         future: F,
-        run: fn(R, Either<F, Tracked<F>>) -> C,
+        run: fn(R, Body<F>) -> C,
     ) -> impl Future<Output = C::Output>
     where
         C: Future + Send + 'static,
     {
+        let future = Box::pin(future);
         let Some(started) = self.started else {
             return Either::Left(run(self.request, Either::Left(future)));
         };
 
-        let tracked = Either::Right(started.clone().mark(future));
+        let tracked = Either::Right(started.clone().mark_boxed(future));
         Either::Right(finish_on_drop(started, run(self.request, tracked)))
     }
 }

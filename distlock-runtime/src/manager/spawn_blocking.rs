@@ -77,6 +77,8 @@ impl Lease {
         let outer = locks.retain();
         locks.add(self);
 
+        // Box `work`, so that each closure that wraps it doesn't copy it onto the stack.
+        let work = Box::new(work);
         let manager = scope::manager();
         let locked = move || {
             // The lock may have been lost while the closure waited for a thread.

@@ -308,7 +308,9 @@ impl LeaseSource {
     ) -> impl Future<Output = F::Output> {
         // `AssertUnwindSafe` is justified, because a panic leaves the lease in a valid state.
         let source = AssertUnwindSafe(self);
-        body.inspect(move |returned| {
+
+        // Box the body, so that `inspect` doesn't copy it onto the stack several times.
+        Box::pin(body).inspect(move |returned| {
             // Make the closure capture the whole `AssertUnwindSafe`, rather than just its field.
             let source = source;
             if let Some(held) = source.0.0.get() {

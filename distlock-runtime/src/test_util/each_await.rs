@@ -97,7 +97,7 @@ pub async fn crash_at_each_await(mut scenario: impl AsyncFnMut(TestStore)) {
         store.round = Some(round.clone());
 
         let mut longest_wait = Duration::ZERO;
-        let run = measure_waits(scenario(store), &mut longest_wait);
+        let run = measure_waits(Box::pin(scenario(store)), &mut longest_wait);
         if let Err(panic) = AssertUnwindSafe(run).catch_unwind().await {
             let has_jumped = longest_wait > MAX_OWN_WAIT && is_clock_paused();
             let advice = if has_jumped { SOCKET_ADVICE } else { "" };

@@ -1,6 +1,8 @@
 //! Tells a caller whether its result was replayed.
 
 use std::cell::Cell;
+#[cfg(feature = "idempotent")]
+use std::pin::Pin;
 
 tokio::task_local! {
     // Whether the last idempotent call in the scope was a replay. `None` if there was no such call.
@@ -38,7 +40,14 @@ tokio::task_local! {
 /// # Ok(()) }
 /// ```
 #[cfg(feature = "idempotent")]
-pub async fn track_replay<F: Future>(future: F) -> (F::Output, bool) {
+pub fn track_replay<F: Future>(future: F) -> impl Future<Output = (F::Output, bool)> {
+    track_boxed(Box::pin(future))
+}
+
+/// Implements `track_replay`. `future` is boxed, because this function and its block would each
+/// store a copy of it.
+#[cfg(feature = "idempotent")]
+async fn track_boxed<F: Future>(future: Pin<Box<F>>) -> (F::Output, bool) {
     let (output, replayed) = REPLAYED
         .scope(Cell::new(None), async {
             (future.await, REPLAYED.with(Cell::get))

@@ -94,7 +94,16 @@ impl Started {
     pub fn mark<F>(self, body: F) -> Tracked<F> {
         Tracked {
             body,
+            function: type_name::<F>(),
             started: self,
+        }
+    }
+
+    /// Like [`mark`](Self::mark), but the log names the body's own type rather than the box.
+    pub(crate) fn mark_boxed<F>(self, body: Pin<Box<F>>) -> Tracked<Pin<Box<F>>> {
+        Tracked {
+            function: type_name::<F>(),
+            ..self.mark(body)
         }
     }
 
@@ -144,6 +153,7 @@ pin_project! {
     pub struct Tracked<F> {
         #[pin]
         body: F,
+        function: &'static str,
         started: Started,
     }
 }
@@ -153,7 +163,7 @@ impl<F: Future> Future for Tracked<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        this.started.0.function.get_or_init(type_name::<F>);
+        this.started.0.function.get_or_init(|| this.function);
         let output = ready!(this.body.poll(cx));
         this.started.end();
         Poll::Ready(output)
