@@ -25,8 +25,9 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The flags that tell the compiler where those crates are.
-static EXTERNS: LazyLock<Vec<String>> = LazyLock::new(externs);
+/// The flags that tell the compiler where those crates are, as the quick tier builds them.
+static EXTERNS: LazyLock<Vec<String>> =
+    LazyLock::new(|| harness::libraries::flags("--test macro_parity", CRATES));
 
 /// A compiler with its flags.
 #[derive(Clone, Copy)]
@@ -173,40 +174,6 @@ pub(crate) fn check_each<T: Send>(
             .flat_map(|thread| thread.join().unwrap())
             .collect()
     })
-}
-
-/// Asks cargo for the libraries of this test as the quick tier builds them.
-fn externs() -> Vec<String> {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo
-        .args(["build", "--test", "macro_parity", "--message-format=json"])
-        .current_dir(root());
-    let output = cargo.output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let artifacts = json_lines(&String::from_utf8(output.stdout).unwrap());
-    let library = |name: &str| {
-        let is_library = |artifact: &&Value| {
-            artifact["target"]["name"] == name && artifact["filenames"].is_array()
-        };
-        let artifact = artifacts
-            .iter()
-            .rfind(is_library)
-            .unwrap_or_else(|| panic!("cargo hasn't built `{name}`"));
-        PathBuf::from(artifact["filenames"][0].as_str().unwrap())
-    };
-    let mut flags: Vec<_> = CRATES
-        .iter()
-        .map(|name| format!("--extern={name}={}", library(name).display()))
-        .collect();
-    flags.push(format!(
-        "-Ldependency={}",
-        library("tokio").parent().unwrap().display()
-    ));
-    flags
 }
 
 fn json_lines(text: &str) -> Vec<Value> {

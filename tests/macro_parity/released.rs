@@ -37,6 +37,7 @@ const REFUSED_SINCE: &[&str] = &[
 #[case("7c5745b", "tests/macro_parity/accepted")]
 #[case("2411fc7", "tests/macro_parity/accepted")]
 #[case("b5014a9", "tests/macro_parity/accepted")]
+#[case("6471892", "tests/macro_parity/accepted")]
 fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     let copy = tempfile::tempdir().unwrap();
     let folder = copy.path();

@@ -18,6 +18,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("tools", tools),
     ("orms", orms),
     ("applications", applications),
+    ("clients", clients),
     ("coverage", |run| with_tool(run, "coverage")),
     ("editor", |run| with_tool(run, "editor")),
     ("oldest", oldest::test),
@@ -151,6 +152,16 @@ fn applications(run: &Run) {
             "cargo run --manifest-path tests/applications/self_signed/Cargo.toml --target-dir target",
         );
     }
+}
+
+/// Compiles every entry point with the client libraries that CI leaves out.
+fn clients(run: &Run) {
+    run.command(
+        "Clippy: tests/clients/more",
+        "cargo clippy --manifest-path tests/clients/more/Cargo.toml --target-dir target -- --deny warnings",
+    );
+    let line = format!("{ALL_FEATURES} --test clients -- --ignored --test-threads 2");
+    test_selection(run, "more clients", &line);
 }
 
 /// Runs the tests of a module of `tests/macro_parity` that need llvm-cov or rust-analyzer.

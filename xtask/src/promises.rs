@@ -12,7 +12,7 @@ use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The last commit that counts as released.
-pub(crate) const RELEASED: &str = "b5014a9";
+pub(crate) const RELEASED: &str = "6471892";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 

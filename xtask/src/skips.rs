@@ -67,6 +67,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full editor",
     },
     Exception {
+        path: "tests/clients/main.rs depth::more_clients_compile",
+        reason: "it needs a build of seven more client libraries",
+        tier: "full clients",
+    },
+    Exception {
         path: "tests/services/orms.rs",
         reason: "it needs a build of three ORMs",
         tier: "full orms",

@@ -178,7 +178,7 @@ pub(crate) fn store(run: &Run, store: &str) {
 /// Programs of different phases never run side by side.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
-    /// Unit tests and simulations, which keep the processors busy.
+    /// Unit tests, simulations and compilers, which keep the processors busy.
     Computing,
     /// Tests on real time. The harness admits each when the machine has room.
     Servers,
@@ -188,7 +188,7 @@ enum Phase {
 
 impl Phase {
     fn of(program: &Program) -> Phase {
-        if program.is_unit || program.name == "year" {
+        if program.is_unit || ["clients", "year"].contains(&&*program.name) {
             Phase::Computing
         } else if ["partitions", "portable", "replicas", "service"].contains(&&*program.name) {
             Phase::ShortLeases

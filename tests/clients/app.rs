@@ -1,0 +1,23 @@
+//! The argument of every case.
+
+use std::time::Duration;
+
+use distlock::{LockError, LockManager};
+
+#[derive(Clone)]
+pub(crate) struct App {
+    pub(crate) locks: LockManager,
+    /// The URL of the store.
+    pub(crate) store: String,
+    /// The address of the service that the body calls.
+    pub(crate) api: String,
+}
+
+impl App {
+    /// Makes an at-most-once call that fails, so that a case has something to recover.
+    pub(crate) async fn leave_in_doubt(&self, key: &str) {
+        let request = self.locks.lock(key).idempotent(Duration::from_secs(60));
+        let failure = async { Err::<String, _>(LockError::ShuttingDown) };
+        request.at_most_once().run(failure).await.unwrap_err();
+    }
+}

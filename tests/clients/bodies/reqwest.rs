@@ -1,0 +1,11 @@
+//! A body that makes an HTTP request.
+
+use std::borrow::Cow;
+
+// Both types contain a lifetime, which the compiler forgets when it checks that a future is `Send`.
+pub(crate) type Reply = Cow<'static, str>;
+pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
+
+pub(crate) async fn work(api: String) -> Result<Reply, Error> {
+    Ok(reqwest::get(api).await?.text().await?.into())
+}

@@ -1,0 +1,15 @@
+//! `AtMostOnceRequest::run`.
+
+use std::time::Duration;
+
+use crate::app::App;
+use crate::body::{Error, Reply, work};
+
+pub(crate) async fn run(app: App) -> Result<Reply, Error> {
+    let request = app
+        .locks
+        .lock("k")
+        .idempotent(Duration::from_secs(60))
+        .at_most_once();
+    request.run(work(app.api)).await
+}

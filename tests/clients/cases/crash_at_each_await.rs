@@ -1,0 +1,24 @@
+//! `crash_at_each_await`, with the body in the scenario.
+
+use std::time::Duration;
+
+use distlock::LockManager;
+use distlock::test_util::{TestStore, crash_at_each_await};
+
+use crate::app::App;
+use crate::body::{Error, work};
+
+pub(crate) async fn run(app: App) -> Result<(), Error> {
+    let scenario = async move |store: TestStore| {
+        let call = |locks: LockManager| {
+            locks
+                .lock("k")
+                .idempotent(Duration::from_secs(60))
+                .run(async { Ok::<_, Error>(()) })
+        };
+        store.crash(call).await;
+        work(app.api.clone()).await.unwrap();
+    };
+    crash_at_each_await(scenario).await;
+    Ok(())
+}

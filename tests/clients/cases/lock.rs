@@ -1,0 +1,9 @@
+//! `#[distributed_lock]`.
+
+use crate::app::App;
+use crate::body::{Error, Reply, work};
+
+#[distlock::distributed_lock(key = "k", global, manager = app.locks)]
+pub(crate) async fn run(app: App) -> Result<Reply, Error> {
+    work(app.api).await
+}

@@ -1,0 +1,9 @@
+//! `#[once]`.
+
+use crate::app::App;
+use crate::body::{Error, Reply, work};
+
+#[distlock::once(key = "k", global, manager = app.locks, skip(app))]
+pub(crate) async fn run(app: App) -> Result<Reply, Error> {
+    work(app.api).await
+}

@@ -1,0 +1,13 @@
+//! `#[once]` on a function that borrows, so that its future isn't boxed to be spawned.
+
+use crate::app::App;
+use crate::body::{Error, Reply, work};
+
+pub(crate) async fn run(app: App) -> Result<Reply, Error> {
+    borrowing(&app).await
+}
+
+#[distlock::once(key = "k", global, manager = app.locks, skip(app))]
+async fn borrowing(app: &App) -> Result<Reply, Error> {
+    work(app.api.clone()).await
+}

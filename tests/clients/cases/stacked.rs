@@ -1,0 +1,10 @@
+//! `#[once]` above another lock attribute on the same function.
+
+use crate::app::App;
+use crate::body::{Error, Reply, work};
+
+#[distlock::once(key = "k", global, manager = app.locks, skip(app))]
+#[distlock::distributed_lock(key = "lower", global, manager = app.locks)]
+pub(crate) async fn run(app: App) -> Result<Reply, Error> {
+    work(app.api).await
+}

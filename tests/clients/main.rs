@@ -1,0 +1,34 @@
+//! Tests every function, attribute and layer that takes the user's future, with real client
+//! libraries in the body.
+//!
+//! Each file in `cases/` passes `body::work` to one such entry point. `depth.rs` compiles each case
+//! with the bodies in `bodies/`, and `running.rs` runs it.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a panic is how a test says what broke"
+)]
+#![allow(
+    clippy::large_futures,
+    clippy::large_stack_arrays,
+    reason = "the body is large on purpose"
+)]
+
+mod api;
+mod app;
+mod cases;
+mod depth;
+mod replicas;
+mod roles;
+mod running;
+
+mod bodies {
+    pub(crate) mod large;
+    pub(crate) mod reqwest;
+    #[allow(dead_code, reason = "only the programs of `depth.rs` use it")]
+    mod sqlx;
+}
+
+use bodies::large as body;

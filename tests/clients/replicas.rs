@@ -1,0 +1,79 @@
+//! Three processes share a real Redis server. Their job, `#[once]` function and leader each call a
+//! real HTTP server.
+
+use std::future::pending;
+use std::time::UNIX_EPOCH;
+
+use distlock::LockManager;
+use harness::eventually::{eventually, soon};
+use harness::process::{Child, emit};
+use harness::server::Server;
+
+use crate::api::{Api, REPLY};
+use crate::bodies::reqwest::{Error, Reply, work};
+
+const DUE_TIMES: usize = 5;
+
+#[distlock::scheduled(key = "ping", every = "1s", due = due)]
+async fn ping(api: String) -> Result<(), Error> {
+    let due = due.duration_since(UNIX_EPOCH)?.as_secs();
+    reqwest::get(format!("{api}ping/{due}")).await?;
+    Ok(())
+}
+
+#[distlock::once(key = "invoice:<id>")]
+async fn send_invoice(api: String, id: u64) -> Result<Reply, Error> {
+    work(format!("{api}invoice/{id}")).await
+}
+
+/// Runs one replica until it is killed.
+#[tokio::main]
+pub(crate) async fn serve(store: &str, api: String) {
+    let locks = LockManager::connect(store).await.unwrap();
+    let job = locks.spawn_job(ping(api.clone()));
+
+    let url = format!("{api}leader");
+    tokio::spawn(locks.lock("leader").lead(move |_| {
+        let url = url.clone();
+        async {
+            work(url).await.unwrap();
+            pending::<()>().await;
+        }
+    }));
+
+    let invoice = tokio::spawn(locks.scope(send_invoice(api, 7)));
+    emit("invoice", invoice.await.unwrap().unwrap());
+    job.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn three_replicas_send_each_request_once() {
+    let (redis, api) = (Server::start().await, Api::start().await);
+    let mut replicas = Vec::new();
+    for _ in 0..3 {
+        replicas.push(Child::spawn("replica", &[&redis.url(), &api.url]).await);
+    }
+    for replica in &replicas {
+        assert_eq!(soon("the invoice", replica.event("invoice")).await, REPLY);
+    }
+
+    // From here on, all three replicas compete for each due time.
+    let count = |prefix: &str| {
+        let requests = api.requests();
+        requests.iter().filter(|it| it.starts_with(prefix)).count()
+    };
+    let earlier = count("ping/");
+    eventually("the leader and the job send their requests", || async {
+        count("leader") > 0 && count("ping/") >= earlier + DUE_TIMES
+    })
+    .await;
+
+    let mut requests = api.requests();
+    println!("{requests:?}");
+    requests.sort();
+    assert!(
+        requests.is_sorted_by(|one, next| one < next),
+        "{requests:?}"
+    );
+    assert_eq!(count("invoice/"), 1);
+}

@@ -1,0 +1,11 @@
+//! The entry point of child processes. See `harness::process`.
+
+/// Runs a replica. In an ordinary test run, this does nothing.
+#[test]
+fn child_entry() {
+    if let Some((_, arguments)) = harness::process::role() {
+        // End the line that libtest has begun with `test ... `.
+        println!();
+        crate::replicas::serve(&arguments[0], arguments[1].clone());
+    }
+}
