@@ -5,25 +5,16 @@
 //!
 //! - [`#[distributed_lock]`](macro@distributed_lock) runs one call at a time for each key.
 //! - [`#[once]`](macro@once) also saves the first result and returns it to retries. After a crash,
-//!   it calls your `recover` function to check whether the work was done, instead of repeating the
-//!   work blindly.
+//!   it doesn't repeat the work until you, or your `recover` function, have checked what happened.
 //! - [`#[scheduled]`](macro@scheduled) runs a job on a schedule, on one of your replicas at a time.
 //!
 //! Most programs need only these attributes, a [`LockManager`] and [`LockError`].
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
-//! # #[derive(Debug)] enum PayError { Declined, Lock(distlock::LockError) }
-//! # impl From<distlock::LockError> for PayError {
-//! #     fn from(error: distlock::LockError) -> Self { Self::Lock(error) }
-//! # }
-//! # async fn find_charge(_: u64) -> Result<Option<String>, PayError> { Ok(None) }
-//! # async fn count_declines(_: u64) -> Result<usize, PayError> { Ok(0) }
+//! # type MailError = Box<dyn std::error::Error + Send + Sync>;
 //! # mod shop {
-//! #     use super::PayError;
-//! #     pub(super) async fn charge(_: u64, _: u64, _: &str) -> Result<String, PayError> {
-//! #         Err(PayError::Declined)
-//! #     }
+//! #     pub(super) async fn email_invoice(_: u64) -> Result<(), super::MailError> { Ok(()) }
 //! # }
 //!
 //! #[distributed_lock(key = "parcel:<id>", ttl = "10s", wait = "15s")]
@@ -31,33 +22,20 @@
 //!     Ok(()) // only one call for each `id` runs this at a time
 //! }
 //!
-//! // For 24 hours, retries receive the first receipt.
-//! #[distlock::once(
-//!     key = "order:<order>",
-//!     recover = find_charge(order),  // checks whether an interrupted attempt charged the card
-//!     settle = "2m",                 // how long a charge can take to show up there
-//!     definite = PayError::Declined, // an error that proves nothing was charged
-//!     max_hold = "10m",              // cancels a call that hangs
-//! )]
-//! async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
-//!     // The lookup finds old charges, and the idempotency key prevents repeats of recent ones.
-//!     if let Some(receipt) = find_charge(order).await? {
-//!         return Ok(receipt);
-//!     }
-//!     let idempotency_key = format!("order:{order}/{}", count_declines(order).await?);
-//!     shop::charge(order, cents, &idempotency_key).await
+//! // For 24 hours, retries return `Ok` without sending another email.
+//! #[distlock::once(key = "invoice:<order>")]
+//! async fn send_invoice(order: u64) -> Result<(), MailError> {
+//!     shop::email_invoice(order).await
 //! }
 //!
 //! #[tokio::main]
-//! async fn main() -> Result<(), PayError> {
+//! async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
 //!     let locks = LockManager::connect("redis://127.0.0.1?prefix=shop:dev:").await?;
 //!     locks.install()?; // all annotated functions of this process use it from now on
-//!     println!("{}", pay(42, 1200).await?);
-//!     Ok(ship(42).await?)
+//!     ship(42).await?;
+//!     send_invoice(42).await
 //! }
 //! ```
-//!
-//! `docs/recipes/payments.md#charge-a-card-once` explains the functions that `pay` calls.
 //!
 //! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion.
 //! Your database or payment provider must therefore reject late and repeated writes, as
@@ -171,7 +149,7 @@
 //!
 //! The manual starts at `docs/README.md`. It includes a getting-started guide, explanations of the
 //! concepts, and recipes such as `docs/recipes/messages.md#deduplicate-webhooks-and-queue-messages`
-//! and `docs/recipes/payments.md#charge-a-card-once`.
+//! and `docs/recipes/payments.md`.
 //! For a complete service that you can use as a starting point, see `docs/start/service.md`.
 
 #![forbid(unsafe_code)]

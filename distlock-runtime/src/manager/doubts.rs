@@ -99,7 +99,7 @@ impl LockManager {
     ///   started). On that store, the lock manager first watches the mark for `settle`, up to a
     ///   limit of 15 minutes.
     ///
-    /// See `docs/recipes/payments.md#reconcile-payments-that-nobody-retries` for a complete job.
+    /// To check the keys that nobody retries, run the loop in the example below as a scheduled job.
     ///
     /// # Errors
     ///
