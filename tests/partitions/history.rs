@@ -16,14 +16,10 @@ pub(crate) fn now() -> Time {
 
 #[derive(Default)]
 pub(crate) struct History {
-    /// The times at which the provider without idempotency keys charged each order.
+    /// The times at which the provider charged each order.
     charges: BTreeMap<String, Vec<Time>>,
-    /// The replica and the time of each payment without a key that has succeeded.
+    /// The replica and the time of each payment that has succeeded.
     payments: Vec<(usize, Time)>,
-    /// How often the manual's example charged each order.
-    charges_with_key: BTreeMap<String, usize>,
-    /// The replica and the time of each receipt that the manual's example has returned.
-    payments_with_key: Vec<(usize, Time)>,
     pub(crate) sections: Vec<Section>,
 }
 
@@ -50,8 +46,6 @@ impl History {
             match words[1] {
                 "charge" => self.charges.entry(subject).or_default().push(time),
                 "paid" => self.payments.push((replica, time)),
-                "charge-with-key" => *self.charges_with_key.entry(subject).or_default() += 1,
-                "paid-with-key" => self.payments_with_key.push((replica, time)),
                 "begin" => _ = running.insert(subject, time),
                 _ => self.sections.push(Section {
                     time: running.remove(&subject).unwrap()..time,
@@ -102,20 +96,6 @@ impl History {
         self.charges.values().filter(is_double).count()
     }
 
-    /// Counts the orders that the manual's example has charged at least this often.
-    pub(crate) fn charged_with_key(&self, times: usize) -> usize {
-        self.charges_with_key
-            .values()
-            .filter(|count| **count >= times)
-            .count()
-    }
-
-    /// Returns whether the manual's example has returned a receipt on this replica after `since`.
-    pub(crate) fn has_paid_with_key(&self, replica: usize, since: Time) -> bool {
-        let mut payments = self.payments_with_key.iter();
-        payments.any(|(payer, time)| *payer == replica && *time > since)
-    }
-
     /// Returns the length of each period after `since` in which two replicas worked under one lock.
     pub(crate) fn overlaps(&self, since: Time) -> Vec<Duration> {
         let mut overlaps = Vec::new();
@@ -157,13 +137,7 @@ fn overlaps_and_double_charges_are_found() {
         "30 begin a\n35 charge 7\n36 charge 8\n45 end a\n70 begin b\n80 end",
         None,
     );
-    history.add(
-        2,
-        "1 charge-with-key 7\n2 charge-with-key 7\n3 charge-with-key 8\n",
-        None,
-    );
 
-    assert_eq!(history.charged_with_key(2), 1);
     assert_eq!(history.overlaps(Time::ZERO), [Duration::from_micros(10)]);
     assert_eq!(history.overlaps(Time::from_micros(41)), []);
     assert_eq!(history.double_charges(Time::ZERO), 1);

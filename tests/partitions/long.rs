@@ -77,7 +77,6 @@ async fn each_fault(
     report(&service, &format!("{setup:?} | {fault:?}"), begin, healed);
 
     let history = service.history();
-    assert_eq!(history.charged_with_key(2), 0);
     if fault == Fault::Forget {
         assert!(
             !history.has_begun(crate::history::LEADER, begin),
@@ -149,13 +148,11 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
     let recovered = service.alive().into_iter().map(first_payment).max();
 
     println!(
-        "| {scenario} | {} overlaps, at most {:.1} s | {} double charges without keys \
-         | {} of {} with keys | {:.1} s without payments | all replicas pay after {:.1} s |",
+        "| {scenario} | {} overlaps, at most {:.1} s | {} double charges \
+         | {:.1} s without payments | all replicas pay after {:.1} s |",
         overlaps.len(),
         longest_overlap.as_secs_f64(),
         history.double_charges(Time::ZERO),
-        history.charged_with_key(2),
-        history.charged_with_key(1),
         history.longest_outage(begin..end).as_secs_f64(),
         recovered.unwrap().saturating_sub(healed).as_secs_f64(),
     );

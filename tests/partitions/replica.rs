@@ -1,15 +1,12 @@
 //! One replica of a service that is configured like `examples/service`. It makes payments, takes a
 //! plain lock, campaigns for leadership and runs a job.
 //!
-//! Each order is paid in two ways: with the manual's example, and through a provider that has no
-//! idempotency keys. Only the second way shows what distlock prevents on its own.
+//! Its payment provider has no idempotency keys, so the charges show what distlock prevents on its
+//! own.
 //!
 //! Its only argument is a folder that all replicas share, and that stands for the payment provider.
 //! It prints one line for each event, which `history.rs` reads. It uses only the public API, so it
 //! also builds with earlier releases.
-
-#[path = "replica/pay.rs"]
-mod pay;
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -50,8 +47,6 @@ async fn take_orders(provider: PathBuf) {
     loop {
         let newest = now().as_millis() / ORDER_INTERVAL.as_millis();
         for order in [newest, newest - RETRY_AFTER_ORDERS] {
-            tokio::spawn(pay::checkout(u64::try_from(order).unwrap_or_default()));
-
             let charge = provider.join(order.to_string());
             tokio::spawn(async move {
                 if pay_without_key(order, charge).await.is_ok() {

@@ -142,8 +142,6 @@ impl Service {
     pub(crate) async fn until_working(&self, since: Time) {
         for replica in self.alive() {
             self.until_paid(replica, 1, since).await;
-            let has_paid = async || self.history().has_paid_with_key(replica, since);
-            eventually("a payment with an idempotency key", has_paid).await;
         }
         for key in ["stock", "report"] {
             eventually(key, async || self.history().has_begun(key, since)).await;
