@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use distlock::LockManager;
+use distlock::test_util::TestStore;
 use tokio::task::JoinSet;
 
 use crate::fixture::*;
@@ -114,6 +116,70 @@ async fn a_duplicate_is_acknowledged() {
         assert_eq!(locks.scope(deliver(7)).await, ["ack"]);
     }
     assert_eq!(effects("email").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicates_delay_no_new_voucher() {
+    let (_, locks) = start().await;
+    locks.scope(send_voucher(7)).await.unwrap();
+
+    let begun = tokio::time::Instant::now();
+    for user in [7; 50].into_iter().chain([8]) {
+        locks.scope(send_voucher(user)).await.unwrap();
+    }
+    assert_eq!(begun.elapsed().as_secs(), 0);
+    assert_eq!(effects("email").len(), 2);
+}
+
+/// Runs `interrupt` while all permits are held, and asserts that a retry then sends the voucher.
+async fn retry_after(interrupt: impl AsyncFnOnce(&TestStore, &LockManager)) {
+    let (store, locks) = start().await;
+    let mut permits = Vec::new();
+    for _ in 0..10 {
+        permits.push(locks.lock("mail").permits(10).acquire().await.unwrap());
+    }
+
+    interrupt(&store, &replica(&store).await).await;
+    assert!(effects("email").is_empty());
+
+    drop(permits);
+    assert_eq!(locks.scope(deliver(7)).await, ["ack"]);
+    assert_eq!(effects("email").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_without_a_permit_leaves_no_doubt() {
+    retry_after(async |_, locks| {
+        let refused = locks.scope(send_voucher(7)).await;
+        assert!(matches!(refused, Err(MailError::Lock(error)) if error.is_busy()));
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drop_while_waiting_leaves_no_doubt() {
+    retry_after(async |_, locks| drop_at(seconds(5), locks.scope(send_voucher(7))).await).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_while_waiting_leaves_no_doubt() {
+    retry_after(async |store, locks| {
+        crash_at(seconds(5), store, "voucher:7", locks.scope(send_voucher(7))).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_while_waiting_leaves_no_doubt() {
+    retry_after(async |_, locks| {
+        let shutdown = async {
+            seconds(5).await;
+            locks.shutdown(std::time::Duration::from_secs(20)).await
+        };
+        tokio::join!(locks.scope(consume(Message { user: 7 })), shutdown);
+        assert_eq!(effects("queue"), ["queue 7: retry"]);
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]

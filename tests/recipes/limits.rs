@@ -52,3 +52,55 @@ mod rate {
         assert!(locks.scope(remind(7)).await.unwrap_err().is_busy());
     }
 }
+
+/// The advice in `shared-locks.md` for a function with several attributes.
+mod stacked {
+    use distlock::{LockError, distributed_lock};
+    use futures_util::future::try_join_all;
+    use tokio::time::Instant;
+
+    use crate::fixture::*;
+
+    #[distributed_lock(key = "customer:<customer>", min_hold = "1s", wait = "1m")]
+    #[distributed_lock(key = "api", global, permits = 2, min_hold = "1s", wait = "1m")]
+    async fn limit_last(customer: u64) -> Result<Instant, LockError> {
+        Ok(Instant::now())
+    }
+
+    #[distributed_lock(key = "api", global, permits = 2, min_hold = "1s", wait = "1m")]
+    #[distributed_lock(key = "customer:<customer>", min_hold = "1s", wait = "1m")]
+    async fn limit_first(customer: u64) -> Result<Instant, LockError> {
+        Ok(Instant::now())
+    }
+
+    /// Calls for six customers, while the first two are locked. Returns the most starts in a second.
+    async fn peak(call: impl AsyncFn(u64) -> Result<Instant, LockError>) -> usize {
+        let (_, locks) = start().await;
+        let first = locks.lock("customer:0").acquire().await.unwrap();
+        let second = locks.lock("customer:1").acquire().await.unwrap();
+        let release = async {
+            seconds(5).await;
+            tokio::try_join!(first.release(), second.release())
+        };
+        let calls = try_join_all((0..6).map(|customer| locks.scope(call(customer))));
+        let (mut starts, _) = tokio::try_join!(calls, release).unwrap();
+
+        starts.sort();
+        let in_a_second = |(index, first): (usize, &Instant)| {
+            starts[index..].partition_point(|start| (*start - *first).as_secs() < 1)
+        };
+        let peak = starts.iter().enumerate().map(in_a_second).max().unwrap();
+        println!("{peak} calls started in one second");
+        peak
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_last_limit_is_kept() {
+        assert_eq!(peak(limit_last).await, 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flawed_upper_limit_is_exceeded() {
+        assert!(peak(limit_first).await > 2);
+    }
+}

@@ -14,6 +14,18 @@ mod try_lock {
         other.release().await.unwrap();
         assert_eq!(locks.scope(refresh(7)).await.unwrap(), "refreshed");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_are_skipped_until_a_crashed_holders_lock_expires() {
+        let (_, locks) = start().await;
+        let lock = locks.lock("refresh:7").watchdog(false);
+        std::mem::forget(lock.acquire().await.unwrap());
+
+        seconds(9).await;
+        assert_eq!(locks.scope(refresh(7)).await.unwrap(), "skipped");
+        seconds(2).await;
+        assert_eq!(locks.scope(refresh(7)).await.unwrap(), "refreshed");
+    }
 }
 
 mod wait_forever {
@@ -21,12 +33,52 @@ mod wait_forever {
 
     sample!("wait-forever-1");
 
+    async fn copy_products(shop: u64) -> Result<(), distlock::LockError> {
+        record("copy");
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        update_index(shop).await
+    }
+
+    #[distlock::distributed_lock(key = "index:<shop>")]
+    async fn update_index(shop: u64) -> Result<(), distlock::LockError> {
+        Ok(())
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn the_call_runs_after_the_release() {
+    async fn the_call_runs_after_a_long_wait() {
         let (_, locks) = start().await;
         let other = locks.lock("import:7").acquire().await.unwrap();
-        let outcome = tokio::try_join!(locks.scope(import_when_free(7)), other.release());
-        assert_eq!(outcome.unwrap(), (7, ()));
+        let release = async {
+            seconds(3_600).await;
+            assert!(effects("copy").is_empty());
+            other.release().await
+        };
+        tokio::try_join!(locks.scope(import(7)), release).unwrap();
+        assert_eq!(effects("copy").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_inner_lock_repeats_no_work() {
+        let (_, locks) = start().await;
+        let _other = locks.lock("index:7").acquire().await.unwrap();
+        assert!(locks.scope(import(7)).await.unwrap_err().is_busy());
+        assert_eq!(effects("copy").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flawed_retry_loop_repeats_the_work() {
+        let (_, locks) = start().await;
+        let other = locks.lock("index:7").acquire().await.unwrap();
+        let retry = async { while import(7).await.is_err_and(|error| error.is_busy()) {} };
+        let release = async {
+            seconds(2).await;
+            other.release().await.unwrap();
+        };
+        tokio::join!(locks.scope(retry), release);
+
+        let runs = effects("copy").len();
+        println!("the body ran {runs} times");
+        assert!(runs > 100);
     }
 }
 

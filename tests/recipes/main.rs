@@ -38,6 +38,7 @@ mod limits;
 mod results;
 mod email;
 mod refresh_token;
+mod cache;
 mod long_task;
 mod jobs;
 mod setup;
