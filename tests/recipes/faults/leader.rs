@@ -2,13 +2,13 @@
 //!
 //! The scenarios run the leader's task under a plain lock, because `lead` first waits for a second.
 
-use harness::eventually::SOON;
+use harness::eventually::{SOON, eventually, soon};
 use harness::postgres::Database;
 
-use crate::begin_fenced;
 use crate::replica::{Replica, locks, pool, run};
 use crate::scenario::{Call, Scenario};
 use crate::store::Store;
+use crate::{TakenOver, begin_fenced};
 
 sample!("reject-a-former-leaders-writes-1");
 
@@ -54,7 +54,7 @@ async fn after_a_change(leader: impl Future<Output = anyhow::Result<()>>) -> any
 
 #[distlock::distributed_lock(key = "prices", wait = "1m", lease = lease, fencing_token = _token)]
 async fn fenced() -> anyhow::Result<()> {
-    let ended = apply_changes(&pool(), lease.clone()).await;
+    let ended = apply_changes(&pool(), &lease).await;
     ended.unwrap_err().downcast::<queue::Empty>().map(drop)
 }
 
@@ -72,15 +72,69 @@ async fn unfenced() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-async fn lead_passes_a_token_to_the_task() {
+/// Starts a replica, and runs `sql` after the usual setup.
+async fn start(sql: &str) -> (Store, Database, Replica) {
     let (store, database) = (Store::redis().await, Database::create().await);
     database.run(&SETUP.join(";")).await;
-    let _replica = Replica::connect(&store.url("first"), &database.url(), "holder").await;
+    database.run(sql).await;
+    let replica = Replica::connect(&store.url("first"), &database.url(), "holder").await;
+    (store, database, replica)
+}
 
-    let ended = tokio::time::timeout(SOON, lead_prices(locks(), pool())).await;
-    assert!(ended.unwrap().unwrap_err().is::<queue::Empty>());
-    assert_eq!(database.query(STATE).await[0][1].as_deref(), Some("10"));
+/// Leads until the price is 20 and then shuts down. Panics if the leader exits earlier.
+async fn lead_until_the_last_change(database: &Database) {
+    let is_applied = async || {
+        let rows = database.query("SELECT 1 FROM prices WHERE cents = 20");
+        !rows.await.is_empty()
+    };
+    let mut leader = std::pin::pin!(lead_prices(locks(), pool()));
+    tokio::select! {
+        ended = &mut leader => panic!("the leader has exited: {ended:?}"),
+        _ = eventually("the last change", is_applied) => {}
+    }
+
+    let locks = locks();
+    tokio::join!(leader, locks.shutdown(SOON)).0.unwrap();
+}
+
+#[tokio::test]
+async fn an_invalid_change_is_set_aside() {
+    let (_store, database, _replica) = start(
+        "CREATE TABLE dead_letters (id BIGINT);
+         INSERT INTO queue VALUES (2, 'tea', -1), (3, 'tea', 20)",
+    )
+    .await;
+
+    lead_until_the_last_change(&database).await;
+    let dead_letters = database.query("SELECT id FROM dead_letters").await;
+    assert_eq!(dead_letters, [[Some("2".to_owned())]]);
+}
+
+#[tokio::test]
+async fn a_database_error_is_retried() {
+    // The first write fails. A rollback doesn't reset a sequence, so the second write succeeds.
+    let (_store, database, _replica) = start(
+        "UPDATE queue SET cents = 20;
+         CREATE SEQUENCE writes;
+         CREATE FUNCTION fail_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF nextval('writes') = 1 THEN RAISE disk_full; END IF;
+             RETURN NEW;
+         END $$;
+         CREATE TRIGGER fail_once BEFORE INSERT ON prices FOR EACH ROW EXECUTE FUNCTION fail_once()",
+    )
+    .await;
+
+    lead_until_the_last_change(&database).await;
+}
+
+#[tokio::test]
+async fn a_rejection_by_the_fence_ends_the_leader() {
+    let later_leader = format!("INSERT INTO fences VALUES ('prices', {})", i64::MAX);
+    let (_store, database, _replica) = start(&later_leader).await;
+
+    let ended = soon("the leader's exit", lead_prices(locks(), pool())).await;
+    assert!(ended.unwrap_err().is::<TakenOver>());
+    assert!(database.query(STATE).await.is_empty());
 }
 
 mod queue {
@@ -92,7 +146,7 @@ mod queue {
         pub(super) cents: i64,
     }
 
-    /// Ends the leader's task, where a real queue would wait for the next change.
+    /// Ends `apply_changes`, where a real queue would wait for the next change.
     #[derive(Debug, thiserror::Error)]
     #[error("the queue is empty")]
     pub(super) struct Empty;
@@ -101,6 +155,10 @@ mod queue {
         let oldest = sqlx::query_as("SELECT id, sku, cents FROM queue ORDER BY id LIMIT 1");
         let (id, sku, cents) = oldest.fetch_optional(&pool()).await?.ok_or(Empty)?;
         Ok(Change { id, sku, cents })
+    }
+
+    pub(super) async fn dead_letter(change: &Change, _: &anyhow::Error) -> anyhow::Result<()> {
+        run(&format!("INSERT INTO dead_letters VALUES ({})", change.id)).await
     }
 
     pub(super) async fn remove(id: i64) -> anyhow::Result<()> {
