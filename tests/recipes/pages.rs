@@ -63,24 +63,28 @@ fn each_block_is_included_or_an_excerpt() {
 }
 
 #[test]
-fn every_introduction_shows_the_same_payment() {
+fn the_service_pays_as_the_recipe_does() {
     let recipe = include_str!("../../docs/recipes/payments.md");
-    let payment = unindented(blocks(recipe, "rust")[0]);
+    assert!(
+        unindented(MAIN).contains(&unindented(blocks(recipe, "rust")[0])),
+        "copy `pay` and `send` from payments.md to examples/service"
+    );
+}
 
-    for path in [
-        "README.md",
-        "src/lib.rs",
-        "distlock-macros/src/once.md",
-        "examples/service/src/main.rs",
-        "tests/partitions/replica/pay.rs",
-    ] {
+#[test]
+fn every_introduction_shows_the_same_invoice() {
+    let examples = blocks(include_str!("../../README.md"), "rust");
+    let invoice = examples.iter().find(|code| code.contains("distlock::once"));
+    let invoice = unindented(invoice.unwrap());
+
+    for path in ["src/lib.rs", "distlock-macros/src/once.md"] {
         let file = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../..")
             .join(path);
         let text = fs::read_to_string(file).unwrap().replace("//!", "");
         assert!(
-            unindented(&text).contains(&payment),
-            "copy `pay` from payments.md to {path}"
+            unindented(&text).contains(&invoice),
+            "copy `send_invoice` from README.md to {path}"
         );
     }
 }

@@ -1,61 +1,112 @@
 //! The recipes for saved results that the complete service doesn't have.
 
-mod refunds {
-    use crate::fixture::*;
-    use crate::shop::{self, PayError};
+/// The payment for a provider that has a search but no idempotency keys, and its job.
+mod searchable_payments {
+    use distlock::{LockError, LockManager};
 
-    sample!("refunds-and-second-payments-1");
-    sample!("refunds-and-second-payments-2");
+    use crate::fixture::*;
+
+    sample!("if-your-provider-has-no-idempotency-keys-1");
+    sample!("if-your-provider-has-no-idempotency-keys-2");
+
+    /// Once the provider has charged this order, its search for the order fails.
+    const UNSEARCHABLE: u64 = 1;
+
+    #[derive(Debug, thiserror::Error)]
+    enum PayError {
+        #[error(transparent)]
+        Lock(#[from] LockError),
+        #[error("the card was declined")]
+        Declined,
+        #[error("the search failed")]
+        Lookup,
+    }
+
+    mod shop {
+        use super::{PayError, UNSEARCHABLE, effects, record, seconds};
+
+        pub(super) async fn charge(order: u64, cents: i64, card: &str) -> Result<String, PayError> {
+            if card == "declined" {
+                return Err(PayError::Declined);
+            }
+            let receipt = format!("charge {order}: {cents}");
+            record(&receipt);
+            seconds(1).await;
+            Ok(receipt)
+        }
+
+        pub(super) async fn find_charge(order: u64) -> Result<Option<String>, PayError> {
+            tokio::task::yield_now().await;
+            let receipt = effects(&format!("charge {order}:")).pop();
+            if order == UNSEARCHABLE && receipt.is_some() {
+                return Err(PayError::Lookup);
+            }
+            Ok(receipt)
+        }
+    }
+
+    async fn pay_order(order: u64) -> Result<String, PayError> {
+        pay(order, 1200, "visa".to_owned()).await
+    }
 
     #[tokio::test(start_paused = true)]
-    async fn each_refund_has_its_own_result() {
+    async fn the_payment_passes_the_manuals_crash_test() {
+        start().await;
+        let mut order = 100;
+        distlock::test_util::crash_at_each_await(async |store| {
+            order += 1;
+            store.crash(|_| pay_order(order)).await;
+
+            let locks = LockManager::builder().store(store).build().await.unwrap();
+            let receipt = locks.scope(pay_order(order)).await.unwrap();
+            assert_eq!(effects(&format!("charge {order}:")), [receipt]);
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_decline_or_a_failed_lookup_leaves_no_doubt() {
         let (_, locks) = start().await;
-        let refund = |number, cents| locks.scope(refund(42, number, cents));
-        assert_eq!(refund(1, 500).await.unwrap(), "refund 42/1: 500");
-        assert_eq!(refund(2, 700).await.unwrap(), "refund 42/2: 700");
-        assert!(matches!(
-            refund(1, 700).await,
-            Err(PayError::Lock(LockError::DifferentRequest { .. }))
-        ));
+        let declined = locks.scope(pay(42, 1200, "declined".to_owned())).await;
+        assert!(matches!(declined, Err(PayError::Declined)));
+
+        record(format!("charge {UNSEARCHABLE}: 1200"));
+        let failed = locks.scope(pay_order(UNSEARCHABLE)).await;
+        assert!(matches!(failed, Err(PayError::Lookup)));
+        assert!(locks.doubts("order:").await.unwrap().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_job_recovers_a_refund() {
+    async fn the_job_recovers_payments_beside_one_that_fails() {
         let (store, locks) = start().await;
-        store.crash(|_| refund(42, 2, 700)).await;
+        for order in [UNSEARCHABLE, 42] {
+            store.crash(|_| pay_order(order)).await;
+        }
 
-        let job = reconcile_refunds(locks.clone());
-        store.fire("reconcile-refunds", job).await.unwrap();
-        assert!(locks.status("refund:42:2").await.unwrap().result.is_some());
-        assert_eq!(effects("refund").len(), 1);
-    }
-}
-
-mod text_ids {
-    use crate::fixture::*;
-
-    sample!("reconcile-payments-that-nobody-retries-2");
-
-    #[distlock::once(key = "order:<order>")]
-    async fn pay(order: String) -> Result<(), distlock::LockError> {
-        Ok(())
+        let job = reconcile(locks.clone());
+        store.fire("reconcile", job).await.unwrap();
+        assert!(locks.doubt("order:1").await.unwrap().is_some());
+        assert!(locks.status("order:42").await.unwrap().result.is_some());
+        assert_eq!(effects("charge").len(), 2);
     }
 
     #[distlock::once(key = "order:<order>:refund")]
-    async fn refund(order: String) -> Result<(), distlock::LockError> {
+    async fn refund(order: u64) -> Result<(), LockError> {
         Ok(())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_refund_is_not_taken_for_a_payment() {
+    async fn another_kind_of_key_is_logged_and_stays_in_doubt() {
         let (store, locks) = start().await;
-        store.crash(|_| pay("50%off".to_owned())).await;
-        store.crash(|_| refund("4".to_owned())).await;
+        record_log();
+        store.crash(|_| refund(4)).await;
 
-        let doubts = locks.doubts("order:").await.unwrap();
-        let orders: Vec<_> = doubts.iter().filter_map(order_of).collect();
-        assert_eq!(doubts.len(), 2);
-        assert_eq!(orders, ["50%off"]);
+        // After a day, a lookup that finds nothing would clear this key.
+        seconds(86_400).await;
+        let job = reconcile(locks.clone());
+        store.fire("reconcile", job).await.unwrap();
+        assert!(locks.doubt("order:4:refund").await.unwrap().is_some());
+        assert_eq!(logged("WARN", r#"doubt.key="order:4:refund""#), 1);
     }
 }
 

@@ -21,62 +21,46 @@ mod tests {
         locks.scope(response).await.unwrap()
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_retry_after_a_crash_gets_the_receipt() {
-        let (store, locks) = start().await;
-        store.crash(|_| pay(42, 1200)).await;
-        assert_eq!(locks.scope(pay(42, 1200)).await.unwrap(), "charge 42: 1200");
-        assert_eq!(effects("charge").len(), 1);
+    /// Pays with the same card as `send`, whose requests have an empty body.
+    async fn pay_order(order: u64) -> Result<String, PayError> {
+        pay(format!("order:{order}"), 1200, String::new()).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_payment_passes_the_manuals_crash_test() {
+    async fn a_retry_after_any_crash_gets_the_receipt_of_one_charge() {
         start().await;
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {
             order += 1;
-            store.crash(|_| pay(order, 1200)).await;
+            store.crash(|_| pay_order(order)).await;
 
             let locks = LockManager::builder().store(store).build().await.unwrap();
-            locks.scope(pay(order, 1200)).await.unwrap();
-            assert_eq!(effects(&format!("charge {order}:")).len(), 1);
+            let receipt = locks.scope(pay_order(order)).await.unwrap();
+            assert_eq!(effects(&format!("charge order:{order} ")), [receipt]);
         })
         .await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pending_charge_is_not_repeated() {
-        let (_, locks) = start().await;
-        for _ in 0..2 {
-            assert!(locks.scope(pay(shop::PENDING, 1200)).await.is_err());
-            seconds(600).await;
-        }
-        assert!(effects("charge").is_empty());
-        assert_eq!(locks.doubts("order:").await.unwrap().len(), 1);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_charge_between_the_two_lookups_prevents_a_new_key() {
-        record("charge 42: 1200");
-        assert!(matches!(count_declines(42).await, Err(PayError::Pending)));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn eight_retries_cover_a_crash_before_the_charge() {
+    async fn one_retry_covers_a_crash() {
         let (store, locks) = start().await;
-        record("the provider hangs");
-        crash_at(seconds(1), &store, "order:42", locks.scope(pay(42, 1200))).await;
-        record("the provider is back");
+        let payment = locks.scope(pay_order(42));
+        crash_at(until("charge"), &store, "order:42", payment).await;
 
-        for retry in 1..=8 {
-            let response = send(&locks, Request::post("/orders/42/pay")).await;
-            let Some(delay) = response.headers().get("Retry-After") else {
-                assert!(retry > 1, "{response:?}");
-                break;
-            };
-            seconds(delay.to_str().unwrap().parse().unwrap()).await;
-        }
+        let response = send(&locks, Request::post("/orders/42/pay")).await;
+        assert_eq!(response.status(), StatusCode::OK);
         assert_eq!(effects("charge").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_payments_send_one_request() {
+        let (store, locks) = start().await;
+        let other = replica(&store).await;
+        let receipts = tokio::try_join!(locks.scope(pay_order(42)), other.scope(pay_order(42)));
+
+        let (first, second) = receipts.unwrap();
+        assert_eq!(first, second);
+        assert_eq!(effects("request").len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -90,11 +74,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_declined_card_leaves_no_doubt() {
+    async fn another_card_pays_after_a_decline() {
         let (_, locks) = start().await;
-        let response = send(&locks, Request::post("/orders/13/pay")).await;
+        let declined = locks.scope(pay("order:42".into(), 1200, "declined".into()));
+        let response = declined.await.into_response();
         assert_eq!(response.status(), StatusCode::PAYMENT_REQUIRED);
-        assert!(locks.doubts("order:").await.unwrap().is_empty());
+
+        let response = send(&locks, Request::post("/orders/42/pay")).await;
+        assert_eq!(response.status(), StatusCode::OK);
     }
 
     #[tokio::test(start_paused = true)]
@@ -105,7 +92,7 @@ mod tests {
             () = until("charge") => {}
         }
         seconds(2).await;
-        assert!(locks.status("order:42").await.unwrap().result.is_some());
+        assert_eq!(effects("receipt").len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -129,40 +116,51 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_job_recovers_payments_beside_one_that_fails() {
+    async fn the_job_finishes_a_payment_beside_one_that_fails() {
         let (store, locks) = start().await;
-        for order in [shop::UNSEARCHABLE, 42] {
-            store.crash(|_| pay(order, 1200)).await;
-        }
+        let unanswered = pay("order:1".into(), 1200, shop::UNANSWERED.into());
+        locks.scope(unanswered).await.unwrap_err();
+        drop_at(until("charge order:42"), store.crash(|_| pay_order(42))).await;
+        assert_eq!(shop::open_attempts().await.unwrap().len(), 2);
 
-        store
-            .fire("reconcile", reconcile(locks.clone()))
-            .await
-            .unwrap();
-        assert!(locks.doubt("order:1").await.unwrap().is_some());
-        assert!(locks.status("order:42").await.unwrap().result.is_some());
+        let job = finish_payments(locks.clone());
+        store.fire("finish-payments", job).await.unwrap();
+        assert_eq!(
+            effects("receipt"),
+            ["receipt 1: charge order:42 with key 1."]
+        );
         assert_eq!(effects("charge").len(), 2);
     }
 
-    #[distlock::once(key = "order:<order>:refund")]
-    async fn refund(order: u64) -> Result<(), LockError> {
-        Ok(())
+    #[tokio::test(start_paused = true)]
+    async fn an_invoice_is_sent_once() {
+        let (_, locks) = start().await;
+        for _ in 0..2 {
+            let response = send(&locks, Request::post("/orders/42/invoice")).await;
+            assert_eq!(response.status(), StatusCode::OK);
+        }
+        assert_eq!(effects("invoice"), ["invoice 42"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_kind_of_key_is_logged_and_stays_in_doubt() {
+    async fn an_interrupted_invoice_is_not_sent_again() {
         let (store, locks) = start().await;
-        record_log();
-        store.crash(|_| refund(4)).await;
+        store.crash(|_| send_invoice(42)).await;
 
-        // After a day, a look-up that finds nothing would end this doubt.
-        seconds(86_400).await;
-        store
-            .fire("reconcile", reconcile(locks.clone()))
-            .await
-            .unwrap();
-        assert!(locks.doubt("order:4:refund").await.unwrap().is_some());
-        assert_eq!(logged("WARN", r#"doubt.key="order:4:refund""#), 1);
+        let retry = locks.scope(send_invoice(42)).await;
+        assert!(matches!(
+            retry,
+            Err(MailError::Lock(LockError::InDoubt { .. }))
+        ));
+        assert_eq!(effects("invoice").len(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unknown_order_gets_no_invoice() {
+        let (_, locks) = start().await;
+        let response = send(&locks, Request::post("/orders/0/invoice")).await;
+        assert_eq!(response.status(), StatusCode::NOT_FOUND);
+        assert!(effects("invoice").is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -199,9 +197,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_leaders_end_cuts_off_no_payment() {
-        let (store, locks) = start().await;
+        let (_, locks) = start().await;
         let mut leader = tokio::spawn(locks.lock("outbox").lead(relay_outbox));
-        tokio::spawn(locks.scope(pay(42, 1200)));
+        tokio::spawn(locks.scope(pay_order(42)));
         let stop = async {
             tokio::select! {
                 () = until("charge") => {}
@@ -211,8 +209,7 @@ mod tests {
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         serve(&locks, listener, Router::new(), stop).await;
-        let other = replica(&store).await;
-        assert!(other.status("order:42").await.unwrap().result.is_some());
+        assert_eq!(effects("receipt").len(), 1);
         assert!(leader.await.unwrap().is_ok());
     }
 

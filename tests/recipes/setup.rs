@@ -69,47 +69,43 @@ mod without_a_global {
     use tower::ServiceExt;
 
     use crate::fixture::*;
-    use crate::shop::{self, Charge, PayError};
 
-    sample!("charge-a-card-once-2");
     sample!("dependency-injection-1");
 
-    struct Provider;
+    type MailError = distlock::LockError;
 
-    impl Provider {
-        async fn charge(&self, order: u64, cents: u64, key: &str) -> Result<String, PayError> {
-            shop::charge(order, cents, key).await
-        }
+    struct Mailer;
 
-        async fn find_charge(&self, order: u64) -> Result<Option<String>, PayError> {
-            find_charge(order).await
-        }
-
-        async fn count_declines(&self, order: u64) -> Result<usize, PayError> {
-            count_declines(order).await
+    impl Mailer {
+        async fn email_invoice(&self, order: u64) -> Result<(), MailError> {
+            record(format!("invoice {order}"));
+            seconds(1).await;
+            Ok(())
         }
     }
 
     fn app(locks: LockManager) -> Arc<App> {
         Arc::new(App {
             locks,
-            provider: Provider,
+            mailer: Mailer,
         })
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crash_charges_once() {
+    async fn a_crash_sends_no_second_invoice() {
         let (store, locks) = start().await;
         let app = app(locks);
-        store.crash(|_| app.pay(42, 1200)).await;
-        app.pay(42, 1200).await.unwrap();
-        assert_eq!(effects("charge").len(), 1);
+        store.crash(|_| app.send_invoice(42)).await;
+
+        let retry = app.send_invoice(42).await;
+        assert!(matches!(retry, Err(MailError::InDoubt { .. })));
+        assert_eq!(effects("invoice").len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_layer_finishes_a_payment_that_borrows() {
+    async fn the_layer_finishes_a_call_that_borrows() {
         let (_, locks) = start().await;
-        let handler = async |State(app): State<Arc<App>>| app.pay(42, 1200).await;
+        let handler = async |State(app): State<Arc<App>>| app.send_invoice(42).await;
         let router = axum::Router::new()
             .route("/", axum::routing::any(handler))
             .layer(distlock::http::FinishLayer::new())
@@ -117,10 +113,10 @@ mod without_a_global {
 
         tokio::select! {
             _ = router.oneshot(axum::http::Request::new(String::new())) => panic!("it has ended"),
-            () = until("charge") => {}
+            () = until("invoice") => {}
         }
         seconds(2).await;
-        assert!(locks.status("order:42").await.unwrap().result.is_some());
+        assert!(locks.status("invoice:42").await.unwrap().result.is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,57 +1,91 @@
-//! The complete service's module `shop`, with a provider that keeps its charges in memory.
-//!
-//! The provider ignores idempotency keys, so that they can't hide a repeated charge.
+//! The complete service's module `shop`, with a database and providers in memory.
 
-#[allow(dead_code, reason = "its provider is replaced")]
+#[allow(dead_code, reason = "its files are replaced")]
 #[path = "../../examples/service/src/shop.rs"]
 mod original;
 
+use std::cell::RefCell;
+
 pub(crate) use original::*;
+use tokio::task::yield_now;
 
 use crate::fixture::{effects, record, seconds};
 
-/// Once the provider has charged this order, it fails to list the order's charges.
-pub(crate) const UNSEARCHABLE: u64 = 1;
+/// The provider charges this card, but never responds.
+pub(crate) const UNANSWERED: &str = "unanswered";
 
-/// This order has a declined charge, and another that is still pending.
-pub(crate) const PENDING: u64 = 2;
+thread_local! {
+    /// The reference, amount and card of each attempt. An attempt's ID is its index, and its
+    /// outcome is an effect.
+    static ATTEMPTS: RefCell<Vec<(String, i64, String)>> = const { RefCell::new(Vec::new()) };
+}
 
-pub(crate) async fn charge(order: u64, cents: u64, _key: &str) -> Result<String, PayError> {
-    if order == 13 {
+pub(crate) async fn begin_attempt(
+    reference: &str,
+    cents: i64,
+    card: &str,
+) -> anyhow::Result<Attempt> {
+    yield_now().await;
+    let find = || unrefused().find(|attempt| attempt.reference == reference);
+    if find().is_none() {
+        ATTEMPTS.with_borrow_mut(|rows| rows.push((reference.into(), cents, card.into())));
+    }
+    Ok(find().unwrap())
+}
+
+pub(crate) async fn save_receipt(id: &str, receipt: &str) -> anyhow::Result<()> {
+    yield_now().await;
+    record(format!("receipt {id}: {receipt}"));
+    Ok(())
+}
+
+pub(crate) async fn mark_refused(id: &str) -> anyhow::Result<()> {
+    yield_now().await;
+    record(format!("refusal {id}:"));
+    Ok(())
+}
+
+pub(crate) async fn open_attempts() -> anyhow::Result<Vec<Attempt>> {
+    Ok(unrefused().filter(|it| it.receipt.is_none()).collect())
+}
+
+/// Makes one charge for each idempotency key, and responds a second later.
+pub(crate) async fn charge(attempt: &Attempt) -> Result<String, PayError> {
+    yield_now().await;
+    record(format!("request {}", attempt.id));
+    if attempt.card == "declined" {
         return Err(PayError::Declined);
     }
-    Ok(book(format!("charge {order}: {cents}")).await)
-}
 
-pub(crate) async fn list_charges(order: u64) -> Result<Vec<Charge>, PayError> {
-    tokio::task::yield_now().await;
-    if effects("the provider") == ["the provider hangs"] {
-        std::future::pending::<()>().await;
+    let receipt = format!("charge {} with key {}.", attempt.reference, attempt.id);
+    if effects(&receipt).is_empty() {
+        record(&receipt);
     }
-
-    let receipts = effects(&format!("charge {order}:"));
-    match order {
-        UNSEARCHABLE if !receipts.is_empty() => Err(std::io::Error::other("timeout").into()),
-        PENDING => Ok(vec![Charge::Declined, Charge::Pending]),
-        _ => Ok(receipts.into_iter().map(Charge::Paid).collect()),
-    }
-}
-
-pub(crate) async fn refund(
-    order: u64,
-    number: u32,
-    cents: u64,
-    _key: &str,
-) -> Result<String, PayError> {
-    Ok(book(format!("refund {order}/{number}: {cents}")).await)
-}
-
-pub(crate) async fn find_refund(order: u64, number: u32) -> Result<Option<String>, PayError> {
-    Ok(effects(&format!("refund {order}/{number}:")).pop())
-}
-
-async fn book(receipt: String) -> String {
-    record(&receipt);
     seconds(1).await;
-    receipt
+    if attempt.card == UNANSWERED {
+        return Err(std::io::Error::other("timeout").into());
+    }
+    Ok(receipt)
+}
+
+pub(crate) async fn email_invoice(order: u64) -> Result<(), MailError> {
+    record(format!("invoice {order}"));
+    seconds(1).await;
+    Ok(())
+}
+
+fn unrefused() -> impl Iterator<Item = Attempt> {
+    let rows = ATTEMPTS.with_borrow(Vec::clone).into_iter().enumerate();
+    let rows = rows.filter(|(id, _)| effects(&format!("refusal {id}:")).is_empty());
+    rows.map(|(id, (reference, cents, card))| {
+        let prefix = format!("receipt {id}: ");
+        Attempt {
+            id: id.to_string(),
+            reference,
+            cents,
+            card,
+            receipt: effects(&prefix).pop().map(|it| it.replace(&prefix, "")),
+            is_too_old: false,
+        }
+    })
 }

@@ -1,5 +1,6 @@
-//! A complete service to use as a template. It has payments, a reconciliation job, a webhook,
-//! leader election, health checks and graceful shutdown. Run it with `cargo run -p service`.
+//! A complete service to use as a template. It has payments, a job that finishes them, invoices, a
+//! webhook, leader election, health checks and graceful shutdown. Run it with
+//! `cargo run -p service`.
 
 mod shop;
 
@@ -11,13 +12,13 @@ use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Router, middleware};
 use distlock::http::{FinishLayer, IdempotencyLayer};
-use distlock::{Lease, LockError, LockManager, distributed_lock, scheduled};
+use distlock::{Lease, LockError, LockManager, distributed_lock};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::shop::{Charge, Customer, PayError};
+use crate::shop::{Attempt, Customer, MailError, PayError};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -29,7 +30,7 @@ async fn main() -> anyhow::Result<()> {
     let listener = TcpListener::bind(address).await?;
     tracing::info!("listening on {}", listener.local_addr()?);
 
-    let job = locks.spawn_job(reconcile(locks.clone()));
+    let job = locks.spawn_job(finish_payments(locks.clone()));
     let outbox = locks.lock("outbox").ttl(Duration::from_secs(30));
     let leader = tokio::spawn(outbox.lead(relay_outbox));
 
@@ -75,6 +76,10 @@ fn app(locks: &LockManager) -> Result<Router, LockError> {
         .route_layer(idempotency)
         .route_layer(middleware::map_request(shop::authenticate)); // the last layer runs first
 
+    // `#[once]` deduplicates an invoice by its order, so this route needs no `Idempotency-Key`.
+    let invoices = post(invoice).route_layer(middleware::map_request(shop::authenticate));
+    let api = api.route("/orders/{order}/invoice", invoices);
+
     let health = Router::new()
         .route("/health", get(async || "ok")) // for the liveness and readiness probes
         .route("/health/store", get(ping_store)) // for your monitoring
@@ -94,68 +99,73 @@ async fn ping_store(State(locks): State<LockManager>) -> Result<(), LockError> {
 async fn checkout(
     Extension(customer): Extension<Customer>,
     Path(order): Path<u64>,
+    card: String,
 ) -> Result<String, PayError> {
-    // Authorize here, because a retry gets the receipt without running `pay`.
+    // Authorize the customer, and never take the price from the request.
     let cents = shop::price(customer, order).await?;
 
     // Respond even while the store is down. A payment that has started keeps running.
-    let payment = timeout(Duration::from_secs(12), pay(order, cents)).await;
-    payment.unwrap_or(Err(PayError::Pending))
+    let payment = pay(format!("order:{order}"), cents, card);
+    let outcome = timeout(Duration::from_secs(12), payment).await;
+    outcome.unwrap_or(Err(PayError::TryAgain))
 }
 
-#[distlock::once(
-    key = "order:<order>",
-    recover = find_charge(order),  // checks whether an interrupted attempt charged the card
-    settle = "2m",                 // how long a charge can take to show up there
-    definite = PayError::Declined, // an error that proves nothing was charged
-    max_hold = "10m",              // cancels a call that hangs
-)]
-async fn pay(order: u64, cents: u64) -> Result<String, PayError> {
-    // The lookup finds old charges, and the idempotency key prevents repeats of recent ones.
-    if let Some(receipt) = find_charge(order).await? {
-        return Ok(receipt);
+#[distlock::distributed_lock(key = reference, wait = "1m", on_drop = finish)]
+async fn pay(reference: String, cents: i64, card: String) -> Result<String, PayError> {
+    // This may return an earlier call's attempt, with another amount or card.
+    let attempt = shop::begin_attempt(&reference, cents, &card).await?;
+    let is_same = attempt.cents == cents && attempt.card == card;
+
+    match send(&attempt).await {
+        Ok(_) if attempt.cents != cents => Err(PayError::DifferentAmount),
+        Err(PayError::Declined) if !is_same => Err(PayError::TryAgain),
+        outcome => outcome,
     }
-    let idempotency_key = format!("order:{order}/{}", count_declines(order).await?);
-    shop::charge(order, cents, &idempotency_key).await
 }
 
-async fn find_charge(order: u64) -> Result<Option<String>, PayError> {
-    for charge in shop::list_charges(order).await? {
-        match charge {
-            Charge::Paid(receipt) => return Ok(Some(receipt)),
-            Charge::Pending => return Err(PayError::Pending), // it may still succeed
-            Charge::Declined => {}
-        }
+async fn send(attempt: &Attempt) -> Result<String, PayError> {
+    if let Some(receipt) = &attempt.receipt {
+        return Ok(receipt.clone());
     }
-    Ok(None)
-}
-
-/// A provider replays a decline if you reuse its idempotency key, so each decline needs a new key.
-async fn count_declines(order: u64) -> Result<usize, PayError> {
-    let charges = shop::list_charges(order).await?;
-    if !charges.iter().all(|it| matches!(it, Charge::Declined)) {
-        return Err(PayError::Pending); // a charge has just appeared, and a retry will find it
+    if attempt.is_too_old {
+        return Err(PayError::TooOld);
     }
-    Ok(charges.len())
+
+    let outcome = shop::charge(attempt).await;
+    match &outcome {
+        Ok(receipt) => shop::save_receipt(&attempt.id, receipt).await?,
+        Err(PayError::Declined) => shop::mark_refused(&attempt.id).await?,
+        Err(_) => {} // the card may have been charged, so the attempt stays open
+    }
+    outcome
 }
 
-/// Checks whether interrupted payments went through, in case their clients never retry.
-#[scheduled(key = "reconcile", every = "1h", ttl = "1m", max_hold = "30m")]
-async fn reconcile(locks: LockManager) -> Result<(), LockError> {
-    for doubt in locks.doubts("order:").await? {
-        // Parse the ID as a number. A `String` would also match keys such as `order:4:refund`.
-        let Some(order) = doubt.key_part::<u64>("order:<order>", "order") else {
-            tracing::warn!(doubt.key, "skipping an in-doubt key that isn't a payment");
-            continue;
-        };
-
-        // Log errors and continue, so that one failure doesn't block the remaining orders.
-        match locks.recover(&doubt, find_charge(order)).await {
-            Ok(outcome) => tracing::info!(doubt.key, ?outcome, "checked an interrupted payment"),
-            Err(error) => tracing::warn!(doubt.key, %error, "failed to recover the payment"),
+/// Resends the attempts whose clients never retried.
+#[distlock::scheduled(key = "finish-payments", every = "10m", ttl = "1m", max_hold = "30m")]
+async fn finish_payments(locks: LockManager) -> Result<(), PayError> {
+    for attempt in shop::open_attempts().await? {
+        if let Err(error) = locks.lock(&attempt.reference).run(send(&attempt)).await {
+            tracing::warn!(attempt.reference, %error, "failed to finish a payment");
         }
     }
     Ok(())
+}
+
+async fn invoice(
+    Extension(customer): Extension<Customer>,
+    Path(order): Path<u64>,
+) -> axum::response::Result<()> {
+    // Authorize here, because a retry receives the saved result without running `send_invoice`.
+    shop::price(customer, order).await?;
+    Ok(send_invoice(order).await?)
+}
+
+/// Emails an invoice at most once in 24 hours. The mail provider can't detect a repeat, so after a
+/// crash or an error, retries fail until you follow
+/// docs/reference/troubleshooting.md#a-key-is-in-doubt.
+#[distlock::once(key = "invoice:<order>", wait = "2s", max_hold = "1m")]
+async fn send_invoice(order: u64) -> Result<(), MailError> {
+    shop::email_invoice(order).await
 }
 
 async fn webhook(body: String) -> axum::response::Result<()> {

@@ -1,32 +1,43 @@
-//! Stand-ins for your own code: authentication, the database, the payment provider and a queue.
+//! Stand-ins for your own code: authentication, the database, the payment and mail providers, and a
+//! queue.
 //!
-//! The provider records charges in `target/charges.txt`, so replicas that run in the same directory
-//! see the same charges. Like a real provider, it makes one charge for each idempotency key.
+//! They keep their data in files under `target/shop`, which replicas in the same directory share.
+//! docs/recipes/payments.md#store-the-attempts shows how to keep the attempts in a real database.
 
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use distlock::LockError;
 use tokio::time::sleep;
 
-const CHARGES: &str = "target/charges.txt";
-const USED_KEYS: &str = "target/idempotency-keys";
+const DATA: &str = "target/shop";
+
+/// How long a query or a short request takes.
+const LATENCY: Duration = Duration::from_millis(50);
+
+/// An attempt isn't resent after this time, because the provider may have forgotten its key.
+const MAX_AGE: Duration = Duration::from_secs(5 * 60 * 60);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Customer {
     pub(crate) id: u64,
 }
 
-/// A charge, as the provider reports it.
-#[allow(dead_code, reason = "this stand-in only lists successful charges")]
-pub(crate) enum Charge {
-    Paid(String),
-    Pending,
-    Declined,
+/// A request for the payment provider, which is saved before it is sent.
+pub(crate) struct Attempt {
+    pub(crate) id: String,
+    pub(crate) reference: String,
+    pub(crate) cents: i64,
+    pub(crate) card: String,
+    pub(crate) receipt: Option<String>,
+    pub(crate) is_too_old: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -37,10 +48,16 @@ pub(crate) enum PayError {
     UnknownOrder,
     #[error("the card was declined")]
     Declined,
-    #[error("the payment hasn't finished yet")]
-    Pending,
+    #[error("the order was paid with a different amount")]
+    DifferentAmount,
+    #[error("the payment hasn't finished, so try again")]
+    TryAgain,
+    #[error("the payment is too old to resend, so look it up at the provider")]
+    TooOld,
     #[error("the payment provider didn't respond: {0}")]
     NoAnswer(#[from] io::Error),
+    #[error("the database failed: {0}")]
+    Database(#[from] anyhow::Error),
 }
 
 impl IntoResponse for PayError {
@@ -49,11 +66,36 @@ impl IntoResponse for PayError {
             PayError::Lock(error) => error.into_response(),
             PayError::UnknownOrder => StatusCode::NOT_FOUND.into_response(),
             PayError::Declined => StatusCode::PAYMENT_REQUIRED.into_response(),
-            PayError::Pending => {
+            PayError::DifferentAmount => StatusCode::UNPROCESSABLE_ENTITY.into_response(),
+            PayError::TryAgain => {
                 (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "10")]).into_response()
             }
             PayError::NoAnswer(error) => {
                 tracing::warn!(%error, "the payment provider didn't respond");
+                StatusCode::BAD_GATEWAY.into_response()
+            }
+            PayError::TooOld | PayError::Database(_) => {
+                tracing::error!(error = %self, "a payment failed");
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MailError {
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error("the mail provider didn't respond: {0}")]
+    NoAnswer(#[from] io::Error),
+}
+
+impl IntoResponse for MailError {
+    fn into_response(self) -> Response {
+        match self {
+            MailError::Lock(error) => error.into_response(),
+            MailError::NoAnswer(error) => {
+                tracing::warn!(%error, "the mail provider didn't respond");
                 StatusCode::BAD_GATEWAY.into_response()
             }
         }
@@ -67,56 +109,88 @@ pub(crate) async fn authenticate(mut request: Request) -> Request {
 }
 
 /// Reads the price of a customer's order from the database.
-pub(crate) async fn price(customer: Customer, order: u64) -> Result<u64, PayError> {
-    sleep(Duration::from_millis(50)).await;
+pub(crate) async fn price(customer: Customer, order: u64) -> Result<i64, PayError> {
+    sleep(LATENCY).await;
     match (customer.id, order) {
         (1, 1..) => Ok(1200),
         _ => Err(PayError::UnknownOrder),
     }
 }
 
-/// Charges the card, and returns the receipt a second later. Order 13 is always declined.
+/// Saves a new attempt, unless this reference has one that wasn't refused. Returns that attempt.
+pub(crate) async fn begin_attempt(
+    reference: &str,
+    cents: i64,
+    card: &str,
+) -> anyhow::Result<Attempt> {
+    sleep(LATENCY).await;
+    let row = format!("{}\n{reference}\n{cents}\n{card}", random_id());
+
+    // Only one replica can create each numbered file, which stands for the unique index.
+    let mut number = 1;
+    loop {
+        let path = file("attempts", &format!("{reference}.{number}"))?;
+        insert(&path, &row)?;
+        if let Some(attempt) = read_unless_refused(&path)? {
+            return Ok(attempt);
+        }
+        number += 1;
+    }
+}
+
+/// Records that an attempt has succeeded.
+pub(crate) async fn save_receipt(id: &str, receipt: &str) -> anyhow::Result<()> {
+    sleep(LATENCY).await;
+    insert(&file("receipts", id)?, receipt)?;
+    Ok(())
+}
+
+/// Records that an attempt can never succeed. A receipt takes precedence over a refusal.
+pub(crate) async fn mark_refused(id: &str) -> anyhow::Result<()> {
+    sleep(LATENCY).await;
+    insert(&file("refusals", id)?, "")?;
+    Ok(())
+}
+
+/// Returns the attempts that have had no final answer for at least a minute.
+pub(crate) async fn open_attempts() -> anyhow::Result<Vec<Attempt>> {
+    sleep(LATENCY).await;
+    let mut attempts = Vec::new();
+    for entry in fs::read_dir(folder("attempts")?)? {
+        let path = entry?.path();
+        if age(&path)? >= Duration::from_secs(60) {
+            attempts.extend(read_unless_refused(&path)?);
+        }
+    }
+    attempts.retain(|attempt| attempt.receipt.is_none());
+    Ok(attempts)
+}
+
+/// Charges the card, and returns the receipt a second later. The card `declined` is always declined.
 ///
-/// Send `key` as the idempotency key, and attach the order ID so that `list_charges` can find the
-/// charge.
-pub(crate) async fn charge(order: u64, cents: u64, key: &str) -> Result<String, PayError> {
-    if order == 13 {
+/// Send `attempt.id` as the idempotency key. Like a real provider, this one makes a single charge
+/// for each key.
+pub(crate) async fn charge(attempt: &Attempt) -> Result<String, PayError> {
+    if attempt.card == "declined" {
         return Err(PayError::Declined);
     }
 
-    let receipt = format!("order {order}: {cents} cents\n");
-    if claim(key)? {
-        let mut charges = File::options().create(true).append(true).open(CHARGES)?;
-        charges.write_all(receipt.as_bytes())?;
+    let receipt = format!("{} cents for {}\n", attempt.cents, attempt.reference);
+    if insert(&file("idempotency-keys", &attempt.id)?, "")? {
+        append("charges.txt", &receipt)?;
     } else {
-        tracing::warn!(key, "the provider received a repeated charge");
+        tracing::warn!(attempt.id, "the provider received a repeated charge");
     }
 
     sleep(Duration::from_secs(1)).await;
     Ok(receipt)
 }
 
-/// Records an idempotency key as the provider would, and returns whether the key is new.
-fn claim(key: &str) -> io::Result<bool> {
-    fs::create_dir_all(USED_KEYS)?;
-    match File::create_new(format!("{USED_KEYS}/{}", key.replace([':', '/'], "-"))) {
-        Ok(_) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-/// Asks the provider for all of an order's charges, including pending and declined ones.
-pub(crate) async fn list_charges(order: u64) -> Result<Vec<Charge>, PayError> {
-    sleep(Duration::from_millis(50)).await;
-    if !fs::exists(CHARGES)? {
-        return Ok(Vec::new());
-    }
-
-    let charges = fs::read_to_string(CHARGES)?;
-    let receipts = charges.split_inclusive('\n').map(str::to_owned);
-    let receipts = receipts.filter(|receipt| receipt.starts_with(&format!("order {order}:")));
-    Ok(receipts.map(Charge::Paid).collect())
+/// Sends an order's invoice. Like most mail providers, this one doesn't detect a repeat.
+pub(crate) async fn email_invoice(order: u64) -> Result<(), MailError> {
+    append("invoices.txt", &format!("invoice for order {order}\n"))?;
+    sleep(LATENCY).await;
+    Ok(())
 }
 
 /// Returns the ID of a webhook event. Verify the sender's signature here.
@@ -136,11 +210,76 @@ pub(crate) async fn peek_message() -> String {
 
 /// Sends a message to the broker. Retry here until the broker has accepted it.
 pub(crate) async fn publish(message: &str) {
-    sleep(Duration::from_millis(50)).await;
+    sleep(LATENCY).await;
     tracing::info!(message, "published");
 }
 
 /// Deletes this message from the outbox, unless another leader has already done so.
 pub(crate) async fn remove_message(_message: &str) {
-    sleep(Duration::from_millis(50)).await;
+    sleep(LATENCY).await;
+}
+
+fn read_unless_refused(path: &Path) -> anyhow::Result<Option<Attempt>> {
+    let row = fs::read_to_string(path)?;
+    let mut columns = row.splitn(4, '\n').map(str::to_owned);
+    let mut column = || columns.next().context("an attempt's file is incomplete");
+
+    let id = column()?;
+    let receipt = match fs::read_to_string(file("receipts", &id)?) {
+        Ok(receipt) => Some(receipt),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => return Err(error.into()),
+    };
+    if receipt.is_none() && fs::exists(file("refusals", &id)?)? {
+        return Ok(None);
+    }
+
+    Ok(Some(Attempt {
+        id,
+        reference: column()?,
+        cents: column()?.parse()?,
+        card: column()?,
+        receipt,
+        is_too_old: age(path)? > MAX_AGE,
+    }))
+}
+
+/// Creates a file unless it exists, and returns whether the file is new.
+fn insert(path: &Path, contents: &str) -> io::Result<bool> {
+    // Linking a finished draft ensures that no replica ever reads half of the contents.
+    let draft = file("drafts", &random_id())?;
+    fs::write(&draft, contents)?;
+    let linked = fs::hard_link(&draft, path);
+    fs::remove_file(draft)?;
+
+    match linked {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+fn append(name: &str, line: &str) -> io::Result<()> {
+    fs::create_dir_all(DATA)?;
+    let path = Path::new(DATA).join(name);
+    let mut file = File::options().create(true).append(true).open(path)?;
+    file.write_all(line.as_bytes())
+}
+
+fn age(path: &Path) -> io::Result<Duration> {
+    Ok(path.metadata()?.modified()?.elapsed().unwrap_or_default())
+}
+
+fn file(table: &str, name: &str) -> io::Result<PathBuf> {
+    Ok(folder(table)?.join(name.replace(':', "-")))
+}
+
+fn folder(table: &str) -> io::Result<PathBuf> {
+    let folder = Path::new(DATA).join(table);
+    fs::create_dir_all(&folder)?;
+    Ok(folder)
+}
+
+fn random_id() -> String {
+    format!("{:016x}", RandomState::new().hash_one(()))
 }

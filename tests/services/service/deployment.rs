@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use harness::eventually::eventually;
@@ -79,9 +79,6 @@ impl Deployment {
     }
 
     pub(crate) fn assert_no_double_charge(&self) {
-        // The provider's idempotency keys must not hide a repeat that distlock should have prevented.
-        assert!(!self.log().contains("received a repeated charge"));
-
         let mut seen = BTreeSet::new();
         for charge in self.charges().lines() {
             assert!(seen.insert(charge.to_owned()), "charged twice: {charge}");
@@ -89,9 +86,30 @@ impl Deployment {
         println!("{} orders were charged, each once", seen.len());
     }
 
+    /// Only an interrupted payment may rely on the provider's idempotency keys.
+    pub(crate) fn assert_no_resend(&self) {
+        assert!(!self.log().contains("received a repeated charge"));
+    }
+
+    /// Asserts that each payment has saved its receipt, and that no invoice is in doubt.
+    pub(crate) async fn assert_nothing_was_interrupted(&self) {
+        let rows = |table| fs::read_dir(self.data().join(table)).unwrap().count();
+        assert_eq!(rows("receipts"), rows("attempts"));
+        assert_eq!(self.store.doubts().await, []);
+        self.assert_no_resend();
+    }
+
+    pub(crate) fn invoices(&self) -> String {
+        fs::read_to_string(self.data().join("invoices.txt")).unwrap()
+    }
+
     fn charges(&self) -> String {
         // The first charge creates the file.
-        fs::read_to_string(self.folder.path().join("target/charges.txt")).unwrap_or_default()
+        fs::read_to_string(self.data().join("charges.txt")).unwrap_or_default()
+    }
+
+    fn data(&self) -> PathBuf {
+        self.folder.path().join("target/shop")
     }
 }
 
@@ -104,7 +122,7 @@ impl Drop for Deployment {
 }
 
 pub(crate) fn receipt(order: u64) -> String {
-    format!("order {order}: 1200 cents\n")
+    format!("1200 cents for order:{order}\n")
 }
 
 async fn launch(folder: &Path, address: &str, store: &Store) -> Program {

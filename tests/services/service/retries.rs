@@ -48,8 +48,8 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
         );
     }
 
-    // The first four charges have ended while their receipts couldn't be saved. Paying those orders
-    // again must not charge them again.
+    // The first four charges have ended while the store was down. Paying those orders again must
+    // not charge them again.
     for repeat in clients::start_charges(&deployment).await {
         println!("repeated: {}", repeat.paid(&deployment).await.summary);
     }

@@ -40,7 +40,7 @@ async fn rolling_restarts_fail_no_request(store: Store) {
         counts.keys().all(|(_, status)| *status == 200),
         "{counts:?}"
     );
-    assert_eq!(deployment.store.doubts().await, []);
+    deployment.assert_nothing_was_interrupted().await;
     deployment.assert_no_double_charge();
 
     let log = deployment.log();
@@ -97,7 +97,7 @@ async fn sigterm_ends_a_replica_with_an_endless_stream(store: Store) {
         counts.keys().all(|(_, status)| *status == 200),
         "{counts:?}"
     );
-    assert_eq!(deployment.store.doubts().await, []);
+    deployment.assert_nothing_was_interrupted().await;
 }
 
 async fn terminate(replica: &Program, what: &str) {

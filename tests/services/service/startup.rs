@@ -35,6 +35,31 @@ async fn replicas_start_in_an_outage(store: Store) {
     eventually("a healthy store", async || ping().await == 200).await;
     eventually("a leader", async || deployment.elections() > 0).await;
     deployment.assert_no_double_charge();
+    deployment.assert_no_resend();
+
+    assert_replicas_share_their_work(&deployment).await;
+}
+
+/// Checks the stand-ins' files, on a deployment that is already running.
+async fn assert_replicas_share_their_work(deployment: &Deployment) {
+    let post = async |replica: usize, path: &str, body: &'static str, status: u16| {
+        let url = format!("http://{}/orders/7/{path}", deployment.addresses[replica]);
+
+        // On a slow machine, a call can give up while the other replica holds its lock.
+        eventually(&url, async || {
+            let response = client().post(&url).body(body).send().await.unwrap();
+            response.status() == status
+        })
+        .await;
+    };
+
+    post(0, "pay", "declined", 402).await;
+    tokio::join!(post(0, "pay", "visa", 200), post(1, "pay", "amex", 200));
+    deployment.charged(7).await;
+    deployment.assert_no_double_charge();
+
+    tokio::join!(post(0, "invoice", "", 200), post(1, "invoice", "", 200));
+    assert_eq!(deployment.invoices(), "invoice for order 7\n");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Steady requests that are never retried: payments, webhooks and health checks.
+//! Steady requests that are never retried: payments, invoices, webhooks and health checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,6 +21,7 @@ pub(crate) type Counts = BTreeMap<(Kind, u16), usize>;
 pub(crate) enum Kind {
     Payment,
     PaymentWithKey,
+    Invoice,
     Webhook,
     Health,
 }
@@ -55,10 +56,10 @@ pub(crate) fn client() -> Client {
 }
 
 async fn send_until(url: String, mut stopped: oneshot::Receiver<()>) -> Vec<(Kind, u16)> {
-    use Kind::{Health, Payment, PaymentWithKey, Webhook};
+    use Kind::{Health, Invoice, Payment, PaymentWithKey, Webhook};
 
     // The cycle's length is odd, so that round-robin gives each kind to both replicas.
-    let kinds = [Payment, Health, PaymentWithKey, Webhook, Health];
+    let kinds = [Payment, Health, PaymentWithKey, Webhook, Invoice];
     let pause = Duration::from_millis(if crate::is_full() { 25 } else { 100 });
     let client = client();
 
@@ -80,6 +81,7 @@ impl Kind {
         match self {
             Kind::Payment => pay(),
             Kind::PaymentWithKey => pay().header("Idempotency-Key", format!("payment-{id}")),
+            Kind::Invoice => client.post(format!("{url}/orders/{id}/invoice")),
             Kind::Webhook => client
                 .post(format!("{url}/webhook"))
                 .body(format!("evt_{id}")),
