@@ -5,8 +5,9 @@
 //! Run it with `cargo run --example quickstart`. Locks and results are stored in a temporary
 //! directory, unless you set `DISTLOCK_URL` to use another store.
 //!
-//! This demo relies on `#[once]` alone. A real payment also looks up the charge first and sends an
-//! idempotency key, as `docs/recipes/payments.md#charge-a-card-once` shows.
+//! The demo's provider has a search but no idempotency keys, which is the case that needs `#[once]`
+//! with `recover`. Most providers do have keys, so start a real payment from
+//! `docs/recipes/payments.md`.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -18,7 +19,7 @@ use distlock::LockManager;
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
-/// A stand-in for the payment provider: a file with one line for each charge.
+/// A stand-in for a payment provider without idempotency keys: a file with one line per charge.
 const CHARGES: &str = "charges.txt";
 
 /// `main` kills the worker that prints this message.
@@ -95,6 +96,7 @@ fn main() -> Result<(), AnyError> {
     let first_order = (UNIX_EPOCH.elapsed()?.as_millis() % 100_000_000).to_string();
 
     println!("Three processes try to pay the same three orders. No order may be charged twice.");
+    println!("The payment provider has no idempotency keys, so it can't detect a repeat.");
     println!("distlock lets one process charge each order, and saves the receipt for the others.");
     println!("To simulate a crash, this demo kills the first process that makes a charge.\n");
 
