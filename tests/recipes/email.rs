@@ -174,7 +174,7 @@ async fn a_shutdown_while_waiting_leaves_no_doubt() {
     retry_after(async |_, locks| {
         let shutdown = async {
             seconds(5).await;
-            locks.shutdown(std::time::Duration::from_secs(20)).await
+            locks.shutdown(std::time::Duration::from_secs(20)).await;
         };
         tokio::join!(locks.scope(consume(Message { user: 7 })), shutdown);
         assert_eq!(effects("queue"), ["queue 7: retry"]);
