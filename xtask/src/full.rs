@@ -31,6 +31,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("load", load),
     ("drill", drill),
     ("replicas", replicas),
+    ("stripe", stripe),
     ("partitions", partitions),
     ("patroni", patroni),
     ("simulation", simulation),
@@ -222,6 +223,14 @@ fn replicas(run: &Run) {
         let arguments = "--test replicas -- --test-threads 2 --show-output";
         let line = format!("REPLICAS_FULL=true {ALL_FEATURES} {arguments}");
         test_selection(run, "replicas", &line);
+    }
+}
+
+/// Runs the payment recipes against two outside fakes of Stripe, and prints their measurements.
+fn stripe(run: &Run) {
+    if needs::provide(run, &["postgres", "stripe"]) {
+        let arguments = "--test recipe_faults -- --ignored --test-threads 4 --show-output stripe::";
+        run.command("Stripe", &format!("{ALL_FEATURES} {arguments}"));
     }
 }
 

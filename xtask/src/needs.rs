@@ -4,7 +4,7 @@ use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use self::Source::{Cargo, Conda, Debian, Unpacked};
+use self::Source::{Cargo, Conda, Debian, Npm, Pip, Unpacked};
 use crate::command::{TARGET, cargo, output_of, relative, runs, succeed};
 use crate::debian;
 use crate::run::Run;
@@ -56,6 +56,10 @@ enum Source {
     Conda(&'static str, &'static str),
     /// The version of a program that cargo builds and installs.
     Cargo(&'static str),
+    /// The first two numbers of an npm package's version. It stays under `target/tools`.
+    Npm(&'static str),
+    /// The first two numbers of a Python package's version. It stays under `target/tools`.
+    Pip(&'static str),
 }
 
 /// A package or several that belong together, the stores or commands that need it, and its source.
@@ -179,6 +183,14 @@ const NEEDS: &[Need] = &[
         &["patroni"],
         Debian(|| exists("/usr/sbin/haproxy")),
     ),
+    ("npm", &["stripe"], Debian(|| runs("npm", "--version"))),
+    (
+        "python3-pip",
+        &["stripe"],
+        Debian(|| output_of("python3 -m pip --version").is_ok()),
+    ),
+    ("stripe-stateful-mock", &["stripe"], Npm("0.0")),
+    ("localstripe", &["stripe"], Pip("1.15")),
     ("iproute2", &["partitions"], Debian(|| runs("ip", "-V"))),
     (
         "nftables",
@@ -314,6 +326,18 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
                         .args(names),
                 )?;
             }
+            Npm(version) => succeed(
+                Command::new("npm")
+                    .args(["install", "--ignore-scripts", "--no-audit", "--prefix"])
+                    .arg(prefix(package, version))
+                    .arg(format!("{package}@{version}")),
+            )?,
+            Pip(version) => succeed(
+                Command::new("python3")
+                    .args(["-m", "pip", "install", "--quiet", "--target"])
+                    .arg(prefix(package, version))
+                    .arg(format!("{package}=={version}.*")),
+            )?,
             // An optimized build would take longer than all runs of the program.
             Cargo(version) => {
                 let install = [
@@ -364,6 +388,11 @@ fn is_there((package, _, source): &Need) -> bool {
         Unpacked(file) => Path::new(TARGET).join(UNPACKED).join(file).exists(),
         Conda(version, program) => prefix(package, version).join("bin").join(program).exists(),
         Cargo(_) => program(package).exists(),
+        Npm(version) => prefix(package, version)
+            .join("node_modules")
+            .join(package)
+            .exists(),
+        Pip(version) => prefix(package, version).join(package).exists(),
     }
 }
 
@@ -377,6 +406,8 @@ fn list(needs: &[&Need]) -> String {
         Cargo(version) => {
             format!("  {package} {version}, with cargo install into ~/.cache/distlock")
         }
+        Npm(version) => format!("  {package} {version}, with npm into target/tools"),
+        Pip(version) => format!("  {package} {version}, with pip into target/tools"),
     };
     needs.iter().map(line).collect::<Vec<_>>().join("\n")
 }
@@ -406,7 +437,7 @@ pub(crate) fn program(name: &str) -> PathBuf {
     NEEDS.iter().find_map(path).unwrap_or_else(|| name.into())
 }
 
-/// Returns the folder of packages from conda-forge, which has the name of the first.
+/// Returns the folder of packages from conda-forge, npm or pip, which has the name of the first.
 pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
     let package = packages.split(' ').next().unwrap_or(packages);
     Path::new(TARGET).join(format!("tools/{package}-{version}"))

@@ -47,6 +47,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full dashboard",
     },
     Exception {
+        path: "tests/recipes/faults/main.rs stripe::",
+        reason: "it needs two fakes of Stripe, and waits for real leases to expire",
+        tier: "full stripe",
+    },
+    Exception {
         path: "tests/partitions/main.rs long::",
         reason: "each of its scenarios takes half a minute, and needs an idle machine",
         tier: "full partitions",

@@ -7,13 +7,13 @@ use tower::ServiceExt;
 
 use crate::begin;
 use crate::provider::{Customer, TABLES};
-use crate::replica::{locks, pool, run};
+use crate::replica::{locks, pool, run, with_tables};
 use crate::scenario::{Call, Scenario};
 
 sample!("handle-the-idempotency-key-header-2");
 
 const ACCOUNT: &str = "INSERT INTO accounts VALUES (1, 100)";
-const DEPOSIT: &str = "UPDATE accounts SET balance = balance + 10";
+const DEPOSIT: &str = "UPDATE accounts SET balance = balance + 100";
 
 scenarios! {
     webhook: delivered(event::HANDLE), on redis and postgres, broken by [];
@@ -25,6 +25,16 @@ scenarios! {
         broken by [Pause, Crash, LostWrites, TwoStores];
 }
 
+#[tokio::test]
+async fn flawed_the_leases_own_key_is_too_long() {
+    let handler = async |lease: Extension<Lease>| {
+        let error = provider::charge(1, 100, lease.key()).await.unwrap_err();
+        assert!(error.to_string().contains("key_length"), "{error}");
+        StatusCode::CREATED
+    };
+    with_tables(&[TABLES], async { send(post(handler)).await.unwrap() }).await;
+}
+
 const fn delivered(deposit: Call) -> Scenario {
     Scenario {
         setup: &[tables!("deduplicate-webhooks-and-queue-messages"), ACCOUNT],
@@ -32,7 +42,7 @@ const fn delivered(deposit: Call) -> Scenario {
         rival: deposit,
         retry: Some(deposit),
         state: "SELECT balance FROM accounts",
-        expected: "110",
+        expected: "200",
         finishes_on_drop: true,
         rival_stops_after: None,
     }
@@ -46,12 +56,12 @@ const fn requested(top_up: Call) -> Scenario {
             ACCOUNT,
         ],
         state: "SELECT balance, (SELECT count(*) FROM charges) FROM accounts",
-        expected: "110 1",
+        expected: "200 1",
         ..delivered(top_up)
     }
 }
 
-async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
+pub(crate) async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
     let layer = IdempotencyLayer::new(locks(), "api", |_: &Parts| Some("1".to_owned()));
     let app = axum::Router::new()
         .route("/", handler)
@@ -61,7 +71,7 @@ async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
         .extension(Customer { id: 1 })
         .header("Idempotency-Key", "8e03978e")
         .header("Content-Type", "application/json")
-        .body("10".to_owned())?;
+        .body("100".to_owned())?;
     let status = app.with_state(pool()).oneshot(request).await?.status();
     anyhow::ensure!(status == StatusCode::CREATED, "{status}");
     Ok(())
@@ -72,7 +82,7 @@ mod event {
 
     sample!("deduplicate-webhooks-and-queue-messages-1");
 
-    pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 10));
+    pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 100));
 }
 
 mod provider {
@@ -82,7 +92,7 @@ mod provider {
         key: &str,
     ) -> anyhow::Result<Option<String>> {
         Ok(Some(
-            crate::provider::charge(customer, cents.into(), key).await?,
+            crate::provider::charge(&customer.to_string(), cents.into(), "good", Some(key)).await?,
         ))
     }
 }
@@ -92,8 +102,8 @@ async fn deposit_without_id() -> anyhow::Result<()> {
     run(DEPOSIT).await
 }
 
-async fn top_up_without_id(lease: Extension<Lease>) -> StatusCode {
-    provider::charge(1, 10, lease.key()).await.unwrap();
+async fn top_up_without_id() -> StatusCode {
+    provider::charge(1, 100, "8e03978e").await.unwrap();
     run(DEPOSIT).await.unwrap();
     StatusCode::CREATED
 }

@@ -60,6 +60,9 @@ mod store;
 mod provider;
 
 mod payments;
+mod intents;
+mod keyless;
+mod stripe;
 mod transfers;
 mod stock;
 mod deposits;
@@ -77,6 +80,8 @@ sample!("fencing-tokens-2");
 fn find_scenario(name: &str) -> scenario::Scenario {
     let modules = [
         payments::ALL,
+        intents::ALL,
+        keyless::ALL,
         transfers::ALL,
         stock::ALL,
         deposits::ALL,

@@ -1,133 +1,216 @@
-//! An order is charged exactly once.
+//! The saved attempt charges an order exactly once.
 
-use std::time::UNIX_EPOCH;
+use distlock::{LockError, LockManager, distributed_lock};
+use futures_util::future::join_all;
+use harness::eventually::eventually;
 
-use distlock::{Lease, once};
-
-use crate::provider::{self as shop, Charge, PayError, TABLES};
-use crate::replica::{locks, pool, run};
+use self::shop::Attempt;
+use crate::provider::{self, PayError, TABLES, payment};
+use crate::replica::{count, locks, pool, run, run_job, with_tables};
 use crate::scenario::{Call, Scenario};
 
 sample!("charge-a-card-once-1");
-sample!("charge-a-card-once-2");
 sample!("charge-a-card-once-4");
-sample!("refunds-and-second-payments-1");
 
-/// Charges appear after `settle` has passed, instead of after the default of 50 s.
-const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
-const DECLINE: &[&str] = &[
-    TABLES,
-    "UPDATE provider SET search_lag = 0, cards_to_decline = 1",
-];
+mod shop {
+    use crate::provider::{self, PayError};
+    use crate::replica::pool;
 
-const PAY: Scenario = payment(call!(pay(42, 1200)));
-const BARE: Scenario = payment(call!(pay_with_only_the_attribute(42)));
+    sample!("charge-a-card-once-2");
+
+    pub(super) async fn charge(attempt: &Attempt) -> Result<String, PayError> {
+        let key = Some(attempt.id.as_str());
+        provider::charge(&attempt.reference, attempt.cents, &attempt.card, key).await
+    }
+}
+
+const ORDER: &str = "order:42";
+const SETUP: &[&str] = &[TABLES, tables!("charge-a-card-once")];
+const SLOW: &[&str] = &[SETUP[0], SETUP[1], "UPDATE provider SET is_slow = true"];
 
 scenarios! {
-    recipe: Scenario { retry: Some(call!(days_later(pay(42, 1200)))), ..PAY }, on redis and postgres, broken by [];
-    slow_search: Scenario { setup: SLOW_SEARCH, ..PAY }, on redis and postgres, broken by [];
-    second_card: Scenario { setup: DECLINE, ..PAY }, on redis and postgres, broken by [];
-    refunds: Scenario {
-        retry: Some(call!(days_later(refund(42, 1, 500)))),
-        ..payment(call!(refund(42, 1, 500)))
+    recipe: Scenario {
+        retry: Some(call!(days_later(checkout(1200, "good")))),
+        ..payment(SLOW, call!(checkout(1200, "good")))
     }, on redis and postgres, broken by [];
+    second_card: second_card(call!(checkout(1200, "unknown")), call!(checkout(1200, "good"))), on redis, broken by [];
+    other_amount: Scenario {
+        rival: call!(pay_unless_different(1500)),
+        ..payment(SETUP, call!(pay_unless_different(1200)))
+    }, on redis, broken by [];
+    without_the_lock: Scenario { finishes_on_drop: false, ..payment(SLOW, call!(pay_without_lock())) }, on redis,
+        broken by [];
 
-    // The page names the faults that these two alternatives don't survive.
-    provider_without_keys: payment(call!(pay_without_key(42))), on redis and postgres,
-        broken by [Pause, LostWrites, TwoStores];
-    provider_without_lookup: Scenario {
-        setup: &[TABLES, tables!("charge-a-card-once")],
-        retry: Some(call!(assert_at_most_one_charge())),
-        ..payment(call!(pay_or_leave_to_an_operator(42)))
-    }, on redis and postgres, broken by [Crash];
-
-    flawed_bare_charge: BARE, on redis, broken by [Pause, LostWrites, TwoStores];
-    flawed_bare_charge_with_slow_search: Scenario { setup: SLOW_SEARCH, ..BARE }, on redis,
-        broken by [Pause, Crash, LostWrites, TwoStores];
-    flawed_time_filter: payment(call!(pay_with_time_filter(42))), on redis,
-        broken by [Pause, Crash, LostWrites, TwoStores];
-    flawed_key_without_lookup: Scenario {
-        retry: Some(call!(days_later(pay_with_fixed_key(42)))),
-        ..payment(call!(pay_with_fixed_key(42)))
-    }, on redis, broken by [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores];
-    flawed_key_without_declines: Scenario { setup: DECLINE, ..payment(call!(pay_with_fixed_key(42))) }, on redis,
+    // After the other faults, the holder still saves its receipt, which undoes the wrong refusal.
+    flawed_key_in_use_as_refusal: payment(SLOW, call!(refuse_after_any_error())), on redis, broken by [Crash];
+    flawed_order_as_key: second_card(call!(pay_with_fixed_key("unknown")), call!(pay_with_fixed_key("good"))), on redis,
         broken by [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores];
 }
 
-const fn payment(pay: Call) -> Scenario {
+const fn second_card(first: Call, second: Call) -> Scenario {
     Scenario {
-        setup: &[TABLES],
-        holder: pay,
-        rival: pay,
-        retry: Some(pay),
-        state: "SELECT count(*), 'charged' FROM charges WHERE is_paid",
-        expected: "1 charged",
-        finishes_on_drop: true,
-        rival_stops_after: None,
+        holder: first,
+        ..payment(SETUP, second)
     }
 }
 
-/// Retries when both the saved result and the provider's idempotency key are gone.
-async fn days_later(pay: impl Future<Output = Result<String, PayError>>) -> anyhow::Result<String> {
-    run("UPDATE clock SET now = now + 2 * 86400").await?;
-    locks().forget("order:42").await?;
-    locks().forget("refund:42:1").await?;
-    Ok(pay.await?)
+async fn checkout(cents: i64, card: &str) -> Result<String, PayError> {
+    pay(ORDER.to_owned(), cents, card.to_owned()).await
 }
 
-#[once(key = "order:<order>", recover = find_charge(order), settle = "2m")]
-async fn pay_without_key(order: u64) -> Result<String, PayError> {
-    if let Some(receipt) = find_charge(order).await? {
-        return Ok(receipt);
+/// Lets the provider forget its keys before `call`.
+async fn days_later<T>(call: impl Future<Output = T>) -> T {
+    let sql = "UPDATE clock SET now = now + 2 * 86400;
+               UPDATE attempts SET began = began - interval '2 days'";
+    run(sql).await.unwrap();
+    call.await
+}
+
+/// Fails if the caller receives a receipt for another amount.
+async fn pay_unless_different(cents: i64) -> anyhow::Result<()> {
+    match checkout(cents, "good").await {
+        Err(PayError::DifferentAmount) => {}
+        outcome => anyhow::ensure!(outcome?.starts_with(&format!("paid {cents} "))),
     }
-    shop::charge_without_key(order).await
-}
-
-/// A refusal is a valid response here, so only the number of charges is checked.
-async fn pay_or_leave_to_an_operator(order: u64) -> anyhow::Result<()> {
-    _ = pay_with_claim(order).await;
     Ok(())
 }
 
-/// Panics after a second charge, because even a crash may only leave the order unpaid.
-async fn assert_at_most_one_charge() -> anyhow::Result<()> {
-    let count = sqlx::query_scalar("SELECT count(*) FROM charges");
-    let charges: i64 = count.fetch_one(&pool()).await?;
-    assert!(charges <= 1);
-    Ok(())
+async fn pay_without_lock() -> Result<String, PayError> {
+    send(&shop::begin_attempt(ORDER, 1200, "good").await?).await
 }
 
-#[once(key = "order:<order>")]
-async fn pay_with_claim(order: u64) -> anyhow::Result<String> {
-    claim(&pool(), order.cast_signed()).await?;
-    Ok(shop::charge_without_key(order).await?)
+#[distributed_lock(key = "order:42", wait = "1m", on_drop = finish)]
+async fn refuse_after_any_error() -> Result<String, PayError> {
+    let attempt = shop::begin_attempt(ORDER, 1200, "good").await?;
+    let outcome = send(&attempt).await;
+    if outcome.is_err() {
+        shop::mark_refused(&attempt.id).await?;
+    }
+    outcome
 }
 
-#[once(key = "order:<order>", recover = find_charge(order), settle = "20s")]
-async fn pay_with_only_the_attribute(order: u64) -> Result<String, PayError> {
-    shop::charge_without_key(order).await
+#[distributed_lock(key = "order:42", global, wait = "1m", on_drop = finish)]
+async fn pay_with_fixed_key(card: &'static str) -> Result<String, PayError> {
+    provider::charge(ORDER, 1200, card, Some(ORDER)).await
 }
 
-#[once(key = "order:<order>", recover = find_charge(order), settle = "2m", definite = PayError::Declined)]
-async fn pay_with_fixed_key(order: u64) -> Result<String, PayError> {
-    shop::charge(order, 1200, &order.to_string()).await
+/// Leaves an attempt as if its process had crashed before saving the provider's answer.
+async fn lose_answer(reference: &str, card: &str) -> Attempt {
+    let attempt = shop::begin_attempt(reference, 1200, card).await.unwrap();
+    _ = shop::charge(&attempt).await;
+    attempt
 }
 
-#[once(key = "order:<order>", recover = find_recent_charge(order, &lease), settle = "2m", lease = lease)]
-async fn pay_with_time_filter(order: u64) -> Result<String, PayError> {
-    lease.ensure_held()?;
-    shop::charge_without_key(order).await
+#[tokio::test]
+async fn the_lock_keeps_concurrent_retries_from_sending_a_key_in_use() {
+    with_tables(SLOW, async {
+        let outcomes = join_all([(); 3].map(|()| checkout(1200, "good"))).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        assert_eq!(count("keys WHERE requests = 1").await, 1);
+
+        run("TRUNCATE attempts, keys, charges").await.unwrap();
+        let outcomes = join_all([(); 3].map(|()| pay_without_lock())).await;
+        assert!(outcomes.iter().any(Result::is_err), "{outcomes:?}");
+        assert_eq!(count("charges").await, 1);
+    })
+    .await;
 }
 
-async fn find_recent_charge(order: u64, lease: &Lease) -> Result<Option<String>, PayError> {
-    let since = lease
-        .doubt()
-        .unwrap()
-        .since
-        .duration_since(UNIX_EPOCH)
-        .unwrap();
-    Ok(shop::search(&order.to_string(), since.as_secs_f64())
-        .await?
-        .pop()
-        .flatten())
+#[tokio::test]
+async fn other_work_on_the_order_shares_the_payments_lock() {
+    #[distributed_lock(key = "order:<order>")]
+    async fn cancel(order: u64) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    with_tables(SETUP, async {
+        // The pool has one connection, so the payment can't get past its first statement.
+        let connection = pool().acquire().await.unwrap();
+        let cancellation = async {
+            let is_busy = async || matches!(cancel(42).await, Err(LockError::Busy { .. }));
+            eventually("the payment to lock the order", is_busy).await;
+            drop(connection);
+        };
+        let (payment, ()) = tokio::join!(checkout(1200, "good"), cancellation);
+        payment.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_caller_is_not_told_that_another_card_was_declined() {
+    with_tables(SETUP, async {
+        lose_answer(ORDER, "declined").await;
+        let outcome = checkout(1200, "good").await;
+        assert!(matches!(outcome, Err(PayError::TryAgain)), "{outcome:?}");
+
+        let outcome = checkout(1200, "declined").await;
+        assert!(matches!(outcome, Err(PayError::Declined)), "{outcome:?}");
+        assert_eq!(checkout(1200, "good").await.unwrap(), "paid 1200 #1");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_stuck_attempt_stays_open_until_someone_refuses_it() {
+    with_tables(SETUP, async {
+        let attempt = lose_answer(ORDER, "server error").await;
+        let outcome = checkout(1200, "good").await;
+        assert!(matches!(outcome, Err(PayError::NoAnswer(_))), "{outcome:?}");
+        assert_eq!(shop::open_attempts().await.unwrap().len(), 1);
+
+        shop::mark_refused(&attempt.id).await.unwrap();
+        assert_eq!(checkout(1200, "good").await.unwrap(), "paid 1200 #1");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_receipt_wins_over_a_refusal_in_either_order() {
+    with_tables(SETUP, async {
+        let attempt = lose_answer(ORDER, "good").await;
+        shop::mark_refused(&attempt.id).await.unwrap();
+        let receipt = send(&attempt).await.unwrap();
+        shop::mark_refused(&attempt.id).await.unwrap();
+
+        assert_eq!(checkout(1200, "good").await.unwrap(), receipt);
+        assert_eq!(count("charges").await, 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_attempt_is_not_sent_after_its_key_is_forgotten() {
+    with_tables(SETUP, async {
+        let attempt = lose_answer(ORDER, "good").await;
+        let sql = "UPDATE clock SET now = now + 6 * 3600;
+                   UPDATE attempts SET began = began - interval '6 hours'";
+        run(sql).await.unwrap();
+
+        let outcome = checkout(1200, "good").await;
+        assert!(matches!(outcome, Err(PayError::TooOld)), "{outcome:?}");
+        run_job("finish-payments", finish_payments(locks())).await;
+        assert_eq!(count("charges").await, 1);
+
+        // A process that was paused after reading the attempt does charge again, as the page says.
+        send(&attempt).await.unwrap();
+        assert_eq!(count("charges").await, 2);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_job_finishes_each_open_attempt() {
+    with_tables(SETUP, async {
+        lose_answer("order:1", "server error").await;
+        lose_answer("order:2", "declined").await;
+        lose_answer("order:3", "good").await;
+        shop::begin_attempt("order:3:2", 500, "good").await.unwrap();
+
+        run_job("finish-payments", finish_payments(locks())).await;
+        assert_eq!(count("charges").await, 2);
+        assert_eq!(count("attempts WHERE receipt IS NOT NULL").await, 2);
+        assert_eq!(count("attempts WHERE refused").await, 1);
+    })
+    .await;
 }

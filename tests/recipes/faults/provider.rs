@@ -1,60 +1,70 @@
-//! The client of the mock provider in `provider.sql`, which the recipes call as `shop`.
-
-#[allow(dead_code, clippy::unused_async, reason = "only its types are used")]
-#[path = "../../../examples/service/src/shop.rs"]
-mod original;
+//! The client of the mock provider in `provider.sql`.
 
 use std::io;
 
-pub(crate) use original::{Charge, Customer, PayError};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use distlock::LockError;
 
 use crate::replica::pool;
+use crate::scenario::{Call, Scenario};
+
+pub(crate) use error::PayError;
+
+#[allow(dead_code, reason = "these tests have no unknown orders")]
+mod error {
+    use super::{IntoResponse, LockError, Response, StatusCode, io};
+
+    sample!("http-errors-1");
+}
 
 pub(crate) const TABLES: &str = include_str!("provider.sql");
 
-pub(crate) async fn charge(order: u64, _cents: u64, key: &str) -> Result<String, PayError> {
-    send(&order.to_string(), Some(key)).await
+#[derive(Clone, Copy)]
+pub(crate) struct Customer {
+    pub(crate) id: u64,
 }
 
-pub(crate) async fn charge_without_key(order: u64) -> Result<String, PayError> {
-    send(&order.to_string(), None).await
+/// Returns a scenario in which every call is `pay`, and the order must be charged exactly once.
+pub(crate) const fn payment(setup: &'static [&'static str], pay: Call) -> Scenario {
+    Scenario {
+        setup,
+        holder: pay,
+        rival: pay,
+        retry: Some(pay),
+        state: "SELECT count(*), 'charged' FROM charges",
+        expected: "1 charged",
+        finishes_on_drop: true,
+        rival_stops_after: None,
+    }
 }
 
-pub(crate) async fn list_charges(order: u64) -> Result<Vec<Charge>, PayError> {
-    let receipts = search(&order.to_string(), 0.0).await?.into_iter();
-    Ok(receipts
-        .map(|receipt| receipt.map_or(Charge::Declined, Charge::Paid))
-        .collect())
-}
-
-pub(crate) async fn refund(
-    order: u64,
-    number: u32,
-    _cents: u64,
-    key: &str,
+/// Sends a charge, and interprets the answer as the manual says.
+pub(crate) async fn charge(
+    reference: &str,
+    cents: i64,
+    card: &str,
+    key: Option<&str>,
 ) -> Result<String, PayError> {
-    send(&format!("refund {order}/{number}"), Some(key)).await
+    let request = sqlx::query_scalar("SELECT charge($1, $2, $3, $4)");
+    let request = request.bind(reference).bind(cents).bind(card).bind(key);
+    let answer: String = request.fetch_one(&pool()).await.map_err(io::Error::other)?;
+
+    match answer.as_str() {
+        receipt if receipt.starts_with("paid") => Ok(answer),
+        "declined" | "unknown" => Err(PayError::Declined),
+        _ => Err(io::Error::other(answer).into()),
+    }
 }
 
-pub(crate) async fn find_refund(order: u64, number: u32) -> Result<Option<String>, PayError> {
-    Ok(search(&format!("refund {order}/{number}"), 0.0)
-        .await?
-        .pop()
-        .flatten())
-}
-
-/// Returns a receipt, or `None` if it was declined, for each charge since this Unix time.
-pub(crate) async fn search(reference: &str, since: f64) -> Result<Vec<Option<String>>, PayError> {
-    let sql = "SELECT CASE WHEN is_paid THEN id::text END FROM searchable
-               WHERE reference = $1 AND created >= $2 ORDER BY searchable.id";
-    let request = sqlx::query_scalar(sql).bind(reference).bind(since);
-    Ok(request.fetch_all(&pool()).await.map_err(io::Error::other)?)
-}
-
-async fn send(reference: &str, key: Option<&str>) -> Result<String, PayError> {
-    let request = sqlx::query_scalar("SELECT charge($1, $2)")
-        .bind(reference)
-        .bind(key);
-    let receipt: Option<String> = request.fetch_one(&pool()).await.map_err(io::Error::other)?;
-    receipt.ok_or(PayError::Declined)
+/// Returns the receipt of a charge that was made since this Unix time.
+pub(crate) async fn search(reference: &str, since: f64) -> anyhow::Result<Option<String>> {
+    let sql = "SELECT is_search_down, (
+                   SELECT min(format('paid %s #%s', cents, id)) FROM searchable
+                   WHERE reference = $1 AND created >= $2
+               ) FROM provider";
+    let request = sqlx::query_as(sql).bind(reference).bind(since);
+    let (is_down, receipt): (bool, _) = request.fetch_one(&pool()).await?;
+    anyhow::ensure!(!is_down, "the search is down");
+    Ok(receipt)
 }

@@ -2,8 +2,10 @@
 
 use std::cell::RefCell;
 
-use distlock::LockManager;
-use harness::eventually::SOON;
+use distlock::{JobOutcome, LockManager};
+use futures_util::future::LocalBoxFuture;
+use harness::eventually::{SOON, eventually};
+use harness::postgres::Database;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{PgPool, Row};
 
@@ -62,6 +64,45 @@ impl Drop for Replica {
         LOCKS.take();
         POOL.take();
     }
+}
+
+/// Runs a test that injects no fault, on these tables and with locks in memory.
+pub(crate) fn with_tables<'a>(
+    tables: &'a [&str],
+    test: impl Future<Output = ()> + 'a,
+) -> LocalBoxFuture<'a, ()> {
+    Box::pin(async {
+        let database = Database::create().await;
+        database.run(&reset(tables)).await;
+
+        let _replica = Replica::connect("memory://", &database.url(), "test").await;
+        locks().scope(test).await;
+    })
+}
+
+/// Returns the SQL that replaces all tables with these, and with the mock providers' clock.
+pub(crate) fn reset(tables: &[&str]) -> String {
+    format!(
+        "DROP SCHEMA public CASCADE; CREATE SCHEMA public;
+         CREATE TABLE clock AS SELECT floor(extract(epoch FROM now()))::bigint AS now; {}",
+        tables.join(";")
+    )
+}
+
+/// Starts a job, triggers it, and waits until that run has succeeded.
+pub(crate) async fn run_job(key: &str, job: impl Future<Output: Send> + Send + 'static) {
+    locks().spawn_job(job);
+    let is_registered = async || locks().job_status(key).await.unwrap().is_some();
+    eventually("the job", is_registered).await;
+
+    let run = locks().trigger_job(key).await.unwrap().wait().await;
+    assert_eq!(run.unwrap().outcome, JobOutcome::Succeeded);
+}
+
+/// Counts the rows of a table, which a `WHERE` clause may follow.
+pub(crate) async fn count(rows: &str) -> i64 {
+    let sql = format!("SELECT count(*) FROM {rows}");
+    sqlx::query_scalar(&sql).fetch_one(&pool()).await.unwrap()
 }
 
 pub(crate) fn locks() -> LockManager {

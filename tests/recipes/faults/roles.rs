@@ -20,9 +20,13 @@ async fn child_entry() {
             .try_for_each(|line| sender.send(line))
     });
 
+    let call = match name.as_str() {
+        crate::stripe::ROLE => crate::stripe::holder(&urls[2]),
+        scenario => crate::find_scenario(scenario).holder,
+    };
     let holder = Replica::connect(&urls[0], &urls[1], "holder").await;
     tokio::select! {
-        _ = holder.call(crate::find_scenario(&name).holder) => emit("returned", ""),
+        _ = holder.call(call) => emit("returned", ""),
         _ = commands.recv() => emit("dropped", ""),
     }
 

@@ -18,7 +18,7 @@ use harness::postgres::Database;
 use harness::process::Child;
 use harness::proxy::{Proxy, Trip, Way};
 
-use crate::replica::{Replica, locks};
+use crate::replica::{Replica, locks, reset};
 use crate::store::Store;
 
 /// How long a pause or a crash lasts. This is longer than every recipe's `ttl` and `settle`.
@@ -192,12 +192,7 @@ impl Stage {
     /// Resets the data and the store, and starts the holder's call.
     async fn start_holder(&self, gate: &Proxy) -> Child {
         self.store.erase().await;
-        let setup = format!(
-            "DROP SCHEMA public CASCADE; CREATE SCHEMA public;
-             CREATE TABLE clock AS SELECT floor(extract(epoch FROM now()))::bigint AS now; {}",
-            self.scenario.setup.join(";")
-        );
-        self.database.run(&setup).await;
+        self.database.run(&reset(self.scenario.setup)).await;
 
         Child::spawn(self.name, &[&self.store.url("first"), &gate.url()]).await
     }

@@ -1,0 +1,175 @@
+//! `#[once]` protects a payment as far as the page says, if the provider has no idempotency keys.
+
+use std::time::UNIX_EPOCH;
+
+use distlock::{Lease, LockError, LockManager, once};
+
+use crate::provider::{self, TABLES, payment};
+use crate::replica::{count, locks, run, run_job, with_tables};
+use crate::scenario::Scenario;
+
+sample!("if-your-provider-has-no-idempotency-keys-1");
+sample!("if-your-provider-has-no-idempotency-keys-2");
+
+/// The page's error type, with the variant that this recipe adds.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PayError {
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    #[error("the card was declined")]
+    Declined,
+    #[error("the lookup failed")]
+    Lookup,
+    #[error(transparent)]
+    Other(provider::PayError),
+}
+
+impl From<provider::PayError> for PayError {
+    fn from(error: provider::PayError) -> PayError {
+        match error {
+            provider::PayError::Declined => PayError::Declined,
+            other => PayError::Other(other),
+        }
+    }
+}
+
+mod shop {
+    use super::{PayError, provider};
+
+    pub(super) async fn charge(order: u64, cents: i64, card: &str) -> Result<String, PayError> {
+        Ok(provider::charge(&order.to_string(), cents, card, None).await?)
+    }
+
+    pub(super) async fn find_charge(order: u64) -> Result<Option<String>, PayError> {
+        let found = provider::search(&order.to_string(), 0.0).await;
+        found.map_err(|_| PayError::Lookup)
+    }
+}
+
+mod claim {
+    use crate::provider::PayError;
+    use crate::replica::pool;
+
+    sample!("if-you-cant-query-the-provider-1");
+
+    mod shop {
+        use crate::provider::{self, PayError};
+
+        pub(super) async fn charge(order: i64, cents: i64, card: &str) -> Result<String, PayError> {
+            provider::charge(&order.to_string(), cents, card, None).await
+        }
+    }
+
+    pub(super) async fn checkout(card: &str) -> Result<String, PayError> {
+        pay(42, 1200, card.to_owned()).await
+    }
+}
+
+const CLAIMS: &[&str] = &[TABLES, tables!("if-you-cant-query-the-provider")];
+
+/// Charges appear after `settle` has passed, instead of after the default of 50 s.
+const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
+
+scenarios! {
+    // The page names the faults that these two recipes don't survive.
+    with_search: Scenario {
+        retry: Some(call!(pay_days_later())),
+        ..payment(&[TABLES], call!(checkout(42, "good")))
+    }, on redis and postgres, broken by [Pause, LostWrites, TwoStores];
+    without_search: Scenario {
+        retry: Some(call!(assert_at_most_one_charge())),
+        ..payment(CLAIMS, call!(pay_or_leave_to_an_operator()))
+    }, on redis and postgres, broken by [Crash];
+
+    flawed_short_settle: payment(SLOW_SEARCH, call!(checkout(42, "good"))), on redis,
+        broken by [Pause, Crash, LostWrites, TwoStores];
+    flawed_time_filter: payment(&[TABLES], call!(pay_with_time_filter(42))), on redis,
+        broken by [Pause, Crash, LostWrites, TwoStores];
+}
+
+async fn checkout(order: u64, card: &str) -> Result<String, PayError> {
+    pay(order, 1200, card.to_owned()).await
+}
+
+/// Retries when the saved result is gone.
+async fn pay_days_later() -> anyhow::Result<String> {
+    run("UPDATE clock SET now = now + 2 * 86400").await?;
+    locks().forget("order:42").await?;
+    Ok(checkout(42, "good").await?)
+}
+
+/// A refusal is a valid response here, so only the number of charges is checked.
+async fn pay_or_leave_to_an_operator() -> anyhow::Result<()> {
+    _ = claim::checkout("good").await;
+    Ok(())
+}
+
+/// Panics after a second charge, because even a crash may only leave the order unpaid.
+async fn assert_at_most_one_charge() -> anyhow::Result<()> {
+    assert!(count("charges").await <= 1);
+    Ok(())
+}
+
+#[once(key = "order:<order>", recover = find_recent_charge(order, &lease), settle = "2m", lease = lease)]
+async fn pay_with_time_filter(order: u64) -> anyhow::Result<String> {
+    lease.ensure_held()?;
+    Ok(shop::charge(order, 1200, "good").await?)
+}
+
+async fn find_recent_charge(order: u64, lease: &Lease) -> anyhow::Result<Option<String>> {
+    let since = lease.doubt().unwrap().since.duration_since(UNIX_EPOCH)?;
+    provider::search(&order.to_string(), since.as_secs_f64()).await
+}
+
+async fn is_in_doubt(key: &str) -> bool {
+    locks().doubt(key).await.unwrap().is_some()
+}
+
+#[tokio::test]
+async fn only_a_failure_after_sending_leaves_the_order_in_doubt() {
+    with_tables(&[TABLES], async {
+        checkout(1, "declined").await.unwrap_err();
+        checkout(2, "server error").await.unwrap_err();
+
+        // The second lookup fails in `recover`, where it proves nothing about the earlier call.
+        run("UPDATE provider SET is_search_down = true")
+            .await
+            .unwrap();
+        for order in [1, 2] {
+            let outcome = checkout(order, "good").await;
+            assert!(matches!(outcome, Err(PayError::Lookup)), "{outcome:?}");
+        }
+        assert!(!is_in_doubt("order:1").await);
+        assert!(is_in_doubt("order:2").await);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_job_recovers_payments_and_skips_other_keys() {
+    #[once(key = "order:<order>:refund")]
+    async fn refund(order: u64) -> Result<(), PayError> {
+        Err(PayError::Lookup)
+    }
+
+    with_tables(&[TABLES, "UPDATE provider SET search_lag = 0"], async {
+        refund(42).await.unwrap_err();
+        checkout(42, "server error").await.unwrap_err();
+        let receipt = shop::charge(42, 1200, "good").await.unwrap();
+
+        run_job("reconcile", reconcile(locks())).await;
+        assert!(!is_in_doubt("order:42").await);
+        assert!(is_in_doubt("order:42:refund").await);
+        assert_eq!(checkout(42, "good").await.unwrap(), receipt);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_decline_gives_up_the_claim() {
+    with_tables(CLAIMS, async {
+        claim::checkout("declined").await.unwrap_err();
+        assert_eq!(claim::checkout("good").await.unwrap(), "paid 1200 #1");
+    })
+    .await;
+}

@@ -1,0 +1,78 @@
+//! One saved intent for each order, with 3-D Secure and a second tab.
+
+use std::time::Instant;
+
+use super::client::{post, text};
+use super::fake::Fake;
+use super::{Shop, report};
+use crate::replica::pool;
+
+sample!("pay-in-the-browser-1");
+
+mod shop {
+    use super::{post, text};
+
+    #[allow(clippy::unnecessary_wraps, reason = "the recipe expects a `Result`")]
+    pub(super) async fn create_intent(order: i64, cents: i64) -> anyhow::Result<String> {
+        let form = format!("amount={cents}&currency=usd&metadata[order]={order}");
+        Ok(text(&post("payment_intents", &form).await["id"]))
+    }
+}
+
+async fn in_shop(test: impl AsyncFnOnce(&Shop)) {
+    Shop::run(Fake::with_intents(), tables!("pay-in-the-browser"), test).await;
+}
+
+/// Confirms an intent as a browser would, with a card that needs 3-D Secure. Returns whether that
+/// has paid the intent.
+async fn confirm(intent: &str, passes_check: bool) -> bool {
+    let card = "type=card&card[number]=4000002500003155&card[exp_month]=12&card[exp_year]=2099&card[cvc]=123";
+    let card = text(&post("payment_methods", card).await["id"]);
+
+    let path = format!("payment_intents/{intent}");
+    let secret = text(&post(&path, &format!("payment_method={card}")).await["client_secret"]);
+    if post(&format!("{path}/confirm"), "").await["status"] != "requires_action" {
+        return false;
+    }
+
+    let form = format!("client_secret={secret}&success={passes_check}");
+    post(&format!("{path}/_authenticate"), &form).await["status"] == "succeeded"
+}
+
+/// Fails 3-D Secure in one tab and pays in another. Then the first tab tries again.
+async fn pay_in_two_tabs(case: &str, open_tab: impl AsyncFn() -> String, expected: usize) {
+    let first_tab = open_tab().await;
+    assert!(!confirm(&first_tab, false).await);
+
+    let begin = Instant::now();
+    assert!(confirm(&open_tab().await, true).await);
+    let time_to_paid = begin.elapsed();
+    report(
+        &format!("{case}: 3-D Secure fails, then passes"),
+        time_to_paid,
+        1,
+    )
+    .await;
+
+    confirm(&first_tab, true).await;
+    report(
+        &format!("{case}: the first tab confirms again"),
+        time_to_paid,
+        expected,
+    )
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn an_old_tab_cant_pay_a_second_time() {
+    let open_tab = async || intent_for(42, 1200).await.unwrap();
+    in_shop(async |_| pay_in_two_tabs("One saved intent", open_tab, 1).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn flawed_new_intent_after_a_decline() {
+    let open_tab = async || shop::create_intent(42, 1200).await.unwrap();
+    in_shop(async |_| pay_in_two_tabs("Flawed, with a new intent", open_tab, 2).await).await;
+}

@@ -1,0 +1,49 @@
+//! The top-up's key is short enough for every provider, and is the same in a retry.
+
+use std::time::{Duration, Instant};
+
+use axum::routing::post;
+use harness::proxy::Trip;
+
+use super::fake::Fake;
+use super::{Shop, report};
+use crate::begin;
+use crate::deposits::send;
+use crate::provider::Customer;
+use crate::replica::count;
+
+sample!("handle-the-idempotency-key-header-2");
+
+mod provider {
+    use crate::stripe::client;
+
+    pub(super) async fn charge(
+        customer: u64,
+        cents: u32,
+        key: &str,
+    ) -> anyhow::Result<Option<String>> {
+        let form = client::charge_form(&customer.to_string(), cents.into(), "tok_visa");
+        Ok(Some(client::create("charges", form, Some(key)).await?))
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn a_top_up_whose_reply_is_lost_is_charged_once() {
+    let tables = tables!("handle-the-idempotency-key-header");
+    Shop::run(Fake::with_keys(), tables, async |shop| {
+        shop.database
+            .run("INSERT INTO accounts VALUES (1, 0)")
+            .await;
+        shop.network
+            .arm("POST /v1/", 0, Trip::LoseReply(Duration::ZERO));
+        send(post(top_up)).await.unwrap_err();
+        shop.network.tripped(1).await;
+
+        let retried = Instant::now();
+        send(post(top_up)).await.unwrap();
+        report("A top-up whose reply is lost", retried.elapsed(), 1).await;
+        assert_eq!(count("accounts WHERE balance = 100").await, 1);
+    })
+    .await;
+}
