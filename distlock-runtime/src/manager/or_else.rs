@@ -2,7 +2,11 @@
 //!
 //! It is a variant of `run` for error types that don't implement `From<LockError>`.
 
-use futures_util::{FutureExt, TryFutureExt};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures_util::FutureExt;
+use pin_project_lite::pin_project;
 #[cfg(feature = "idempotent")]
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -21,6 +25,25 @@ pub(super) enum Failed<E> {
 impl<E> From<LockError> for Failed<E> {
     fn from(error: LockError) -> Failed<E> {
         Failed::Lock(error)
+    }
+}
+
+pin_project! {
+    /// Wraps the error of `future` in [`Failed::Work`].
+    ///
+    /// `TryFutureExt::map_err` would do the same with four nested types. Each of them copies the
+    /// future onto the stack, and uses up a level of the user's `recursion_limit`.
+    struct Work<F> {
+        #[pin]
+        future: F,
+    }
+}
+
+impl<F: Future<Output = Result<T, E>>, T, E> Future for Work<F> {
+    type Output = Result<T, Failed<E>>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.project().future.poll(cx).map_err(Failed::Work)
     }
 }
 
@@ -73,7 +96,7 @@ impl LockRequest {
         F: Future<Output = Result<T, E>>,
         G: FnOnce(LockError) -> Result<T, E>,
     {
-        converted(self.run(future.map_err(Failed::Work)), or_else)
+        converted(self.run(Work { future }), or_else)
     }
 }
 
@@ -97,7 +120,7 @@ impl DetachableRequest<LockRequest> {
         T: Send + 'static,
         E: Send + 'static,
     {
-        converted(self.run(future.map_err(Failed::Work)), or_else)
+        converted(self.run(Work { future }), or_else)
     }
 }
 
@@ -121,7 +144,7 @@ impl IdempotentRequest {
         G: FnOnce(LockError) -> Result<T, E>,
         T: Serialize + DeserializeOwned,
     {
-        converted(self.run(future.map_err(Failed::Work)), or_else)
+        converted(self.run(Work { future }), or_else)
     }
 }
 
@@ -146,6 +169,6 @@ impl DetachableRequest<IdempotentRequest> {
         T: Serialize + DeserializeOwned + Send + 'static,
         E: Send + 'static,
     {
-        converted(self.run(future.map_err(Failed::Work)), or_else)
+        converted(self.run(Work { future }), or_else)
     }
 }
