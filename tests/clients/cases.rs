@@ -49,8 +49,10 @@ mod idempotent_finishing_or_else;
 mod idempotent_or_else;
 mod lead;
 mod lock;
+mod lock_async_trait;
 mod lock_blocking;
 mod lock_finishing;
+mod lock_idempotent;
 mod lock_or_else;
 mod lock_returning_future;
 mod once;
@@ -64,6 +66,7 @@ mod request_finishing_or_else;
 mod request_or_else;
 mod schedule;
 mod scheduled;
+mod scheduled_method;
 mod scheduled_with_lock;
 mod scope;
 mod six_locks;
@@ -96,8 +99,10 @@ cases! {
     idempotent_or_else: ONE,
     lead: ONE,
     lock: ONE,
+    lock_async_trait: ONE,
     lock_blocking: ONE,
     lock_finishing: ONE,
+    lock_idempotent: ONE,
     lock_or_else: ONE,
     lock_returning_future: ONE,
     once: ONE,
@@ -111,6 +116,7 @@ cases! {
     request_or_else: ONE,
     schedule: ONE,
     scheduled: ONE,
+    scheduled_method: ONE,
     scheduled_with_lock: TWO,
     scope: ONE,
     six_locks: SIX_LOCKS,

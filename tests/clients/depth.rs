@@ -13,7 +13,14 @@ use rstest::rstest;
 use crate::cases::CASES;
 
 /// The crates that the cases use.
-const CRATES: &[&str] = &["axum", "distlock", "tokio", "tower", "tracing"];
+const CRATES: &[&str] = &[
+    "async_trait",
+    "axum",
+    "distlock",
+    "tokio",
+    "tower",
+    "tracing",
+];
 
 /// The build that CI has already made, which includes reqwest and sqlx.
 const WORKSPACE: &str = "--workspace --all-features --test clients";

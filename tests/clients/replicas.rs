@@ -68,6 +68,7 @@ async fn three_replicas_send_each_request_once() {
     })
     .await;
 
+    // No request is repeated. A slow machine may skip a due time, so gaps are allowed.
     let mut requests = api.requests();
     println!("{requests:?}");
     requests.sort();

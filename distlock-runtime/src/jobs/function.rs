@@ -2,16 +2,23 @@
 //!
 //! The loop is compiled once and boxed, so it can't own the function, which may borrow or may not
 //! be `Send`. Instead, the job's future holds the two side by side, and they exchange [`Messages`]
-//! through a [`Mailbox`]. Each time the future is polled, it polls the loop, and then does what the
-//! loop has asked for. If the function has returned or has been dropped, the future polls the loop
-//! again straight away, so neither side has to wake the other.
+//! through a [`Mailbox`]. Each time the future is polled, it polls the loop, and then looks at the
+//! loop's request:
+//!
+//! | Request | When the loop makes it | What the job's future does |
+//! |---|---|---|
+//! | None | It isn't running the function | Returns `Pending` |
+//! | `Poll` | [`Mailbox::call`] is polled | Polls the function. If that returns, posts its result and polls the loop again |
+//! | `Stop` | [`Mailbox::call`] is dropped early | Drops the function's future, and polls the loop again |
 //!
 //! # Invariants
 //!
-//! - The function is polled only if the loop has just asked for that. The loop asks from inside
-//!   the job's lock, so the lease has just been checked.
-//! - The function's future is dropped before its locks are released. If the loop cancels a run, its
-//!   `Stop` request retains the locks until the future has been dropped.
+//! - The function is polled only right after the job's lock has polled [`Mailbox::call`]. It
+//!   therefore has the same checks of its lease as any locked function.
+//! - The function's future is dropped before its locks are released, because both requests hold a
+//!   [`Retention`] on the locks. The loop also awaits [`Mailbox::stopped`] before it saves anything.
+//! - The mailbox wakes nobody, so each poll of the loop must reach it. The futures in between may
+//!   use `select`, but nothing that polls only woken futures, such as `FuturesUnordered`.
 
 use std::future::poll_fn;
 use std::pin::Pin;
