@@ -7,7 +7,7 @@ mod searchable_payments {
     use crate::fixture::*;
 
     sample!("if-your-provider-has-no-idempotency-keys-1");
-    sample!("if-your-provider-has-no-idempotency-keys-2");
+    sample!("reconcile-interrupted-payments-1");
 
     /// Once the provider has charged this order, its search for the order fails.
     const UNSEARCHABLE: u64 = 1;

@@ -121,9 +121,9 @@ mod tests {
         let unanswered = pay("order:1".into(), 1200, shop::UNANSWERED.into());
         locks.scope(unanswered).await.unwrap_err();
         drop_at(until("charge order:42"), store.crash(|_| pay_order(42))).await;
-        assert_eq!(shop::open_attempts().await.unwrap().len(), 2);
+        assert_eq!(shop::open_references().await.unwrap().len(), 2);
 
-        let job = finish_payments(locks.clone());
+        let job = finish_payments();
         store.fire("finish-payments", job).await.unwrap();
         assert_eq!(
             effects("receipt"),

@@ -45,8 +45,13 @@ pub(crate) async fn mark_refused(id: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn open_attempts() -> anyhow::Result<Vec<Attempt>> {
-    Ok(unrefused().filter(|it| it.receipt.is_none()).collect())
+pub(crate) async fn open_references() -> anyhow::Result<Vec<String>> {
+    let open = unrefused().filter(|it| it.receipt.is_none());
+    Ok(open.map(|it| it.reference).collect())
+}
+
+pub(crate) async fn open_attempt(reference: &str) -> anyhow::Result<Option<Attempt>> {
+    Ok(unrefused().find(|it| it.reference == reference && it.receipt.is_none()))
 }
 
 /// Makes one charge for each idempotency key, and responds a second later.

@@ -30,7 +30,7 @@ async fn main() -> anyhow::Result<()> {
     let listener = TcpListener::bind(address).await?;
     tracing::info!("listening on {}", listener.local_addr()?);
 
-    let job = locks.spawn_job(finish_payments(locks.clone()));
+    let job = locks.spawn_job(finish_payments());
     let outbox = locks.lock("outbox").ttl(Duration::from_secs(30));
     let leader = tokio::spawn(outbox.lead(relay_outbox));
 
@@ -142,11 +142,20 @@ async fn send(attempt: &Attempt) -> Result<String, PayError> {
 
 /// Resends the attempts whose clients never retried.
 #[distlock::scheduled(key = "finish-payments", every = "10m", ttl = "1m", max_hold = "30m")]
-async fn finish_payments(locks: LockManager) -> Result<(), PayError> {
-    for attempt in shop::open_attempts().await? {
-        if let Err(error) = locks.lock(&attempt.reference).run(send(&attempt)).await {
-            tracing::warn!(attempt.reference, %error, "failed to finish a payment");
+async fn finish_payments() -> Result<(), PayError> {
+    for reference in shop::open_references().await? {
+        if let Err(error) = finish_payment(&reference).await {
+            tracing::warn!(reference, %error, "failed to finish a payment");
         }
+    }
+    Ok(())
+}
+
+#[distlock::distributed_lock(key = reference, wait = "1m")]
+async fn finish_payment(reference: &str) -> Result<(), PayError> {
+    // Read under the lock, because a listed attempt may have been refused since.
+    if let Some(attempt) = shop::open_attempt(reference).await? {
+        send(&attempt).await?;
     }
     Ok(())
 }

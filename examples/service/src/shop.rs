@@ -152,18 +152,18 @@ pub(crate) async fn mark_refused(id: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the attempts that have had no final answer for at least a minute.
-pub(crate) async fn open_attempts() -> anyhow::Result<Vec<Attempt>> {
+/// Returns the references whose attempts have had no final answer for at least a minute.
+pub(crate) async fn open_references() -> anyhow::Result<Vec<String>> {
     sleep(LATENCY).await;
-    let mut attempts = Vec::new();
-    for entry in fs::read_dir(folder("attempts")?)? {
-        let path = entry?.path();
-        if age(&path)? >= Duration::from_secs(60) {
-            attempts.extend(read_unless_refused(&path)?);
-        }
-    }
-    attempts.retain(|attempt| attempt.receipt.is_none());
-    Ok(attempts)
+    let attempts = read_open(Duration::from_secs(60))?.into_iter();
+    Ok(attempts.map(|attempt| attempt.reference).collect())
+}
+
+/// Returns this reference's attempt, if it has no final answer yet.
+pub(crate) async fn open_attempt(reference: &str) -> anyhow::Result<Option<Attempt>> {
+    sleep(LATENCY).await;
+    let mut attempts = read_open(Duration::ZERO)?.into_iter();
+    Ok(attempts.find(|attempt| attempt.reference == reference))
 }
 
 /// Charges the card, and returns the receipt a second later. The card `declined` is always declined.
@@ -217,6 +217,18 @@ pub(crate) async fn publish(message: &str) {
 /// Deletes this message from the outbox, unless another leader has already done so.
 pub(crate) async fn remove_message(_message: &str) {
     sleep(LATENCY).await;
+}
+
+fn read_open(min_age: Duration) -> anyhow::Result<Vec<Attempt>> {
+    let mut attempts = Vec::new();
+    for entry in fs::read_dir(folder("attempts")?)? {
+        let path = entry?.path();
+        if age(&path)? >= min_age {
+            attempts.extend(read_unless_refused(&path)?);
+        }
+    }
+    attempts.retain(|attempt| attempt.receipt.is_none());
+    Ok(attempts)
 }
 
 fn read_unless_refused(path: &Path) -> anyhow::Result<Option<Attempt>> {

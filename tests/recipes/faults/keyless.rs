@@ -9,7 +9,7 @@ use crate::replica::{count, locks, run, run_job, with_tables};
 use crate::scenario::Scenario;
 
 sample!("if-your-provider-has-no-idempotency-keys-1");
-sample!("if-your-provider-has-no-idempotency-keys-2");
+sample!("reconcile-interrupted-payments-1");
 
 /// The page's error type, with the variant that this recipe adds.
 #[derive(Debug, thiserror::Error)]

@@ -1,8 +1,11 @@
 //! The saved attempt charges an order exactly once.
 
-use distlock::{LockError, LockManager, distributed_lock};
+use std::sync::Arc;
+
+use distlock::{LockError, distributed_lock};
 use futures_util::future::join_all;
 use harness::eventually::eventually;
+use tokio::sync::Barrier;
 
 use self::shop::Attempt;
 use crate::provider::{self, PayError, TABLES, payment};
@@ -19,6 +22,11 @@ mod shop {
     sample!("charge-a-card-once-2");
 
     pub(super) async fn charge(attempt: &Attempt) -> Result<String, PayError> {
+        if attempt.reference == super::DELAYED {
+            let barrier = super::DELAY.with(super::Arc::clone);
+            barrier.wait().await;
+            barrier.wait().await;
+        }
         let key = Some(attempt.id.as_str());
         provider::charge(&attempt.reference, attempt.cents, &attempt.card, key).await
     }
@@ -27,6 +35,13 @@ mod shop {
 const ORDER: &str = "order:42";
 const SETUP: &[&str] = &[TABLES, tables!("charge-a-card-once")];
 const SLOW: &[&str] = &[SETUP[0], SETUP[1], "UPDATE provider SET is_slow = true"];
+
+/// The requests for this order only reach the provider when `while_sending` lets them.
+const DELAYED: &str = "order:7";
+
+thread_local! {
+    static DELAY: Arc<Barrier> = Arc::new(Barrier::new(2));
+}
 
 scenarios! {
     recipe: Scenario {
@@ -101,6 +116,17 @@ async fn lose_answer(reference: &str, card: &str) -> Attempt {
     attempt
 }
 
+/// Runs the job, and does `work` while the job's request for `DELAYED` is on its way.
+async fn while_sending(work: impl Future<Output = ()>) {
+    let barrier = DELAY.with(Arc::clone);
+    let job = run_job("finish-payments", finish_payments());
+    tokio::join!(job, async {
+        barrier.wait().await;
+        work.await;
+        barrier.wait().await;
+    });
+}
+
 #[tokio::test]
 async fn the_lock_keeps_concurrent_retries_from_sending_a_key_in_use() {
     with_tables(SLOW, async {
@@ -157,7 +183,7 @@ async fn a_stuck_attempt_stays_open_until_someone_refuses_it() {
         let attempt = lose_answer(ORDER, "server error").await;
         let outcome = checkout(1200, "good").await;
         assert!(matches!(outcome, Err(PayError::NoAnswer(_))), "{outcome:?}");
-        assert_eq!(shop::open_attempts().await.unwrap().len(), 1);
+        assert_eq!(shop::open_references().await.unwrap().len(), 1);
 
         shop::mark_refused(&attempt.id).await.unwrap();
         assert_eq!(checkout(1200, "good").await.unwrap(), "paid 1200 #1");
@@ -189,7 +215,7 @@ async fn an_attempt_is_not_sent_after_its_key_is_forgotten() {
 
         let outcome = checkout(1200, "good").await;
         assert!(matches!(outcome, Err(PayError::TooOld)), "{outcome:?}");
-        run_job("finish-payments", finish_payments(locks())).await;
+        run_job("finish-payments", finish_payments()).await;
         assert_eq!(count("charges").await, 1);
 
         // A process that was paused after reading the attempt does charge again, as the page says.
@@ -207,10 +233,58 @@ async fn the_job_finishes_each_open_attempt() {
         lose_answer("order:3", "good").await;
         shop::begin_attempt("order:3:2", 500, "good").await.unwrap();
 
-        run_job("finish-payments", finish_payments(locks())).await;
+        run_job("finish-payments", finish_payments()).await;
         assert_eq!(count("charges").await, 2);
         assert_eq!(count("attempts WHERE receipt IS NOT NULL").await, 2);
         assert_eq!(count("attempts WHERE refused").await, 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_job_skips_an_attempt_that_was_refused_after_it_was_listed() {
+    with_tables(SETUP, async {
+        shop::begin_attempt(DELAYED, 500, "declined").await.unwrap();
+        let unsent = shop::begin_attempt(ORDER, 1200, "good").await.unwrap();
+
+        while_sending(async {
+            shop::mark_refused(&unsent.id).await.unwrap();
+            checkout(1200, "good").await.unwrap();
+        })
+        .await;
+        assert_eq!(count("charges").await, 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_operator_cant_lock_a_reference_while_the_job_sends_it() {
+    with_tables(SETUP, async {
+        shop::begin_attempt(DELAYED, 500, "good").await.unwrap();
+        while_sending(async {
+            let outcome = locks().lock(DELAYED).acquire().await;
+            assert!(matches!(outcome, Err(LockError::Busy { .. })));
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_card_that_needs_3d_secure_blocks_the_order_unless_its_charge_fails() {
+    with_tables(SETUP, async {
+        let outcome = checkout(1200, "3-D Secure").await;
+        assert!(matches!(outcome, Err(PayError::Declined)), "{outcome:?}");
+        assert_eq!(checkout(1200, "good").await.unwrap(), "paid 1200 #1");
+
+        let sql =
+            "TRUNCATE attempts, charges; UPDATE provider SET error_on_requires_action = false";
+        run(sql).await.unwrap();
+        for card in ["3-D Secure", "good"] {
+            let outcome = checkout(1200, card).await;
+            assert!(matches!(outcome, Err(PayError::NoAnswer(_))), "{outcome:?}");
+        }
+        assert_eq!(count("charges").await, 0);
     })
     .await;
 }

@@ -52,7 +52,7 @@ pub(crate) async fn charge(
 
     match answer.as_str() {
         receipt if receipt.starts_with("paid") => Ok(answer),
-        "declined" | "unknown" => Err(PayError::Declined),
+        "declined" | "unknown" | "authentication required" => Err(PayError::Declined),
         _ => Err(io::Error::other(answer).into()),
     }
 }

@@ -2,8 +2,10 @@
 --
 -- It saves its answer to each idempotency key for six hours, even if that answer is a failure that
 -- created no charge. Its search lags, and reports whole seconds. It accepts the card 'good'. Any
--- other card is the name of the failure that it causes.
-CREATE TABLE provider AS SELECT 50 AS search_lag, false AS is_slow, false AS is_search_down;
+-- other card is the name of the failure that it causes, except that '3-D Secure' depends on
+-- `error_on_requires_action`.
+CREATE TABLE provider AS SELECT 50 AS search_lag, false AS is_slow, false AS is_search_down,
+    true AS error_on_requires_action;
 CREATE TABLE charges (id serial, reference text, cents bigint, created bigint);
 CREATE TABLE keys (
     key text CONSTRAINT key_length CHECK (length(key) <= 38),
@@ -40,6 +42,9 @@ BEGIN
     IF card = 'good' THEN
         INSERT INTO charges (reference, cents, created) SELECT $1, $2, now FROM clock
             RETURNING format('paid %s #%s', $2, id) INTO answer;
+    ELSIF card = '3-D Secure' THEN
+        SELECT CASE WHEN error_on_requires_action THEN 'authentication required' ELSE 'pending' END
+            INTO answer FROM provider;
     END IF;
     INSERT INTO keys SELECT idempotency_key, request, answer, now FROM clock;
     RETURN answer;

@@ -113,7 +113,7 @@ async fn another_amount_doesnt_end_the_attempt() {
         let begin = Instant::now();
 
         // The fake would reject the new amount under the old key.
-        let saved = shop::open_attempts().await.unwrap().pop().unwrap();
+        let saved = shop::open_attempt("order:42").await.unwrap().unwrap();
         let error = send(&Attempt {
             cents: 1500,
             ..saved
@@ -140,7 +140,7 @@ async fn a_429_passes_but_a_500_needs_a_person() {
     in_shop(async |_| {
         let begin = Instant::now();
         checkout("tok_429|tok_visa").await.unwrap_err();
-        assert_eq!(shop::open_attempts().await.unwrap().len(), 1);
+        assert_eq!(shop::open_references().await.unwrap().len(), 1);
         checkout("tok_429|tok_visa").await.unwrap();
         report("A 429, then a retry", begin.elapsed(), 1).await;
     })
@@ -151,7 +151,7 @@ async fn a_429_passes_but_a_500_needs_a_person() {
             checkout("tok_500|tok_visa").await.unwrap_err();
         }
         let begin = Instant::now();
-        let stuck = shop::open_attempts().await.unwrap().pop().unwrap();
+        let stuck = shop::open_attempt("order:42").await.unwrap().unwrap();
         shop::mark_refused(&stuck.id).await.unwrap();
         checkout("tok_visa").await.unwrap();
         report("A replayed 500, then `mark_refused`", begin.elapsed(), 1).await;

@@ -76,3 +76,31 @@ async fn flawed_new_intent_after_a_decline() {
     let open_tab = async || shop::create_intent(42, 1200).await.unwrap();
     in_shop(async |_| pay_in_two_tabs("Flawed, with a new intent", open_tab, 2).await).await;
 }
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn a_cancelled_intent_blocks_its_order_until_its_row_is_deleted() {
+    let page = include_str!("../../../../docs/recipes/payments.md");
+    let mut spans = page.split('`');
+    let sql = spans
+        .find(|span| span.starts_with("DELETE FROM intents"))
+        .unwrap();
+
+    in_shop(async |_| {
+        let cancelled = intent_for(42, 1200).await.unwrap();
+        let answer = post(&format!("payment_intents/{cancelled}/cancel"), "").await;
+        assert_eq!(answer["status"], "canceled");
+        assert!(!confirm(&intent_for(42, 1200).await.unwrap(), true).await);
+
+        // The second round is a late report of the same cancellation, which must spare the new row.
+        let begin = Instant::now();
+        for is_first in [true, false] {
+            let delete = sqlx::query(sql).bind(42_i64).bind(&cancelled);
+            delete.execute(&pool()).await.unwrap();
+            let intent = intent_for(42, 1200).await.unwrap();
+            assert_eq!(confirm(&intent, true).await, is_first);
+        }
+        report("A cancelled intent, then a new one", begin.elapsed(), 1).await;
+    })
+    .await;
+}
