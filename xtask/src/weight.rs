@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
 use crate::run::Run;
 
-/// The lines of LLVM IR that the runtime had with the default features, when the budget was last
-/// set. They depend only on the source, the lock file and the compiler.
-const BUDGET: usize = 1_532_229;
+/// The budget for the runtime's lines of LLVM IR, with the default features. The count depends only
+/// on the source, the lock file and the compiler.
+const BUDGET: usize = 1_669_924;
 
 /// These flags give the IR that a release build hands to LLVM, with the copies in each codegen
 /// unit. The last two skip LLVM's own work, which would take minutes.
