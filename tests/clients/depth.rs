@@ -64,7 +64,7 @@ struct Compiler<'a> {
 impl<'a> Compiler<'a> {
     /// `crates` lists the crates that `body` uses, separated by spaces.
     fn new(build: &str, crates: &str, body: &'a str) -> Compiler<'a> {
-        let crates = Vec::from_iter(CRATES.iter().copied().chain(crates.split(' ')));
+        let crates: Vec<_> = CRATES.iter().copied().chain(crates.split(' ')).collect();
         let flags = libraries::flags(build, &crates);
         Compiler { body, flags }
     }
@@ -87,7 +87,7 @@ impl<'a> Compiler<'a> {
     fn smallest_limit(&self, case: &str) -> u32 {
         self.compile(case, DEFAULT_LIMIT).unwrap();
 
-        let limits = Vec::from_iter(1..=DEFAULT_LIMIT);
+        let limits: Vec<_> = (1..=DEFAULT_LIMIT).collect();
         let too_low = limits.partition_point(|&limit| self.compile(case, limit).is_err());
         limits[too_low]
     }
@@ -123,6 +123,6 @@ impl<'a> Compiler<'a> {
             return Ok(());
         }
         let errors = String::from_utf8_lossy(&output.stderr);
-        Err(Vec::from_iter(errors.lines().take(10)).join("\n"))
+        Err(errors.split_inclusive('\n').take(10).collect())
     }
 }

@@ -86,7 +86,7 @@ async fn a_panic_fails_only_its_own_run() {
     job.await.unwrap();
 
     let status = locks.job_status("job").await.unwrap().unwrap();
-    let outcomes = Vec::from_iter(status.history.iter().map(|run| run.outcome));
+    let outcomes: Vec<_> = status.history.iter().map(|run| run.outcome).collect();
     assert_eq!(outcomes, [Succeeded, Failed, Failed], "newest first");
 }
 
@@ -151,7 +151,7 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_i
         started.notified().await;
         match cancellation {
             Cancellation::JobDropped => {}
-            Cancellation::Shutdown => _ = locks.shutdown(Duration::ZERO).await,
+            Cancellation::Shutdown => locks.shutdown(Duration::ZERO).await,
             Cancellation::MaxHold(_) | Cancellation::OuterLockLost => dropped.notified().await,
         }
     };
@@ -185,6 +185,6 @@ async fn a_run_that_returns_right_after_losing_the_outer_lock_has_succeeded() {
     soon("the job stops", job).await.unwrap();
 
     let status = locks.job_status("job").await.unwrap().unwrap();
-    let outcomes = Vec::from_iter(status.history.iter().map(|run| run.outcome));
+    let outcomes: Vec<_> = status.history.iter().map(|run| run.outcome).collect();
     assert!(outcomes.contains(&Succeeded), "{outcomes:?}");
 }
