@@ -1,6 +1,6 @@
 //! How the loop calls a job's function, and when it drops the function's future.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell};
 use std::future::{pending, ready};
 use std::rc::Rc;
 use std::thread;
@@ -119,7 +119,7 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_i
 ) {
     let store = &TestStore::new();
     let (locks, observer) = (manager(store).await, manager(store).await);
-    let (started, dropped, seen) = (&Notify::new(), &Notify::new(), RefCell::new(None));
+    let (started, dropped, seen) = (&Notify::new(), &Notify::new(), OnceCell::new());
 
     // The destructor is slow, so that the watchdog has time to send any release that is too early.
     let destructor = || {
@@ -127,7 +127,9 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_i
         let lock = observer.status("job").now_or_never().unwrap().unwrap();
         let job = observer.job_status("job").now_or_never().unwrap().unwrap();
         let has_failed = job.unwrap().history.iter().any(|run| run.outcome == Failed);
-        seen.replace(Some((lock.holders.len(), has_failed)));
+
+        // The next run may start before the test ends, and is then dropped too.
+        seen.get_or_init(|| (lock.holders.len(), has_failed));
         dropped.notify_one();
     };
     let request = match cancellation {
@@ -163,7 +165,7 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_i
         }
     };
     soon("the run is cancelled", first_run).await;
-    assert_eq!(seen.take(), Some((1, false)), "(holders, has_failed)");
+    assert_eq!(seen.get(), Some(&(1, false)), "(holders, has_failed)");
 }
 
 #[tokio::test]
