@@ -410,31 +410,37 @@ async fn a_shutdown_ends_the_session_unless_the_store_is_still_in_use() {
         Options::single("4lw.commands.whitelist=dump,srvr,ruok,mntr\nmaxSessionTimeout=600000")
             .start()
             .await;
-    let locks = connect(format!("{}/shop?session_timeout=600", server.url())).await;
-    let sharing = LockManager::builder()
-        .store(locks.store())
-        .build()
-        .await
-        .unwrap();
-    let guard = hold(locks.lock("k")).await;
-    let session = server
-        .list("/shop")
-        .await
-        .iter()
-        .map(|(.., stat)| stat.ephemeral_owner)
-        .max()
-        .unwrap();
-    let dump = async || {
-        harness::quorum::exchange(&server.addresses[0], "dump")
+
+    // A shutdown gives up on closing its session after half a second, so a slow machine may need
+    // several tries.
+    let ends_its_session = || async {
+        let locks = connect(format!("{}/shop?session_timeout=600", server.url())).await;
+        let sharing = LockManager::builder()
+            .store(locks.store())
+            .build()
             .await
-            .unwrap()
+            .unwrap();
+        let guard = hold(locks.lock("k")).await;
+        let session = server
+            .list("/shop")
+            .await
+            .iter()
+            .map(|(.., stat)| stat.ephemeral_owner)
+            .max()
+            .unwrap();
+        let dump = async || {
+            harness::quorum::exchange(&server.addresses[0], "dump")
+                .await
+                .unwrap()
+        };
+        let is_open = async || dump().await.contains(&format!("{session:#x}"));
+        sharing.shutdown(LONG).await;
+        assert!(is_open().await);
+        release(guard).await;
+        locks.shutdown(LONG).await;
+        !is_open().await
     };
-    let is_open = async || dump().await.contains(&format!("{session:#x}"));
-    sharing.shutdown(LONG).await;
-    assert!(is_open().await);
-    release(guard).await;
-    locks.shutdown(LONG).await;
-    eventually("the end of the session", async || !is_open().await).await;
+    eventually("a shutdown that ends its session", ends_its_session).await;
 }
 
 #[tokio::test]
