@@ -84,6 +84,7 @@ const NEEDS: &[Need] = &[
     ),
     ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),
     ("redis-server", &["redis"], Conda("8", "redis-server")),
+    ("redis-server", &["redis"], Conda("6.2", "redis-server")),
     (
         "postgresql",
         &["postgres", "patroni"],

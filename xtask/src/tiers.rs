@@ -30,8 +30,9 @@ This was the quick tier, and its whole output is in target/logs. It left out:
   and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 
 /// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
-const OF_CONDA: [[&str; 3]; 2] = [
+const OF_CONDA: [[&str; 3]; 3] = [
     ["redis", "stores::redis::native::", "Valkey 9 and Redis 8"],
+    ["redis", "stores::redis::redis_6::", "Redis 6.2"],
     [
         "kubernetes",
         "stores::coordination::kubernetes::",

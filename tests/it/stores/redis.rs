@@ -25,6 +25,8 @@ mod marks;
 mod native;
 mod queue;
 mod reconnecting;
+#[cfg(feature = "new-servers")]
+mod redis_6;
 mod redlock;
 mod renewal;
 mod replicas;

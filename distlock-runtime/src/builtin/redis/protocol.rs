@@ -3,6 +3,7 @@
 pub(super) mod batches;
 pub(super) mod capabilities;
 pub(super) mod errors;
+pub(super) mod error_reply;
 pub(super) mod scripts;
 pub(super) mod outcomes;
 pub(super) mod name;

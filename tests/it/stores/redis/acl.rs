@@ -8,7 +8,7 @@ pub(crate) fn documented_acl() -> String {
 }
 
 /// The documentation's line that has a certain right.
-fn documented_acl_with(right: &str) -> String {
+pub(super) fn documented_acl_with(right: &str) -> String {
     let text = include_str!("../../../../docs/stores/redis.md");
     let mut users = text.lines().filter_map(|line| line.strip_prefix("user "));
     users
@@ -206,7 +206,7 @@ async fn each_missing_rule_is_named() {
     let rights = documented_acl();
     let begin = rights
         .split(' ')
-        .position(|word| word == "resetkeys")
+        .position(|word| word == "resetchannels")
         .unwrap()
         + 1;
     let words: Vec<&str> = rights

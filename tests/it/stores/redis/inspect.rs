@@ -48,10 +48,7 @@ pub(crate) async fn until_free(server: &Server, key: &str) {
 /// Waits until a lock's expiry moves. Fails if the lock is gone.
 pub(super) async fn until_renewed(server: &Server, key: &str) {
     let expiry = async || {
-        let expiry: i64 = server
-            .query(cmd("PEXPIRETIME").arg(redis_key(key)))
-            .await
-            .unwrap();
+        let expiry = server.expiry(&redis_key(key)).await;
         assert!(expiry > 0, "`{key}` is gone, or never expires: {expiry}");
         expiry
     };

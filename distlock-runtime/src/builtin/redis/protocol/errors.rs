@@ -6,8 +6,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{ConnectionAddr, ErrorKind, RedisError, ServerErrorKind};
+use redis::{ConnectionAddr, ErrorKind, RedisError};
 
+use super::error_reply::{ErrorReply, code_of, failed_line};
 use super::scripts::Source;
 use crate::builtin::net::dial::DialError;
 use crate::builtin::net::ports::{blame_port, usual_server};
@@ -24,32 +25,7 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
             StoreError::unanswered(text)
         }
         _ if is_wrong_type(&error) => StoreError::foreign("a value that is not a string"),
-        // `MOVED` is permanent here, because the cluster store follows redirects before the error
-        // reaches a caller.
-        ErrorKind::Server(
-            ServerErrorKind::NoPerm | ServerErrorKind::CrossSlot | ServerErrorKind::Moved,
-        ) => StoreError::permanent(text),
-        // Treat the outcome as unknown, because the script may have written something before it
-        // reached the key on another node.
-        ErrorKind::Server(_) if is_non_local(&error) => StoreError::unanswered(text),
-        // `ERR` usually means that our request is wrong, so a retry won't help. The exception is a
-        // server that has reached its client limit.
-        ErrorKind::Server(ServerErrorKind::ResponseError)
-            if !mentions(&error, "max number of clients") =>
-        {
-            StoreError::permanent(text)
-        }
-        ErrorKind::Extension if error.code() == Some("NOFENCE") => StoreError::permanent(format!(
-            "the Redis key `{}` holds no fencing token, or its token is more than a day ahead of \
-             the server's clock; check that the clock is correct, then delete the key",
-            error.detail().unwrap_or_default()
-        )),
-        _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "DENIED")) => {
-            StoreError::permanent(text)
-        }
-        // `BUSY`, `MISCONF`, `OOM`, `NOREPLICAS` and codes added in later versions describe the
-        // server's state rather than our request, so a retry may succeed.
-        ErrorKind::Server(_) | ErrorKind::Extension => StoreError::transient(text),
+        ErrorKind::Server(_) | ErrorKind::Extension => classify_reply(&error, text),
         _ => StoreError::permanent(text),
     };
 
@@ -58,6 +34,31 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
         explained
     } else {
         explained.with_source(error)
+    }
+}
+
+/// Classifies an error that the server has sent. `text` is its description.
+fn classify_reply(error: &RedisError, text: String) -> StoreError {
+    match code_of(error).unwrap_or_default() {
+        // `MOVED` is permanent here, because the cluster store follows redirects before the error
+        // reaches a caller.
+        "NOPERM" | "CROSSSLOT" | "MOVED" | "WRONGPASS" | "NOAUTH" | "DENIED" => {
+            StoreError::permanent(text)
+        }
+        // Treat the outcome as unknown, because the script may have written something before it
+        // reached the key on another node.
+        _ if is_non_local(error) => StoreError::unanswered(text),
+        "NOFENCE" => StoreError::permanent(format!(
+            "the Redis key `{}` holds no fencing token, or its token is more than a day ahead of \
+             the server's clock; check that the clock is correct, then delete the key",
+            message(error).unwrap_or_default()
+        )),
+        // `ERR` usually means that our request is wrong, so a retry won't help. The exception is a
+        // server that has reached its client limit.
+        "ERR" if !mentions(error, "max number of clients") => StoreError::permanent(text),
+        // The other codes describe the server's state rather than our request, so a retry may
+        // succeed.
+        _ => StoreError::transient(text),
     }
 }
 
@@ -74,7 +75,7 @@ const CLOSED_AT_START: &str = "the server closed the new connection";
 
 /// Returns the server's message without the quoted arguments.
 fn unquoted(error: &RedisError) -> Option<&str> {
-    let detail = error.detail()?;
+    let detail = message(error)?;
     Some(
         detail
             .split_once(QUOTED)
@@ -107,7 +108,7 @@ pub(crate) fn explain_with(
     let Some(right) = missing_right(&error, prefix, script) else {
         return explain(error, address);
     };
-    let detail = error.detail().unwrap_or_default();
+    let detail = message(&error).unwrap_or_default();
     let text = format!(
         "{address} denied access because the Redis user is missing {right}: \
         {detail}"
@@ -115,22 +116,15 @@ pub(crate) fn explain_with(
     StoreError::permanent(text).with_source(error)
 }
 
-/// Returns the command on the line where the script failed. Redis 7.0 and later include the line
-/// number in the error.
+/// Returns the command on the line where the script failed.
 fn failed_command<'a>(error: &RedisError, script: Option<&'a Source>) -> Option<&'a str> {
-    let line = error
-        .detail()?
-        .split_once("@user_script:")?
-        .1
-        .split(|c: char| !c.is_ascii_digit())
-        .next()?;
-    script?.command_of_line(line.parse().ok()?)
+    script?.command_of_line(failed_line(error)?)
 }
 
 /// Describes the permission that our user is missing, in the syntax of an ACL rule. Returns `None`
 /// if the error isn't about permissions, or if the server's message already names the permission.
 fn missing_right(error: &RedisError, prefix: &str, script: Option<&Source>) -> Option<String> {
-    let detail = error.detail()?;
+    let detail = message(error)?;
     if detail.contains("can't run this command") {
         return Some(match failed_command(error, script) {
             Some(command) => format!("the ACL permission `+{}`", command.to_ascii_lowercase()),
@@ -179,15 +173,12 @@ pub(crate) fn spoils_connection(error: &RedisError) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Io | ErrorKind::Parse | ErrorKind::AuthenticationFailed
-    ) || error.code() == Some("NOAUTH")
+    ) || code_of(error) == Some("NOAUTH")
 }
 
 /// Returns `true` if the error shows that the server is a replica.
 pub(crate) fn is_demoted(error: &RedisError) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::Server(ServerErrorKind::ReadOnly | ServerErrorKind::MasterDown)
-    )
+    matches!(code_of(error), Some("READONLY" | "MASTERDOWN"))
 }
 
 /// Returns the message for an error, with a fix where one is known.
@@ -204,7 +195,7 @@ fn describe(error: &RedisError, address: &str) -> String {
             URL"
         );
     }
-    if error.code() == Some("NOAUTH") {
+    if code_of(error) == Some("NOAUTH") {
         return format!(
             "{address} requires a password (NOAUTH); add it to the URL, as in \
             `redis://user:password@host`"
@@ -225,7 +216,7 @@ fn describe(error: &RedisError, address: &str) -> String {
         );
     }
 
-    match (error.code(), unquoted(error)) {
+    match (code_of(error), unquoted(error)) {
         (Some("MOVED"), Some(detail)) => {
             format!(
                 "{address} is a Redis Cluster node (it returned MOVED {detail}); connect with \
@@ -279,7 +270,7 @@ fn lacks_hello(error: &RedisError) -> bool {
             .to_ascii_lowercase()
             .starts_with("unknown command 'hello'")
     };
-    error.kind() == ErrorKind::RESP3NotSupported || error.detail().is_some_and(unknown)
+    error.kind() == ErrorKind::RESP3NotSupported || message(error).is_some_and(unknown)
 }
 
 /// Returns `true` if the `redis` crate was built without TLS support for Tokio. The crate has no
@@ -355,25 +346,31 @@ pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
 
 /// Like [`is_cross_slot`], but for an error that hasn't been converted to a `StoreError` yet.
 pub(crate) fn has_several_slots(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::Server(ServerErrorKind::CrossSlot) || mentions(error, "CROSSSLOT")
+    code_of(error) == Some("CROSSSLOT") || mentions(error, "CROSSSLOT")
 }
 
 pub(crate) fn is_noscript(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::Server(ServerErrorKind::NoScript)
+    code_of(error) == Some("NOSCRIPT")
 }
 
 /// Returns `true` if the server doesn't know a command, or doesn't let our user run it.
 pub(crate) fn is_unsupported(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::Server(ServerErrorKind::NoPerm) || mentions(error, "unknown command")
+    code_of(error) == Some("NOPERM") || mentions(error, "unknown command")
 }
 
 pub(crate) fn is_wrong_type(error: &RedisError) -> bool {
     // `DELEX` uses a different error message.
-    error.code() == Some("WRONGTYPE") || mentions(error, "Key should be of string type")
+    code_of(error) == Some("WRONGTYPE") || mentions(error, "Key should be of string type")
 }
 
 fn mentions(error: &RedisError, text: &str) -> bool {
-    error.detail().is_some_and(|detail| detail.contains(text))
+    message(error).is_some_and(|message| message.contains(text))
+}
+
+/// Returns the text after a server's error code, or the details of any other error.
+fn message(error: &RedisError) -> Option<&str> {
+    let detail = error.detail()?;
+    Some(ErrorReply::of(error).map_or(detail, |reply| reply.text))
 }
 
 #[cfg(test)]

@@ -260,7 +260,7 @@ impl Servers for Cluster {
     async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         let mut redirects = Redirects::within(self, lock).await?;
         loop {
-            let mut answer = redirects.node().release_one(&redirects.in_time(lock)).await;
+            let answer = redirects.node().release_one(&redirects.in_time(lock)).await;
 
             // `TRYAGAIN` means that the lock and its queue are on different nodes, so release the
             // lock without touching its queue. A release that also saves a result skips this
@@ -268,10 +268,11 @@ impl Servers for Cluster {
             if lock.save.is_none()
                 && let Some(Redirect::TryAgain) = answer.as_ref().err().and_then(Redirect::of)
             {
-                answer = redirects
-                    .node()
-                    .release_alone(&redirects.in_time(lock))
-                    .await;
+                // Start again at the slot's owner. The reply may have come from the migration's
+                // target, which would report a lock that hasn't moved yet as lost.
+                let lock = redirects.in_time(lock);
+                let alone = self.on_owner(&lock, |node, lock| boxed(node.release_alone(lock)));
+                return boxed(alone).await;
             }
 
             match answer {

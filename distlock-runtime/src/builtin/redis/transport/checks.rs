@@ -12,6 +12,7 @@ use super::connection::Connection;
 use crate::builtin::ServerCheck;
 use crate::builtin::redis::protocol::capabilities::older_than;
 use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::error_reply::code_of;
 use crate::builtin::redis::protocol::errors::{CLOSING_PROXY, is_forbidden_key, is_unsupported};
 use crate::store::{Cause, Finding, Lock, StoreError};
 
@@ -104,7 +105,7 @@ impl Connection {
         let commands: Vec<_> = (0..SAMPLE_KEYS).map(get).collect();
 
         let mut errors = self.probe(&commands).await?.into_iter().flatten();
-        match errors.find(|error| error.code() == Some("MOVED")) {
+        match errors.find(|error| code_of(error) == Some("MOVED")) {
             Some(moved) => Err(self.explain(moved)),
             None => Ok(()),
         }
@@ -155,7 +156,7 @@ impl Connection {
         match (refusals.next().flatten(), refusals.flatten().next()) {
             // Accept a user who isn't allowed to run `SET`. Such a user is read-only, and can still
             // inspect locks.
-            (Some(error), _) if error.code() == Some("NOPERM") => Ok(()),
+            (Some(error), _) if code_of(&error) == Some("NOPERM") => Ok(()),
             (Some(_), _) => Err(StoreError::permanent(format!(
                 "{} doesn't support the SET command; if it is a sentinel, use \
                  `redis-sentinel://host#service`",

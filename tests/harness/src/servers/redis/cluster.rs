@@ -46,8 +46,7 @@ impl Cluster {
             node.say(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(at + 1))
                 .await;
             if at < primaries {
-                let (first, last) = slots_of(at, primaries);
-                node.say(cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(first).arg(last))
+                node.say(cmd("CLUSTER").arg("ADDSLOTS").arg(slots_of(at, primaries)))
                     .await;
             }
             cluster.meet(node).await;
@@ -78,16 +77,10 @@ impl Cluster {
     /// Adds a node to the cluster with `CLUSTER MEET`.
     pub async fn meet(&self, node: &Server) {
         let first = &self.nodes[0];
-        let name = if first.link().is_some() {
-            "cluster-announce-bus-port"
-        } else {
-            "cluster-port"
+        let bus = match first.link() {
+            Some(_) => first.port_setting("cluster-announce-bus-port").await,
+            None => first.bus_port().await,
         };
-        let bus: String = first
-            .ask::<Vec<String>>(cmd("CONFIG").arg("GET").arg(name))
-            .await
-            .pop()
-            .unwrap();
         node.say(
             cmd("CLUSTER")
                 .arg("MEET")
@@ -277,15 +270,15 @@ impl Cluster {
     /// lost.
     pub async fn hand_over_slots(&self, from: usize, to: usize) {
         let slots = |what: &str| {
-            let (first, last) = slots_of(from, self.primaries);
-            cmd("CLUSTER").arg(what).arg(first).arg(last).clone()
+            let slots = slots_of(from, self.primaries);
+            cmd("CLUSTER").arg(what).arg(slots).clone()
         };
         // Begin with the old owner, because its gossip would restore its slots on the other nodes.
         for node in std::iter::once(&self.nodes[from]).chain(&self.nodes) {
             // The old owner has none any more when it is asked again.
-            let _ = node.query::<()>(&slots("DELSLOTSRANGE")).await;
+            let _ = node.query::<()>(&slots("DELSLOTS")).await;
         }
-        self.nodes[to].say(&slots("ADDSLOTSRANGE")).await;
+        self.nodes[to].say(&slots("ADDSLOTS")).await;
     }
 
     /// Lowers the node timeout to 2 s. It is 15 s at first, because a node that shares two cores
@@ -319,30 +312,28 @@ impl Cluster {
     }
 }
 
-/// The first and the last slot that a primary has from the start.
-fn slots_of(primary: usize, primaries: usize) -> (usize, usize) {
-    (
-        primary * SLOTS / primaries,
-        (primary + 1) * SLOTS / primaries - 1,
-    )
+/// The slots that a primary has from the start.
+fn slots_of(primary: usize, primaries: usize) -> Vec<usize> {
+    (primary * SLOTS / primaries..(primary + 1) * SLOTS / primaries).collect()
 }
 
 /// Starts a node. With [`Options::linked`], also starts a proxy in front of its cluster bus.
 async fn node(options: Options) -> (Server, Option<Proxy>) {
-    let bus = free_port();
-    let options = options
+    let mut options = options
         .directive("cluster-enabled", "yes")
-        .directive("cluster-port", &bus.to_string());
-    let options = options.directive("repl-diskless-sync-delay", "0");
+        .directive("repl-diskless-sync-delay", "0");
+    if !options.is_redis_6() {
+        options = options.directive("cluster-port", &free_port().to_string());
+    }
     if !options.linked {
         return (options.start().await, None);
     }
-    let way = Proxy::start_before(format!("127.0.0.1:{bus}"), free_port()).await;
-    let options = options.directive(
-        "cluster-announce-bus-port",
-        way.address().split(':').next_back().unwrap(),
-    );
-    (options.start().await, Some(way))
+
+    let announced = free_port();
+    let options = options.directive("cluster-announce-bus-port", &announced.to_string());
+    let node = options.start().await;
+    let bus = format!("127.0.0.1:{}", node.bus_port().await);
+    (node, Some(Proxy::start_before(bus, announced).await))
 }
 
 /// Splits each bus's proxy into one link for each sender. A message's header has the sender's id.
@@ -361,6 +352,19 @@ async fn split_by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
 impl Server {
     async fn id(&self) -> String {
         self.ask(cmd("CLUSTER").arg("MYID")).await
+    }
+
+    /// Returns the port of the cluster bus, which can't be chosen in Redis 6.
+    async fn bus_port(&self) -> u16 {
+        if self.is_redis_6() {
+            return self.port + 10_000;
+        }
+        self.port_setting("cluster-port").await
+    }
+
+    async fn port_setting(&self, name: &str) -> u16 {
+        let (_, port): (String, u16) = self.ask(cmd("CONFIG").arg("GET").arg(name)).await;
+        port
     }
 
     async fn ask<T: FromRedisValue + Send + 'static>(&self, command: &Cmd) -> T {

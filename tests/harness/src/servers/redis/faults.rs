@@ -20,7 +20,7 @@ impl Server {
 
     /// Runs an endless script, so that the server replies with BUSY until [`Self::end_busy`].
     pub async fn busy(&self) {
-        self.config("busy-reply-threshold", "50").await;
+        self.config("lua-time-limit", "50").await;
         // The script replies only when it is killed, with an error. The request may time out
         // earlier.
         let endless = cmd("EVAL").arg("while true do end").arg(0).clone();

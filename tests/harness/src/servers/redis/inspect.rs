@@ -54,6 +54,19 @@ impl Server {
         self.query(cmd("PTTL").arg(key)).await.unwrap()
     }
 
+    /// Returns when a key expires, in Unix milliseconds, or a negative number like [`Self::pttl`].
+    pub async fn expiry(&self, key: &str) -> i64 {
+        if !self.is_redis_6() {
+            return self.query(cmd("PEXPIRETIME").arg(key)).await.unwrap();
+        }
+
+        let script = "local now, left = redis.call('TIME'), redis.call('PTTL', KEYS[1])
+            return left < 0 and left or now[1] * 1000 + math.floor(now[2] / 1000) + left";
+        let mut expiry = cmd("EVAL");
+        expiry.arg(script).arg(1).arg(key);
+        self.query(&expiry).await.unwrap()
+    }
+
     pub async fn dbsize(&self) -> u64 {
         self.query(&cmd("DBSIZE")).await.unwrap()
     }

@@ -50,7 +50,7 @@ impl Sentinel {
         let file = folder.path().join("sentinel.conf");
         std::fs::write(&file, configuration(port, primary, passwords)).unwrap();
         let arguments = vec![file.display().to_string(), "--sentinel".to_owned()];
-        let process = Daemon::start("redis-server", arguments, file.with_extension("log")).await;
+        let process = Daemon::start(primary.program(), arguments, file.with_extension("log")).await;
         let sentinel = Self {
             port,
             password: passwords.sentinels,
@@ -257,7 +257,10 @@ impl Guarded {
         for _ in 0..3 {
             sentinels.push(Sentinel::start(&servers[0], &passwords).await);
         }
-        for sentinel in &sentinels {
+
+        // Shorter periods speed up the discovery, but Redis 6 can't change them.
+        let has_periods = !servers[0].is_redis_6();
+        for sentinel in sentinels.iter().filter(|_| has_periods) {
             sentinel.set_periods(100, 100).await;
         }
         for sentinel in &sentinels {
@@ -265,8 +268,10 @@ impl Guarded {
                 sentinel.has_discovered(replicas, 3)
             })
             .await;
-            // Restore the default periods.
-            sentinel.set_periods(10_000, 2000).await;
+            if has_periods {
+                // Restore the default periods.
+                sentinel.set_periods(10_000, 2000).await;
+            }
         }
         Self { servers, sentinels }
     }

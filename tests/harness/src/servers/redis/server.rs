@@ -24,6 +24,11 @@ const SOCKET: &str = "redis.sock";
 /// The oldest Redis that the tests work with. xtask has the same limit.
 const MIN_VERSION: u32 = 7;
 
+const REDIS_6: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../target/tools/redis-server-6.2/bin/redis-server"
+);
+
 /// A running server; killed on drop, by process id, also when it is frozen.
 pub struct Server {
     pub(crate) port: u16,
@@ -43,7 +48,7 @@ pub struct Options {
     environment: Vec<(&'static str, String)>,
     pub(crate) linked: bool,
     has_own_clock: bool,
-    /// The server's binary. `None` means `redis-server`.
+    /// The server's binary. `None` means the default of [`Self::program`].
     program: Option<&'static str>,
 }
 
@@ -75,6 +80,24 @@ impl Options {
             "/../../target/tools/redis-server-8/bin/redis-server"
         ));
         self
+    }
+
+    /// Starts a Redis 6.2 in place of a Redis 7. `cargo xtask needs` installs it.
+    pub fn redis_6(mut self) -> Self {
+        self.program = Some(REDIS_6);
+        self
+    }
+
+    /// Returns the server's binary. By default, that is the `redis-server` on the PATH, or Redis 6.2
+    /// with `DISTLOCK_REDIS_6=true`.
+    fn program(&self) -> &'static str {
+        let wants_6 = std::env::var("DISTLOCK_REDIS_6").is_ok_and(|value| value == "true");
+        let default = if wants_6 { REDIS_6 } else { "redis-server" };
+        self.program.unwrap_or(default)
+    }
+
+    pub(crate) fn is_redis_6(&self) -> bool {
+        self.program() == REDIS_6
     }
 
     /// Listens on a socket file too.
@@ -172,16 +195,12 @@ impl Options {
     }
 
     async fn launch(&self, folder: &Path, port: u16) -> Child {
-        let mut command = tied::tied(self.program.unwrap_or("redis-server"));
+        let mut command = tied::tied(self.program());
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1"]);
-        command.args([
-            "--save",
-            "",
-            "--appendonly",
-            "no",
-            "--enable-debug-command",
-            "yes",
-        ]);
+        command.args(["--save", "", "--appendonly", "no"]);
+        if !self.is_redis_6() {
+            command.args(["--enable-debug-command", "yes"]);
+        }
         command
             .arg("--dir")
             .arg(folder)
@@ -219,6 +238,14 @@ impl Server {
     /// Returns the default options.
     pub fn options() -> Options {
         Options::default()
+    }
+
+    pub fn is_redis_6(&self) -> bool {
+        self.options.is_redis_6()
+    }
+
+    pub(crate) fn program(&self) -> &'static str {
+        self.options.program()
     }
 
     /// `127.0.0.1:port`, for proxies.

@@ -15,12 +15,13 @@ use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use redis::{ErrorKind, RedisError, ServerErrorKind};
+use redis::RedisError;
 
 use super::{Cluster, Server};
 use crate::base::clock::Time;
 use crate::builtin::Result;
 use crate::builtin::net::url::Host;
+use crate::builtin::redis::protocol::error_reply::code_of;
 use crate::builtin::redis::protocol::errors::is_non_local;
 use crate::store::{Lock, StoreError};
 
@@ -66,13 +67,11 @@ impl Redirect {
                 .redirect_node()
                 .and_then(|(address, _)| Host::parse(address))
         };
-        match error.kind() {
-            ErrorKind::Server(ServerErrorKind::Moved) => address().map(Redirect::Moved),
-            ErrorKind::Server(ServerErrorKind::Ask) => address().map(Redirect::Ask),
-            ErrorKind::Server(ServerErrorKind::TryAgain) => Some(Redirect::TryAgain),
-            ErrorKind::Server(ServerErrorKind::ClusterDown | ServerErrorKind::MasterDown) => {
-                Some(Redirect::Down)
-            }
+        match code_of(error)? {
+            "MOVED" => address().map(Redirect::Moved),
+            "ASK" => address().map(Redirect::Ask),
+            "TRYAGAIN" => Some(Redirect::TryAgain),
+            "CLUSTERDOWN" | "MASTERDOWN" => Some(Redirect::Down),
             _ if is_non_local(error) => Some(Redirect::TryAgain),
             _ => None,
         }

@@ -9,6 +9,7 @@ use super::{Service, query};
 use crate::base::erased::{boxed, join_all};
 use crate::builtin::net::dial::handshake;
 use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::error_reply::code_of;
 use crate::store::Finding;
 
 /// The number of sentinels and the state of their quorum, as reported by one sentinel.
@@ -77,7 +78,7 @@ impl Service {
         Some(Peers {
             count: query::number_in(&primary, "num-other-sentinels").saturating_add(1),
             // Other errors prove nothing, because our user doesn't need permission for `CKQUORUM`.
-            has_quorum: !quorum.is_err_and(|error| error.code() == Some("NOQUORUM")),
+            has_quorum: !quorum.is_err_and(|error| code_of(&error) == Some("NOQUORUM")),
         })
     }
 }

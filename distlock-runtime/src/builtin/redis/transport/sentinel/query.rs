@@ -9,6 +9,7 @@ use crate::base::clock::MAX_TIMER;
 use crate::builtin::net::url::Host;
 use crate::builtin::redis::protocol::address::{elements, text};
 use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::protocol::error_reply::code_of;
 use crate::builtin::redis::protocol::errors::explain_connect;
 use crate::builtin::redis::transport::link::{Link, establish};
 use crate::builtin::redis::transport::stream::connect;
@@ -59,7 +60,7 @@ pub(super) async fn vote(sentinel: &Link, service: &str) -> Result<Vote, RedisEr
 /// points to those instead of the server's password.
 pub(super) fn failure_of_sentinel(error: RedisError, sentinel: &ConnectionInfo) -> StoreError {
     let address = format!("the sentinel {}", sentinel.addr());
-    if error.code() == Some("NOAUTH") {
+    if code_of(&error) == Some("NOAUTH") {
         let text = format!(
             "{address} requires a password (NOAUTH); add \
                 `?sentinel_user=..&sentinel_password=..` to the URL"
