@@ -298,5 +298,5 @@ impl LockManager {
 
 /// Returns whether `error` is a store error for a request that definitely wasn't executed.
 fn is_refusal(error: &LockError) -> bool {
-    matches!(error, LockError::Store { source, .. } if !source.is_unanswered())
+    matches!(error, LockError::Store { source, .. } if !source.may_have_run())
 }

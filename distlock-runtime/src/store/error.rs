@@ -66,6 +66,8 @@ pub(crate) enum Cause {
     Full,
     /// Too few replicas confirmed a write in time.
     Unreplicated,
+    /// A retry won't help, but the error doesn't prove that the request had no effect.
+    UnknownOutcome,
 }
 
 impl StoreError {
@@ -198,6 +200,12 @@ impl StoreError {
         )
     }
 
+    /// Returns `true` if the request may have left something to undo. Unlike
+    /// [`is_unanswered`](Self::is_unanswered), this includes some permanent errors.
+    pub(crate) fn may_have_run(&self) -> bool {
+        self.is_unanswered() || self.is(Cause::UnknownOutcome)
+    }
+
     /// Returns `true` if the connection was closed.
     pub fn is_interrupted(&self) -> bool {
         self.kind == Kind::Interrupted
@@ -229,6 +237,7 @@ impl StoreError {
         if self.is_unanswered() {
             self.kind = Kind::Transient;
         }
+        self.cause.take_if(|cause| *cause == Cause::UnknownOutcome);
         self
     }
 

@@ -356,10 +356,10 @@ impl Failure {
         let error = match (code, fixes.iter().find(|(sign, _)| message.contains(sign))) {
             (_, Some((_, fix))) => StoreError::permanent(format!("{text}; {fix}")),
             _ if TRANSIENT.iter().any(|sign| message.contains(sign)) => StoreError::transient(text),
-            // Canceled, unknown, deadline exceeded, internal, unavailable: etcd may have applied
-            // the request.
-            (1 | 2 | 4 | 13 | 14, _) => StoreError::unanswered(text),
-            _ => StoreError::permanent(text),
+            // etcd rejects a request with these codes, such as "invalid argument" and "not found".
+            (3 | 5..=12 | 15 | 16, _) => StoreError::permanent(text),
+            // After any other code, such as "unavailable", etcd may have applied the request.
+            _ => StoreError::unanswered(text),
         };
         error.because(
             causes

@@ -396,8 +396,8 @@ pub(super) fn parse(server: &Target, response: &Response) -> Result<Option<Found
     }
 }
 
-/// Converts an error status to a `StoreError`, with a fix where one is known. After a 5xx, the
-/// request may have been applied.
+/// Converts an error status to a `StoreError`, with a fix where one is known. After a 5xx, or a
+/// status that only a proxy sends, such as 408 or 499, the request may have been applied.
 fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
     let text = format!("{name} answered {status}: {message}");
     let with_fix = |fix| StoreError::permanent(format!("{text}; {fix}"));
@@ -414,7 +414,7 @@ fn explain(name: &Target, status: StatusCode, message: &str) -> StoreError {
             with_fix("raise the namespace's ResourceQuota for Leases").because(Cause::Full)
         }
         429 => StoreError::transient(format!("{name} answered {status}: {THROTTLED}")),
-        400..500 => StoreError::permanent(text),
+        400..=407 | 409..=417 | 421..=431 => StoreError::permanent(text),
         _ => StoreError::unanswered(text),
     }
 }

@@ -181,6 +181,33 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
         {
             StoreError::permanent(text)
         }
-        _ => StoreError::transient(text),
+        _ if is_rolled_back(code) => StoreError::transient(text),
+        // A pooler or a compatible database may send any other code after the commit.
+        _ => StoreError::unanswered(text),
+    }
+}
+
+/// Returns whether a code is known to mean that the server rejected the request or rolled it back,
+/// for a reason that may pass.
+fn is_rolled_back(code: &SqlState) -> bool {
+    // These are a read-only or failed transaction, a missing prepared statement, a conflict, a lack
+    // of resources, an object that is in use, a cancellation, and a server that is starting.
+    let known = ["25", "26", "40", "53", "55", "57014", "57P03"];
+    code != &SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN
+        && known.iter().any(|start| code.code().starts_with(start))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_codes_prove_a_rollback() {
+        for code in ["25006", "40001", "40P01", "53100", "57014", "57P03"] {
+            assert!(is_rolled_back(&SqlState::from_code(code)), "{code}");
+        }
+        for code in ["40003", "57000", "58030", "XX000", "ZZ999"] {
+            assert!(!is_rolled_back(&SqlState::from_code(code)), "{code}");
+        }
     }
 }

@@ -207,7 +207,7 @@ impl Claim {
 
         let is_unsettled = match &refused {
             Refused::Held(refusal) => refusal.unsettled,
-            Refused::Failed(error) => error.is_unanswered(),
+            Refused::Failed(error) => error.may_have_run(),
             Refused::Late | Refused::Done(_) => false,
         };
         // A claim that was already unsettled stays unsettled, because an earlier request may still

@@ -150,7 +150,7 @@ impl MarkedAttempt {
 
         match &swap {
             Ok(Swap::Done) => self.state().mark_confirmed(write.text, horizon),
-            Err(error) if error.is_unanswered() => self.state().mark_unanswered(),
+            Err(error) if error.may_have_run() => self.state().mark_unanswered(),
             Ok(Swap::Found(_)) | Err(_) => {}
         }
         swap

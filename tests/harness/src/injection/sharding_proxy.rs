@@ -1,4 +1,7 @@
 //! Stand-ins for a proxy that shards Redis by hash tags. Each ends with the test's runtime.
+//!
+//! [`two_shards`] imitates what we have observed of Envoy 1.40. Unlike Envoy, it never ejects a
+//! shard, which would move that shard's keys.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -7,12 +10,20 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufRead
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Envoy's reply to `HELLO`, without the fields that don't matter here.
-const HELLO: &str = "%2\r\n$6\r\nserver\r\n$17\r\nenvoy-redis-proxy\r\n\
+/// The reply to `HELLO` of a proxy that speaks RESP3, without the fields that don't matter here.
+const HELLO: &str = "%2\r\n$6\r\nserver\r\n$5\r\nproxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
 /// The keys of each script that has named keys of another shard than its own.
 pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
+
+/// The newest protocol that the proxy speaks.
+#[derive(Clone, Copy)]
+pub enum Protocol {
+    /// Like Envoy, the proxy rejects `HELLO 3`.
+    Resp2,
+    Resp3,
+}
 
 /// Tells how the proxy handles a script that names no key.
 #[derive(Clone, Copy)]
@@ -22,8 +33,12 @@ pub enum Keyless {
 }
 
 /// Starts a proxy that never answers `CROSSSLOT`, as Envoy does, and returns its address.
-pub async fn two_shards(shards: [String; 2], misrouted: Misrouted) -> String {
-    listen(move |client| route(client, shards.clone(), misrouted.clone())).await
+pub async fn two_shards(shards: [String; 2], protocol: Protocol, misrouted: Misrouted) -> String {
+    listen(move |client| {
+        let shards = shards.clone().map(Shard::at);
+        route(client, shards, protocol, misrouted.clone())
+    })
+    .await
 }
 
 /// Starts a proxy that forwards everything except scripts without a key, and returns its address.
@@ -55,36 +70,68 @@ pub fn shard_of(name: &str) -> usize {
 }
 
 /// Sends each command to the shard of its first key.
-async fn route(client: TcpStream, shards: [String; 2], misrouted: Misrouted) -> io::Result<()> {
+async fn route(
+    client: TcpStream,
+    mut shards: [Shard; 2],
+    protocol: Protocol,
+    misrouted: Misrouted,
+) -> io::Result<()> {
     let mut client = BufReader::new(client);
-    let mut shards = [
-        BufReader::new(TcpStream::connect(&shards[0]).await?),
-        BufReader::new(TcpStream::connect(&shards[1]).await?),
-    ];
     loop {
         let command = read_frame(&mut client).await?;
         let words = words_of(&command);
-        let keys = match words[0].as_str() {
-            "HELLO" => {
-                client.write_all(HELLO.as_bytes()).await?;
-                continue;
+        let home = |keys: &[String]| {
+            let shard = shard_of(&keys[0]);
+            if keys.iter().any(|key| shard_of(key) != shard) {
+                misrouted.lock().unwrap().push(keys.to_vec());
             }
-            "CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE" => {
-                client.write_all(b"-ERR unknown command\r\n").await?;
-                continue;
-            }
-            "EVAL" | "EVALSHA" => &words[3..][..words[2].parse().unwrap()],
-            _ => &words[1..2],
+            shard
         };
 
-        let shard = shard_of(&keys[0]);
-        if keys.iter().any(|key| shard_of(key) != shard) {
-            misrouted.lock().unwrap().push(keys.to_vec());
-        }
-
-        shards[shard].write_all(&command).await?;
-        let reply = read_frame(&mut shards[shard]).await?;
+        let reply = match (words[0].as_str(), protocol) {
+            ("HELLO", Protocol::Resp2) => b"-NOPROTO unsupported protocol version\r\n".into(),
+            ("HELLO", Protocol::Resp3) => HELLO.into(),
+            ("CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE", _) => b"-ERR unknown command\r\n".into(),
+            ("EVAL" | "EVALSHA", _) => {
+                let keys = &words[3..][..words[2].parse().unwrap()];
+                shards[home(keys)].reply_to(&command).await
+            }
+            _ => shards[home(&words[1..2])].reply_to(&command).await,
+        };
         client.write_all(&reply).await?;
+    }
+}
+
+/// A shard, and the connection to it unless that has failed.
+struct Shard {
+    address: String,
+    connection: Option<BufReader<TcpStream>>,
+}
+
+impl Shard {
+    fn at(address: String) -> Shard {
+        Shard {
+            address,
+            connection: None,
+        }
+    }
+
+    /// Returns the shard's reply, or Envoy's error for a command that may or may not have run.
+    async fn reply_to(&mut self, command: &[u8]) -> Vec<u8> {
+        let reply = self.exchange(command).await;
+        reply.unwrap_or_else(|_| b"-upstream failure\r\n".into())
+    }
+
+    async fn exchange(&mut self, command: &[u8]) -> io::Result<Vec<u8>> {
+        let mut connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => BufReader::new(TcpStream::connect(&self.address).await?),
+        };
+
+        connection.write_all(command).await?;
+        let reply = read_frame(&mut connection).await?;
+        self.connection = Some(connection);
+        Ok(reply)
     }
 }
 

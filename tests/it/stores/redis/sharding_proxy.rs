@@ -5,7 +5,7 @@ use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use distlock::{LockStatus, Mode::Read};
-use harness::sharding_proxy::{Misrouted, shard_of, two_shards};
+use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
 
 use super::marks::assert_mark_expires_first;
 use super::*;
@@ -24,7 +24,12 @@ impl Sharded {
     async fn start(protocol: &str) -> Sharded {
         let shards = [Server::start().await, Server::start().await];
         let misrouted = Misrouted::default();
-        let address = two_shards(shards.each_ref().map(Server::address), misrouted.clone()).await;
+        let spoken = match protocol {
+            "resp2" => Protocol::Resp2,
+            _ => Protocol::Resp3,
+        };
+        let addresses = shards.each_ref().map(Server::address);
+        let address = two_shards(addresses, spoken, misrouted.clone()).await;
 
         Sharded {
             url: format!("redis://{address}?protocol={protocol}"),
@@ -122,6 +127,58 @@ async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
     let request = locks.lock(key).idempotent(FOREVER).at_most_once();
     let charged = request.run(async { Ok::<_, LockError>(receipt) });
     charged.await.unwrap()
+}
+
+#[tokio::test]
+async fn a_rejected_hello_names_the_parameter() {
+    let proxy = Sharded::start("resp2").await;
+    let url = proxy.url.replace("?protocol=resp2", "");
+
+    let error = builder(url).build().await.unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("`?protocol=resp2`"),
+        "{error}"
+    );
+}
+
+#[rstest]
+#[tokio::test]
+async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: Mode) {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let shards = [link.address(), link.address()];
+    let address = two_shards(shards, Protocol::Resp2, Misrouted::default()).await;
+    let locks = connect(&format!("redis://{address}?protocol=resp2")).await;
+    release(hold(mode.lock(&locks, "warm-up")).await).await;
+
+    link.arm(&redis_key("k"), 0, Trip::LoseReply(Duration::ZERO));
+    let error = mode.lock(&locks, "k").acquire().await.unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("upstream failure"),
+        "{error}"
+    );
+
+    // The lock can't expire during the test, so it is free only if it was released.
+    until_free(&server, "k").await;
+}
+
+/// The server never gets the acquisition, so any command for the lock is its release.
+#[tokio::test]
+async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let locks = connect_fail_fast(&link.url()).await;
+    let monitor = server.monitor().await;
+
+    let failure = Trip::Answer(|_| b"-ERR the backend went away\r\n".into());
+    link.arm(&redis_key("k"), 0, failure);
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert!(!error.is_transient(), "{error}");
+
+    eventually("a release", async || {
+        !commands_for(&monitor, "k").await.is_empty()
+    })
+    .await;
 }
 
 /// Forwards only documented methods, as an application's wrapper does.

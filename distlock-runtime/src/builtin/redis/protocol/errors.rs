@@ -13,7 +13,7 @@ use super::scripts::Source;
 use crate::builtin::net::dial::DialError;
 use crate::builtin::net::ports::{blame_port, usual_server};
 use crate::builtin::net::{certificates, tls};
-use crate::store::StoreError;
+use crate::store::{Cause, StoreError};
 
 /// Classifies and describes the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
@@ -38,11 +38,14 @@ pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
 }
 
 /// Classifies an error that the server has sent. `text` is its description.
+///
+/// Only the errors that are listed here prove that a request wasn't carried out. For example, Envoy
+/// replies with `upstream failure` if it loses its connection after forwarding the request.
 fn classify_reply(error: &RedisError, text: String) -> StoreError {
     match code_of(error).unwrap_or_default() {
         // `MOVED` is permanent here, because the cluster store follows redirects before the error
         // reaches a caller.
-        "NOPERM" | "CROSSSLOT" | "MOVED" | "WRONGPASS" | "NOAUTH" | "DENIED" => {
+        "NOPERM" | "CROSSSLOT" | "MOVED" | "WRONGPASS" | "NOAUTH" | "DENIED" | "NOPROTO" => {
             StoreError::permanent(text)
         }
         // Treat the outcome as unknown, because the script may have written something before it
@@ -53,12 +56,15 @@ fn classify_reply(error: &RedisError, text: String) -> StoreError {
              the server's clock; check that the clock is correct, then delete the key",
             message(error).unwrap_or_default()
         )),
-        // `ERR` usually means that our request is wrong, so a retry won't help. The exception is a
-        // server that has reached its client limit.
-        "ERR" if !mentions(error, "max number of clients") => StoreError::permanent(text),
-        // The other codes describe the server's state rather than our request, so a retry may
-        // succeed.
-        _ => StoreError::transient(text),
+        // These describe the server's state rather than our request, so a retry may succeed.
+        "ASK" | "BUSY" | "CLUSTERDOWN" | "LOADING" | "MASTERDOWN" | "MISCONF" | "NOREPLICAS"
+        | "NOSCRIPT" | "OOM" | "READONLY" | "REDIRECT" | "TRYAGAIN" => StoreError::transient(text),
+        "ERR" if mentions(error, "max number of clients") => StoreError::transient(text),
+        "ERR" if is_unsupported(error) => StoreError::permanent(text),
+        // Any other `ERR` usually means that our request is wrong, so a retry won't help. However, a
+        // script may have failed halfway, and some proxies report their own failures this way.
+        "ERR" => StoreError::permanent(text).because(Cause::UnknownOutcome),
+        _ => StoreError::unanswered(text),
     }
 }
 
@@ -191,7 +197,7 @@ fn describe(error: &RedisError, address: &str) -> String {
     }
     if lacks_hello(error) {
         return format!(
-            "{address} doesn't support the HELLO command; add `?protocol=resp2` to the \
+            "{address} doesn't support the HELLO command for RESP3; add `?protocol=resp2` to the \
             URL"
         );
     }
@@ -270,7 +276,9 @@ fn lacks_hello(error: &RedisError) -> bool {
             .to_ascii_lowercase()
             .starts_with("unknown command 'hello'")
     };
-    error.kind() == ErrorKind::RESP3NotSupported || message(error).is_some_and(unknown)
+    error.kind() == ErrorKind::RESP3NotSupported
+        || code_of(error) == Some("NOPROTO")
+        || message(error).is_some_and(unknown)
 }
 
 /// Returns `true` if the `redis` crate was built without TLS support for Tokio. The crate has no
@@ -375,7 +383,27 @@ fn message(error: &RedisError) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::error_reply::tests::received;
     use super::*;
+
+    #[test]
+    fn only_known_errors_prove_that_nothing_ran() {
+        for (line, is_transient, may_have_run) in [
+            ("OOM command not allowed", true, false),
+            ("NOREPLICAS Not enough good replicas", true, false),
+            ("ERR max number of clients reached", true, false),
+            ("NOPERM this user has no permissions", false, false),
+            ("ERR unknown command 'EVALSHA'", false, false),
+            ("ERR the backend went away", false, true),
+            ("upstream failure", true, true),
+            ("SOMETHINGNEW", true, true),
+        ] {
+            let error = explain(received(line), "db");
+            assert_eq!(error.is_transient(), is_transient, "{line}");
+            assert_eq!(error.may_have_run(), may_have_run, "{line}");
+            assert!(!error.nothing_done().may_have_run(), "{line}");
+        }
+    }
 
     #[test]
     fn a_closed_connection_leads_with_its_likeliest_cause() {
