@@ -14,6 +14,8 @@ mod batches;
 #[cfg(feature = "redis")]
 mod fleet;
 #[cfg(feature = "redis")]
+mod planned_failovers;
+#[cfg(feature = "redis")]
 mod replica_warning;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod statements;

@@ -7,7 +7,7 @@ use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
 use crate::run::Run;
 use crate::tiers::{self, ALL_FEATURES, DEFAULT_FEATURES, Suite};
-use crate::{lints, newest, oldest, plant, promises, robustness, setups, skips, windows};
+use crate::{lints, newest, oldest, plant, promises, robustness, setups, skips, versions, windows};
 
 type Part = fn(&Run);
 
@@ -26,6 +26,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
         setups::record_and_compare(run, &[promises::RELEASED]);
     }),
     ("mysql", mysql),
+    ("versions", versions::test),
     ("windows", windows::test),
     ("dashboard", dashboard),
     ("load", load),
@@ -33,6 +34,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("replicas", replicas),
     ("partitions", partitions),
     ("patroni", patroni),
+    ("failovers", failovers),
     ("simulation", simulation),
     ("new-seeds", new_seeds),
     ("faulty-stores", faulty_stores),
@@ -238,6 +240,20 @@ fn patroni(run: &Run) {
         let arguments = "--test it -- --ignored --test-threads 2 postgres::patroni::";
         test_selection(run, "Patroni", &format!("{ALL_FEATURES} {arguments}"));
     }
+}
+
+/// Runs the manual's procedures for planned failovers, and prints their measurements.
+fn failovers(run: &Run) {
+    if !needs::provide(run, &[STORES, &["failovers"]].concat()) {
+        return;
+    }
+
+    let tests = format!("{ALL_FEATURES} --test it -- --ignored --show-output planned_failovers::");
+    run.command("planned failovers", &tests);
+
+    let mysqld = versions::binary("mysql-server", "8.4", "mysqld");
+    let on_mysql = format!("DISTLOCK_MYSQLD={mysqld} {tests}mysql");
+    run.command("planned failover on MySQL", &on_mysql);
 }
 
 fn simulation(run: &Run) {

@@ -11,6 +11,7 @@ mod skips;
 mod full;
 mod oldest;
 mod newest;
+mod versions;
 mod plant;
 mod setups;
 mod windows;

@@ -202,6 +202,24 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("pkg-config", "--version")),
     ),
     ("mysql-server", &["mysqld"], Conda("9", "mysqld")),
+    ("mysql-server", &["versions"], Conda("8.0.22", "mysqld")),
+    (
+        "mysql-server",
+        &["versions", "failovers"],
+        Conda("8.4", "mysqld"),
+    ),
+    // This build looks for time zones in its own folder, but doesn't depend on them.
+    (
+        "postgresql tzdata=*",
+        &["versions"],
+        Conda("12", "postgres"),
+    ),
+    ("postgresql", &["versions"], Conda("18", "postgres")),
+    (
+        "kubernetes-server",
+        &["versions"],
+        Conda("1.25", "kube-apiserver"),
+    ),
     ("mdbook", &["book"], Conda(MDBOOK, "mdbook")),
     ("lychee", &["lints", "links"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
@@ -307,7 +325,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
                     "conda-forge",
                     "--prefix",
                 ];
-                let names = package.split(' ').map(|name| format!("{name}={version}"));
+                let names = package.split(' ').map(|name| with_version(name, version));
                 succeed(
                     Command::new("micromamba")
                         .args(create)
@@ -341,6 +359,15 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             "the installation has left {} missing or too old",
             packages.join(", ")
         ))
+    }
+}
+
+/// Adds a version to the name of a package from conda-forge, unless the name has its own.
+fn with_version(name: &str, version: &str) -> String {
+    if name.contains('=') {
+        name.to_owned()
+    } else {
+        format!("{name}={version}")
     }
 }
 

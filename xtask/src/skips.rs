@@ -57,6 +57,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full patroni",
     },
     Exception {
+        path: "tests/it/main.rs stores::planned_failovers::",
+        reason: "each of its scenarios starts several servers, and keeps them under load",
+        tier: "full failovers",
+    },
+    Exception {
         path: "tests/macro_parity/main.rs coverage::llvm_cov",
         reason: "it needs LLVM's tools",
         tier: "full coverage",

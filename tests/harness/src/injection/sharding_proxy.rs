@@ -92,6 +92,7 @@ async fn route(
             ("HELLO", Protocol::Resp2) => b"-NOPROTO unsupported protocol version\r\n".into(),
             ("HELLO", Protocol::Resp3) => HELLO.into(),
             ("CLIENT" | "INFO" | "PUBLISH" | "SUBSCRIBE", _) => b"-ERR unknown command\r\n".into(),
+            ("SCAN", _) => scan_all(&mut shards, &command).await,
             ("EVAL" | "EVALSHA", _) => {
                 let keys = &words[3..][..words[2].parse().unwrap()];
                 shards[home(keys)].reply_to(&command).await
@@ -100,6 +101,19 @@ async fn route(
         };
         client.write_all(&reply).await?;
     }
+}
+
+/// Sends a `SCAN` to both shards, and joins their cursors and pages in one array.
+async fn scan_all(shards: &mut [Shard; 2], command: &[u8]) -> Vec<u8> {
+    let mut joined = b"*4\r\n".to_vec();
+    for shard in shards {
+        let reply = shard.reply_to(command).await;
+        let Some(cursor_and_page) = reply.strip_prefix(b"*2\r\n") else {
+            return reply;
+        };
+        joined.extend(cursor_and_page);
+    }
+    joined
 }
 
 /// A shard, and the connection to it unless that has failed.

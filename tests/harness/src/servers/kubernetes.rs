@@ -1,7 +1,9 @@
 //! A real `kube-apiserver` with RBAC, on an etcd of its own. It has no nodes and no controllers.
+//!
+//! `DISTLOCK_KUBE_APISERVER` names another binary. A relative path begins at the repository's root.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
@@ -33,16 +35,15 @@ pub struct Kubernetes {
 }
 
 pub fn program(name: &str) -> PathBuf {
-    let package = if name == "kubectl" {
-        "client"
-    } else {
-        "server"
-    };
-    format!(
-        "{}/../../target/tools/kubernetes-{package}-1.34/bin/{name}",
-        env!("CARGO_MANIFEST_DIR")
-    )
-    .into()
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    if name == "kubectl" {
+        return root.join("target/tools/kubernetes-client-1.34/bin/kubectl");
+    }
+
+    match std::env::var_os("DISTLOCK_KUBE_APISERVER") {
+        Some(server) => root.join(server).with_file_name(name),
+        None => root.join(format!("target/tools/kubernetes-server-1.34/bin/{name}")),
+    }
 }
 
 pub fn is_missing() -> bool {

@@ -104,25 +104,38 @@ impl Mysql {
         format!("mysql://app:secret@{address}/shop")
     }
 
-    /// Makes this MariaDB a replica of `primary`. Both must be new, and need `--log-bin` and a
-    /// `--server-id` of their own.
-    pub async fn follow(&self, primary: &Mysql) {
-        // Each server has already created its database and its user, so replication starts here.
-        primary
-            .run("CREATE USER copier; GRANT REPLICATION SLAVE ON *.* TO copier; RESET MASTER")
-            .await;
+    /// Whether the tests run on MariaDB, and not on MySQL.
+    pub fn is_mariadb() -> bool {
+        std::env::var_os("DISTLOCK_MYSQLD").is_none()
+    }
 
+    /// Makes this server a replica of `primary`. Both must be new, and need `--log-bin` and a
+    /// `--server-id` of their own. MySQL needs version 8.4, and GTIDs.
+    pub async fn follow(&self, primary: &Mysql) {
         let (ip, port) = (primary.address.ip(), primary.address.port());
-        self.run(&format!(
-            "RESET MASTER; CHANGE MASTER TO MASTER_HOST = '{ip}', MASTER_PORT = {port}, \
-             MASTER_USER = 'copier', MASTER_USE_GTID = slave_pos; START SLAVE"
-        ))
-        .await;
+        let (reset, follow) = if Mysql::is_mariadb() {
+            let follow = format!(
+                "CHANGE MASTER TO MASTER_HOST = '{ip}', MASTER_PORT = {port}, \
+                 MASTER_USER = 'copier', MASTER_USE_GTID = slave_pos"
+            );
+            ("RESET MASTER", follow)
+        } else {
+            let follow = format!(
+                "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{ip}', SOURCE_PORT = {port}, \
+                 SOURCE_USER = 'copier', SOURCE_AUTO_POSITION = 1"
+            );
+            ("RESET BINARY LOGS AND GTIDS", follow)
+        };
+
+        // Each server has already created its database and its user, so replication starts here.
+        let grant = "CREATE USER copier; GRANT REPLICATION SLAVE ON *.* TO copier";
+        primary.run(&format!("{grant}; {reset}")).await;
+        self.run(&format!("{reset}; {follow}; START REPLICA")).await;
     }
 
     /// Makes a replica the primary.
     pub async fn promote(&self) {
-        self.run("STOP SLAVE; RESET SLAVE ALL; SET GLOBAL read_only = 0")
+        self.run("STOP REPLICA; RESET REPLICA ALL; SET GLOBAL read_only = 0")
             .await;
     }
 

@@ -156,7 +156,13 @@ async fn marks_work_behind_a_sharded_endpoint() {
     leave_in_doubt(locks.lock("k")).await;
     let recovered = once(locks.lock("k")).recover(LONG, || async { Ok(Some(5)) });
     assert_eq!(recovered.run(async { Ok(1) }).await.unwrap(), 5);
-    assert_mark_expires_first(&locks, "k").await;
+    assert_mark_is_harmless(&locks, "k").await;
+}
+
+/// Like [`assert_mark_expires_first`], and also requires that no key is listed as in doubt.
+async fn assert_mark_is_harmless(locks: &LockManager, key: &str) {
+    assert_mark_expires_first(locks, key).await;
+    assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
 /// Requires that the mark of a success is still there, and won't outlast the result.
@@ -171,7 +177,6 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
         result - 5 * LONG < mark && mark < result,
         "{mark:?}, {result:?}"
     );
-    assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
 /// A failover of the result's shard may lose the save, while the mark's shard keeps a deletion.
@@ -197,7 +202,7 @@ async fn a_mark_on_another_shard_outlasts_a_lost_result() {
             continue;
         }
         apart += 1;
-        assert_mark_expires_first(&locks, &key).await;
+        assert_mark_is_harmless(&locks, &key).await;
         assert!(
             locks
                 .store()
@@ -208,7 +213,7 @@ async fn a_mark_on_another_shard_outlasts_a_lost_result() {
         let retry = once(locks.lock(&key)).run(async { Ok(2) }).await;
         assert!(matches!(retry, Err(LockError::InDoubt { .. })), "{retry:?}");
         assert!(locks.resolve(&key, &1).await.unwrap());
-        assert_mark_expires_first(&locks, &key).await;
+        assert_mark_is_harmless(&locks, &key).await;
     }
     assert!(apart > 0, "all marks are on the node of their locks");
 }

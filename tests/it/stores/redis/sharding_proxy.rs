@@ -181,6 +181,20 @@ async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
     .await;
 }
 
+#[tokio::test]
+async fn a_listing_names_the_proxy_and_no_keys() {
+    let proxy = Sharded::start("resp2").await;
+    let locks = connect(&proxy.url).await;
+    let _guard = hold(locks.lock("customer:ada")).await;
+
+    let error = locks.list("").into_vec().await.unwrap_err();
+    let text = error.to_string();
+    assert!(
+        !error.is_transient() && text.contains("sharding proxy") && !text.contains("ada"),
+        "{text}"
+    );
+}
+
 /// Forwards only documented methods, as an application's wrapper does.
 #[derive(Debug)]
 struct Wrapper {
@@ -209,6 +223,7 @@ async fn a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = charge_through_a_wrapper(&proxy.url).await;
     assert_mark_expires_first(&locks, "k").await;
+    assert_eq!(charge(&locks, "k", 2).await, 1);
 }
 
 #[tokio::test]

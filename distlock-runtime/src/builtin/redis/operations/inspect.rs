@@ -78,7 +78,7 @@ impl Connection {
     ) -> Result<(u64, Vec<Vec<String>>)> {
         let reply = self.send_scan(patterns, cursor, timeout).await?;
         let (next, found): (u64, Vec<Vec<u8>>) =
-            from_redis_value_ref(&reply).map_err(|_| self.unexpected(&reply))?;
+            from_redis_value_ref(&reply).map_err(|_| self.not_a_page())?;
 
         let Identity { prefix, layout, .. } = self.identity();
         let keys = |pattern: &Pattern<'_>| {
@@ -88,6 +88,16 @@ impl Connection {
             found.iter().filter_map(key).collect()
         };
         Ok((next, patterns.iter().map(keys).collect()))
+    }
+
+    /// Returns the error for a reply to `SCAN` that isn't one cursor and one page. Envoy, for
+    /// example, joins the replies of its shards. The error omits the reply, which is full of keys.
+    fn not_a_page(&self) -> StoreError {
+        StoreError::permanent(format!(
+            "{} didn't reply to SCAN as a single server does; listings don't work behind a \
+             sharding proxy",
+            self.address()
+        ))
     }
 
     async fn send_scan(

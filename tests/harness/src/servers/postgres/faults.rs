@@ -36,6 +36,15 @@ impl Postgres {
         until(|| self.folder.processes().is_empty());
     }
 
+    /// Shuts the server down cleanly, as `pg_ctl stop --mode=fast` does. Returns when it is gone.
+    pub async fn shut_down(&self) {
+        let mut postmaster = self.process.lock().unwrap().take().unwrap();
+        kill_process(Pid::from_child(&postmaster), Signal::INT).unwrap();
+
+        let stopped = crate::runtime::runtime().spawn_blocking(move || postmaster.wait());
+        assert!(stopped.await.unwrap().unwrap().success(), "{}", self.log());
+    }
+
     /// Starts the server again on its port, after [`Self::kill`] or instead of it, with all that
     /// was committed.
     pub async fn restart(&self) {

@@ -155,8 +155,13 @@ async fn create() -> String {
     finish(make).await.trim().to_owned()
 }
 
-/// A program of the PostgreSQL on the PATH, or else of Debian's newest.
+/// A program of the PostgreSQL that `DISTLOCK_POSTGRES` names, or else of the one on the PATH, or
+/// else of Debian's newest. A relative path begins at the repository's root.
 pub(super) fn program(name: &str) -> PathBuf {
+    if let Some(postgres) = std::env::var_os("DISTLOCK_POSTGRES") {
+        let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+        return root.join(postgres).with_file_name(name);
+    }
     if let Some(initdb) = tied::on_path("initdb") {
         return initdb.with_file_name(name);
     }

@@ -1,0 +1,149 @@
+//! Follows the manual's procedure for each store's planned failover, under a stream of `#[once]`
+//! calls, and checks that no work is repeated.
+
+mod orders;
+
+use harness::cluster::Cluster;
+use harness::sentinel::{Fall, Guarded, SERVICE};
+use harness::server::Server;
+use redis::cmd;
+
+use self::orders::Orders;
+
+async fn run(server: &Server, line: &str) {
+    let mut command = redis::Cmd::new();
+    command.arg(line.split(' ').collect::<Vec<_>>());
+    server.query::<()>(&command).await.unwrap();
+}
+
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn lost_results_are_noticed() {
+    let server = Server::start().await;
+    let orders = Orders::start(&server.url()).await;
+
+    run(&server, "FLUSHALL").await;
+    assert!(orders.count_repeats().await > 0);
+}
+
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn sentinel() {
+    let guarded = Guarded::start(1).await;
+    for sentinel in &guarded.sentinels {
+        // Restore Sentinel's defaults, which the harness has shortened.
+        let mut set = cmd("SENTINEL");
+        set.arg(&["SET", SERVICE, "down-after-milliseconds", "30000"]);
+        set.arg(&["failover-timeout", "180000"]);
+        sentinel.query::<()>(&set).await.unwrap();
+    }
+    let orders = Orders::start(&guarded.url()).await;
+
+    let old = guarded.primary();
+    run(old, "CLIENT PAUSE 60000 WRITE").await;
+    guarded.replicated().await;
+    let new = guarded.fall(Fall::Commanded).await;
+    guarded.names(new).await;
+    let address = new.address().replace(':', " ");
+    run(old, &format!("REPLICAOF {address}")).await;
+    run(old, "CLIENT UNPAUSE").await;
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
+
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn cluster() {
+    let cluster = Cluster::start(3, 1).await;
+    let orders = Orders::start(&cluster.url()).await;
+
+    run(&cluster.nodes[3], "CLUSTER FAILOVER").await;
+    cluster.successor(0).await;
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
+
+#[cfg(feature = "postgres")]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn postgres() {
+    let old = harness::postgres::Postgres::start().await;
+    let new = old.standby(false).await;
+    let hosts = format!("{},{}", old.address(), new.address());
+    let orders = Orders::start(&old.url_at(&hosts)).await;
+
+    old.shut_down().await;
+    new.promote().await;
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
+
+#[cfg(feature = "mysql")]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn mysql() {
+    use harness::mysql::Mysql;
+
+    let (flags, position, wait) = if Mysql::is_mariadb() {
+        ("--log-bin", "@@gtid_binlog_pos", "MASTER_GTID_WAIT")
+    } else {
+        let flags = "--log-bin --gtid-mode=ON --enforce-gtid-consistency";
+        (
+            flags,
+            "@@global.gtid_executed",
+            "WAIT_FOR_EXECUTED_GTID_SET",
+        )
+    };
+    let old = Mysql::start(&format!("{flags} --server-id=1")).await;
+    let new = Mysql::start(&format!("{flags} --server-id=2 --read-only")).await;
+    new.follow(&old).await;
+    let hosts = format!("{},{}", old.address(), new.address());
+    let orders = Orders::start(&old.url_at(&hosts)).await;
+
+    old.run("SET GLOBAL read_only = ON").await;
+    let position = old.query(&format!("SELECT {position}")).await.concat();
+    let waited = new
+        .query(&format!("SELECT {wait}('{}')", position[0]))
+        .await;
+    assert_eq!(waited, [["0"]]);
+    new.promote().await;
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
+
+#[cfg(feature = "etcd")]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn etcd() {
+    use harness::tied::finish;
+
+    let etcd = harness::etcd::Options::default().start().await;
+    let orders = Orders::start(&etcd.url()).await;
+
+    // Each line of the status begins with a member's address and ID.
+    let old = etcd.leader().await;
+    let status = finish(etcd.etcdctl("endpoint status")).await;
+    let mut lines = status.lines();
+    let follower = lines.find(|line| !line.starts_with(&etcd.addresses[old]));
+    let id = follower.unwrap().split(", ").nth(1).unwrap();
+    finish(etcd.etcdctl(&format!("move-leader {id}"))).await;
+    etcd.members[old].kill();
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
+
+#[cfg(feature = "zookeeper")]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn zookeeper() {
+    let ensemble = harness::zookeeper::Options::default().start().await;
+    let orders = Orders::start(&ensemble.url()).await;
+
+    let old = &ensemble.members[ensemble.leader().await];
+    old.kill();
+    ensemble.leader().await;
+    old.relaunch().await;
+    ensemble.ready().await;
+
+    assert_eq!(orders.count_repeats().await, 0);
+}
