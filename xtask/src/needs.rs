@@ -88,6 +88,7 @@ const NEEDS: &[Need] = &[
     ),
     ("valkey-server", &["redis"], Conda("9.1", "valkey-server")),
     ("redis-server", &["redis"], Conda("8", "redis-server")),
+    ("redis-server", &["redis"], Conda("6.2", "redis-server")),
     (
         "postgresql",
         &["postgres", "patroni"],
@@ -213,6 +214,24 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("pkg-config", "--version")),
     ),
     ("mysql-server", &["mysqld"], Conda("9", "mysqld")),
+    ("mysql-server", &["versions"], Conda("8.0.22", "mysqld")),
+    (
+        "mysql-server",
+        &["versions", "failovers"],
+        Conda("8.4", "mysqld"),
+    ),
+    // This build looks for time zones in its own folder, but doesn't depend on them.
+    (
+        "postgresql tzdata=*",
+        &["versions"],
+        Conda("12", "postgres"),
+    ),
+    ("postgresql", &["versions"], Conda("18", "postgres")),
+    (
+        "kubernetes-server",
+        &["versions"],
+        Conda("1.25", "kube-apiserver"),
+    ),
     ("mdbook", &["book"], Conda(MDBOOK, "mdbook")),
     ("lychee", &["lints", "links"], Conda("0.23", "lychee")),
     ("cargo-deny", &["lints"], Conda("0.19", "cargo-deny")),
@@ -318,7 +337,7 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
                     "conda-forge",
                     "--prefix",
                 ];
-                let names = package.split(' ').map(|name| format!("{name}={version}"));
+                let names = package.split(' ').map(|name| with_version(name, version));
                 succeed(
                     Command::new("micromamba")
                         .args(create)
@@ -364,6 +383,15 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             "the installation has left {} missing or too old",
             packages.join(", ")
         ))
+    }
+}
+
+/// Adds a version to the name of a package from conda-forge, unless the name has its own.
+fn with_version(name: &str, version: &str) -> String {
+    if name.contains('=') {
+        name.to_owned()
+    } else {
+        format!("{name}={version}")
     }
 }
 

@@ -5,7 +5,7 @@ use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 use distlock::{LockStatus, Mode::Read};
-use harness::sharding_proxy::{Misrouted, shard_of, two_shards};
+use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
 
 use super::marks::assert_mark_expires_first;
 use super::*;
@@ -24,7 +24,12 @@ impl Sharded {
     async fn start(protocol: &str) -> Sharded {
         let shards = [Server::start().await, Server::start().await];
         let misrouted = Misrouted::default();
-        let address = two_shards(shards.each_ref().map(Server::address), misrouted.clone()).await;
+        let spoken = match protocol {
+            "resp2" => Protocol::Resp2,
+            _ => Protocol::Resp3,
+        };
+        let addresses = shards.each_ref().map(Server::address);
+        let address = two_shards(addresses, spoken, misrouted.clone()).await;
 
         Sharded {
             url: format!("redis://{address}?protocol={protocol}"),
@@ -124,6 +129,72 @@ async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
     charged.await.unwrap()
 }
 
+#[tokio::test]
+async fn a_rejected_hello_names_the_parameter() {
+    let proxy = Sharded::start("resp2").await;
+    let url = proxy.url.replace("?protocol=resp2", "");
+
+    let error = builder(url).build().await.unwrap_err();
+    assert!(
+        !error.is_transient() && error.to_string().contains("`?protocol=resp2`"),
+        "{error}"
+    );
+}
+
+#[rstest]
+#[tokio::test]
+async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: Mode) {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let shards = [link.address(), link.address()];
+    let address = two_shards(shards, Protocol::Resp2, Misrouted::default()).await;
+    let locks = connect(&format!("redis://{address}?protocol=resp2")).await;
+    release(hold(mode.lock(&locks, "warm-up")).await).await;
+
+    link.arm(&redis_key("k"), 0, Trip::LoseReply(Duration::ZERO));
+    let error = mode.lock(&locks, "k").acquire().await.unwrap_err();
+    assert!(
+        error.is_transient() && error.to_string().contains("upstream failure"),
+        "{error}"
+    );
+
+    // The lock can't expire during the test, so it is free only if it was released.
+    until_free(&server, "k").await;
+}
+
+/// The server never gets the acquisition, so any command for the lock is its release.
+#[tokio::test]
+async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let locks = connect_fail_fast(&link.url()).await;
+    let monitor = server.monitor().await;
+
+    let failure = Trip::Answer(|_| b"-ERR the backend went away\r\n".into());
+    link.arm(&redis_key("k"), 0, failure);
+    let error = locks.lock("k").acquire().await.unwrap_err();
+    assert!(!error.is_transient(), "{error}");
+
+    eventually("a release", async || {
+        !commands_for(&monitor, "k").await.is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_listing_names_the_proxy_and_no_keys() {
+    let proxy = Sharded::start("resp2").await;
+    let locks = connect(&proxy.url).await;
+    let _guard = hold(locks.lock("customer:ada")).await;
+
+    let error = locks.list("").into_vec().await.unwrap_err();
+    let text = error.to_string();
+    assert!(
+        !error.is_transient() && text.contains("sharding proxy") && !text.contains("ada"),
+        "{text}"
+    );
+}
+
 /// Forwards only documented methods, as an application's wrapper does.
 #[derive(Debug)]
 struct Wrapper {
@@ -152,6 +223,7 @@ async fn a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = charge_through_a_wrapper(&proxy.url).await;
     assert_mark_expires_first(&locks, "k").await;
+    assert_eq!(charge(&locks, "k", 2).await, 1);
 }
 
 #[tokio::test]
