@@ -60,9 +60,10 @@
 //!
 //! - A mark is only ever changed by compare-and-swap, and every write stores a unique value, so a
 //!   late request can't erase a successor's mark. The exception is the *tombstone* that replaces a
-//!   cleared mark. All tombstones are identical, so an attempt's delayed first write might replace
-//!   a newer tombstone than the one it expected. This wrongly puts the key in doubt, but never
-//!   repeats any work.
+//!   cleared mark, which normally has a fixed text. An attempt writes a unique tombstone only if
+//!   its own write expects a tombstone and may still arrive. If a later attempt or an operator
+//!   stores the fixed text again before that write arrives, the write succeeds. This wrongly puts
+//!   the key in doubt, but never repeats any work.
 //! - A mark is deleted only while its key has a result. Where a failover could preserve the
 //!   deletion but lose the result, the mark is set to expire just before the result instead of
 //!   being deleted. `forget` is an exception: it deletes the mark as a last resort if it can

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use self::world::{Body, Checked, Failure, KEY, MARK, Payer, SETTLE, TTL, World, expect};
 use super::link::fault::{Fault, PlannedFault};
 use super::run;
-use crate::store::CLEARED_MARK;
+use crate::store::is_cleared_mark;
 use crate::{Doubt, LockError, Recovery};
 
 /// How many failed cases a test describes.
@@ -363,7 +363,7 @@ struct Played {
 impl Played {
     /// Returns whether a late request has created a mark.
     fn has_late_mark(&self, fault: Fault) -> bool {
-        let is_mark = |text: &Option<String>| text.as_ref().is_some_and(|it| it != CLEARED_MARK);
+        let is_mark = |text: &Option<String>| text.as_ref().is_some_and(|it| !is_cleared_mark(it));
         let has_created = |[before, after]: &[_; 2]| !is_mark(before) && is_mark(after);
         matches!(fault, Fault::Late(_)) && self.change.as_ref().is_some_and(has_created)
     }

@@ -24,6 +24,8 @@ mod shutdown;
 mod slow_store;
 #[cfg(feature = "idempotent")]
 mod starts;
+#[cfg(feature = "idempotent")]
+mod tombstones;
 mod waiting;
 mod without_queue;
 

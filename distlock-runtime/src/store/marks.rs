@@ -12,6 +12,16 @@ pub(crate) const MARK_SUFFIX: &str = "%distlock.mark";
 /// The contents of a mark whose attempt had no effect. It is treated as if there were no mark.
 pub(crate) const CLEARED_MARK: &str = r#"{"mark":1,"state":"cleared"}"#;
 
+/// The end of a cleared mark whose contents are unique.
+#[cfg(feature = "idempotent")]
+pub(crate) const CLEARED_END: &str = r#","cleared":true}"#;
+
+/// Returns whether `text` is a cleared mark of either form.
+#[cfg(feature = "idempotent")]
+pub(crate) fn is_cleared_mark(text: &str) -> bool {
+    text == CLEARED_MARK || text.ends_with(CLEARED_END)
+}
+
 /// Returns whether `key` has a `%distlock.` suffix. These are the keys that
 /// [`Store::list_results`](super::Store::list_results) must be able to list.
 pub(crate) fn is_listed(key: &str) -> bool {

@@ -117,6 +117,8 @@ pub use self::finding::{Finding, Severity};
 pub(crate) use self::holder_kind::HolderKind;
 pub use self::lock::{Lock, LockMode, Save};
 pub(crate) use self::lock::{WILL_QUEUE, result_tail};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::marks::{CLEARED_END, is_cleared_mark};
 pub(crate) use self::marks::{CLEARED_MARK, MARK_SUFFIX, MarkChange, is_listed};
 pub(crate) use self::owned::OwnedLock;
 pub(crate) use self::replace::{Replacement, key_is_busy, last_answer, replace_under_lock};

@@ -21,7 +21,7 @@ use crate::base::text::OneLine;
 use crate::call::Engine;
 use crate::call::at_most_once::mark_key;
 use crate::request::{Request, key_only};
-use crate::store::CLEARED_MARK;
+use crate::store::is_cleared_mark;
 use crate::types::key::{Key, invalid};
 use crate::types::reserved::{is_always_reserved, is_own_record, is_scheduled, job_of};
 
@@ -94,7 +94,7 @@ impl Engine {
             let is_in_use = match self.stored_value(used, timeout).await? {
                 Some(stored) => !is_own_record(&stored),
                 None => (self.stored_value(&mark_key(used), timeout).await?)
-                    .is_some_and(|it| it != CLEARED_MARK),
+                    .is_some_and(|it| !is_cleared_mark(&it)),
             };
             if !is_in_use {
                 let owner = match job_of(key) {

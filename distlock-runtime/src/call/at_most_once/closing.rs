@@ -193,9 +193,11 @@ impl MarkedAttempt {
     async fn write_last(&self, slot: &MarkSlot) -> Result<(), StoreError> {
         let last_write = self.state().last_write();
         match last_write {
-            Some(LastWrite::Clear { own_text }) => {
-                slot.replace_own(&self.mark, own_text, || Some(Write::cleared()))
-                    .await?;
+            Some(LastWrite::Clear {
+                own_text,
+                tombstone,
+            }) => {
+                slot.clear_own(&self.mark, own_text, tombstone).await?;
             }
             Some(LastWrite::End {
                 own_text,
@@ -225,15 +227,15 @@ impl MarkedAttempt {
         let Deletion {
             known_text,
             earlier,
-            needs_tombstone,
+            tombstone,
             result_end,
         } = deletion;
 
         let needless = match known_text {
-            None if !needs_tombstone => self.unseen_mark(slot).await?,
+            None if tombstone.is_none() => self.unseen_mark(slot).await?,
             known => known,
         };
-        if needless.is_none() && !needs_tombstone {
+        if needless.is_none() && tombstone.is_none() {
             return Ok(());
         }
 
@@ -247,10 +249,10 @@ impl MarkedAttempt {
                 Some(text) => slot.expiring_with_result(text, result_end).await?,
                 None => None,
             };
-            let write = match expiring {
-                Some(write) => write,
-                None if needs_tombstone => Write::cleared(),
-                None => Write::deleted(),
+            let write = match (expiring, tombstone) {
+                (Some(write), _) => write,
+                (None, Some(tombstone)) => self.mark.cleared(tombstone),
+                (None, None) => Write::deleted(),
             };
 
             let swap = slot.swap(stored.as_deref(), &write, Purpose::Deletion);

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::format::{OwnMark, Write, mark_key};
+use super::format::{OwnMark, Tombstone, Write, mark_key};
 use super::slot::MarkSlot;
 use crate::base::clock::Time;
 use crate::base::task;
@@ -69,12 +69,9 @@ impl FirstWrite {
         let slot = MarkSlot::of(engine, acquisition.request.clone()).in_background();
         task::spawn_on(&runtime, async move {
             let start = Time::now();
-            let clear = || async {
-                let stored = Some(self.change.text.clone());
-                slot.replace_own(&self.mark, stored, || Some(Write::cleared()))
-                    .await
-                    .map(drop)
-            };
+            // An acquisition never overwrites a tombstone, so the plain one is enough to block it.
+            let stored = || Some(self.change.text.clone());
+            let clear = || slot.clear_own(&self.mark, stored(), Tombstone::Plain);
 
             let lease = acquisition.request.settings.ttl;
             let cleared = slot.retry_until(start.saturating_add(lease), clear).await;

@@ -10,7 +10,7 @@ use crate::Doubt;
 use crate::base::clock::{from_unix_millis, unix_millis, wall_time};
 use crate::call::saved::{SavedCall, hex, identity_members, member};
 use crate::request::Request;
-use crate::store::{CLEARED_MARK, MARK_SUFFIX};
+use crate::store::{CLEARED_END, CLEARED_MARK, MARK_SUFFIX, is_cleared_mark};
 use crate::types::options::Options;
 
 /// How long a cleared mark is stored. During this time, the store rejects any first write that was
@@ -116,6 +116,23 @@ impl Write {
     }
 }
 
+/// The form of a tombstone, which is the value that replaces a cleared mark.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Tombstone {
+    /// The same text every time. It blocks a late write that expects no mark.
+    Plain,
+    /// A text that was never stored before. It also blocks a late write that expects a tombstone.
+    Unique,
+}
+
+impl Tombstone {
+    /// Returns whether this tombstone may overwrite `stored`. `is_own` means that `stored` is the
+    /// mark of the attempt that is being cleared. No other attempt's mark is ever overwritten.
+    pub(super) fn replaces(self, stored: &str, is_own: bool) -> bool {
+        is_own || self == Tombstone::Unique && is_cleared_mark(stored)
+    }
+}
+
 /// The mark of an attempt that runs in this process.
 #[derive(Debug)]
 pub(super) struct OwnMark {
@@ -187,6 +204,23 @@ impl OwnMark {
         Write::of(text, self.keep)
     }
 
+    /// Returns a write that clears this mark.
+    pub(super) fn cleared(&self, tombstone: Tombstone) -> Write {
+        if tombstone == Tombstone::Plain {
+            return Write::cleared();
+        }
+
+        // Earlier versions recognize only the plain tombstone. They read this one as a checked
+        // mark, which doesn't put the key in doubt either.
+        let mut text = self.begin_write(Duration::ZERO, CLEARED_KEEP);
+        member(&mut text, "state", Some("ended"));
+        member(&mut text, "checked", Some(unix_millis()));
+        Write {
+            text: String::from_utf8(text).unwrap_or_default() + CLEARED_END,
+            keep: CLEARED_KEEP,
+        }
+    }
+
     /// Starts building the text of the next write. A sequence number makes each text unique.
     fn begin_write(&self, horizon: Duration, keep: Duration) -> Vec<u8> {
         let mut text = Vec::with_capacity(self.head.len() + 80);
@@ -201,9 +235,9 @@ impl OwnMark {
         text
     }
 
-    /// Returns whether `text` is a version of this mark.
+    /// Returns whether `text` is a version of this mark. A tombstone is not.
     pub(super) fn is(&self, text: &str) -> bool {
-        text.as_bytes().starts_with(&self.head)
+        text.as_bytes().starts_with(&self.head) && !is_cleared_mark(text)
     }
 }
 
@@ -263,7 +297,7 @@ pub(super) struct StoredMark {
 impl StoredMark {
     /// Parses a mark. Returns `None` if the mark is cleared.
     pub(super) fn parse(text: String) -> Option<StoredMark> {
-        if text == CLEARED_MARK {
+        if is_cleared_mark(&text) {
             return None;
         }
 
@@ -426,6 +460,21 @@ fn get<T: DeserializeOwned>(record: Option<&SavedCall<'_>>, name: &str) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn earlier_versions_read_a_unique_tombstone_as_a_checked_mark() {
+        let mark = OwnMark {
+            head: br#"{"mark":1,"token":"t""#.to_vec(),
+            keep: CLEARED_KEEP,
+            writes: AtomicU64::new(0),
+        };
+        let text = mark.cleared(Tombstone::Unique).text;
+        assert!(StoredMark::parse(text.clone()).is_none() && !mark.is(&text));
+
+        // Earlier versions ignore the last member, as this one ignores any unknown member.
+        let as_read_earlier = text.replace(r#""cleared""#, r#""unknown""#);
+        assert!(StoredMark::parse(as_read_earlier).unwrap().is_checked);
+    }
 
     #[test]
     fn a_reopened_mark_keeps_its_request_when_it_is_checked() {

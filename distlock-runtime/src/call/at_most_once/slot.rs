@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use super::format::{OwnMark, StoredMark, Write, mark_key};
+use super::format::{OwnMark, StoredMark, Tombstone, Write, mark_key};
 use crate::LockError;
 use crate::base::clock::Time;
 use crate::call::engine::Engine;
@@ -212,15 +212,37 @@ impl MarkSlot {
     pub(super) async fn replace_own(
         &self,
         mark: &OwnMark,
+        stored: Option<String>,
+        next: impl Fn() -> Option<Write>,
+    ) -> Result<Option<String>, StoreError> {
+        self.replace_if(|text| mark.is(text), stored, next).await
+    }
+
+    /// Replaces an attempt's own mark with a tombstone. `stored` is the mark's expected value, as
+    /// in [`replace_own`](Self::replace_own).
+    pub(super) async fn clear_own(
+        &self,
+        mark: &OwnMark,
+        stored: Option<String>,
+        tombstone: Tombstone,
+    ) -> Result<(), StoreError> {
+        let may_replace = |text: &str| tombstone.replaces(text, mark.is(text));
+        let next = || Some(mark.cleared(tombstone));
+        self.replace_if(may_replace, stored, next).await.map(drop)
+    }
+
+    async fn replace_if(
+        &self,
+        may_replace: impl Fn(&str) -> bool,
         mut stored: Option<String>,
         next: impl Fn() -> Option<Write>,
     ) -> Result<Option<String>, StoreError> {
         for _ in 0..MAX_SWAPS {
-            let is_own = match &stored {
-                Some(text) => mark.is(text),
+            let is_replaceable = match &stored {
+                Some(text) => may_replace(text),
                 None => self.result().await?.is_none(),
             };
-            if !is_own {
+            if !is_replaceable {
                 return Ok(None);
             }
 

@@ -64,9 +64,11 @@
 //!    for that very version of the mark. The lookup is the call's own `recover`, or, for a call
 //!    without one, the `LockManager::recover` that checked the mark. The function therefore runs
 //!    again only after such a lookup, or after the earlier attempt or an operator cleared the mark.
+//! 7. If a write that expects a tombstone may still reach the store, the attempt leaves a different
+//!    tombstone behind, so that the write fails. It never overwrites another attempt's mark to do so.
 //!
 //! An attempt's first write takes a [`Replaceable`], which only this file can create. The types
-//! don't enforce the rest of the last rule: callers must pass the correct `settle` and `is_own`,
+//! don't enforce the rest of rule 6: callers must pass the correct `settle` and `is_own`,
 //! and must not bypass the proof by calling `MarkSlot::swap` directly.
 
 #[cfg(test)]
@@ -75,9 +77,10 @@ mod tests;
 use std::mem;
 use std::time::Duration;
 
-use super::format::StoredMark;
+use super::format::{StoredMark, Tombstone};
 use super::slot::DatedMark;
 use crate::base::clock::Time;
+use crate::store::is_cleared_mark;
 
 /// The state of one attempt.
 #[derive(Clone, Debug, Default)]
@@ -92,6 +95,8 @@ pub(super) struct State {
     /// Set if a request to create this attempt's mark received no reply. Such a request could still
     /// reach the store.
     has_unanswered_write: bool,
+    /// Set if a request to create this attempt's mark was meant to replace a tombstone.
+    has_expected_tombstone: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -227,9 +232,10 @@ pub(super) enum Report {
 #[derive(Debug)]
 pub(super) enum LastWrite {
     /// Replace this attempt's mark with a tombstone, so that the next call runs the function. If
-    /// the key has another attempt's mark, leave it untouched (see `MarkSlot::replace_own`).
+    /// the key has another attempt's mark, leave it untouched (see `Tombstone::replaces`).
     Clear {
         own_text: Option<String>,
+        tombstone: Tombstone,
     },
     /// Record in this attempt's mark that the attempt has ended. If the key turns out to have a
     /// result, delete the mark instead.
@@ -247,8 +253,8 @@ pub(super) struct Deletion {
     /// The contents of the key's mark when this attempt last wrote or read it.
     pub(super) known_text: Option<String>,
     pub(super) earlier: Option<StoredMark>,
-    /// Whether a delayed write could recreate the mark unless a tombstone blocks it.
-    pub(super) needs_tombstone: bool,
+    /// The tombstone to leave behind, if a delayed write could otherwise recreate the mark.
+    pub(super) tombstone: Option<Tombstone>,
     /// The earliest time at which the result can expire, if known.
     pub(super) result_end: Option<Time>,
 }
@@ -318,6 +324,7 @@ impl State {
         if let Phase::Unmarked = self.phase {
             self.phase = Phase::Marking;
         }
+        self.has_expected_tombstone |= stored.as_deref().is_some_and(is_cleared_mark);
         NextWrite::OwnMark(Replaceable(stored))
     }
 
@@ -475,7 +482,10 @@ impl State {
     pub(super) fn last_write(&self) -> Option<LastWrite> {
         let own_text = self.own_text.clone();
         match &self.phase {
-            Phase::Clearing => Some(LastWrite::Clear { own_text }),
+            Phase::Clearing => Some(LastWrite::Clear {
+                own_text,
+                tombstone: self.tombstone(),
+            }),
             Phase::Ended { error } => Some(LastWrite::End {
                 own_text,
                 error: error.clone(),
@@ -497,8 +507,19 @@ impl State {
         Deletion {
             known_text: self.known_text().cloned(),
             earlier: self.earlier.clone(),
-            needs_tombstone: self.has_unanswered_write,
+            tombstone: self.has_unanswered_write.then(|| self.tombstone()),
             result_end,
+        }
+    }
+
+    /// Returns the tombstone that blocks every write of this attempt that may still arrive.
+    fn tombstone(&self) -> Tombstone {
+        // A call that is dropped during its write never learns that the write went unanswered.
+        let may_arrive_late = self.has_unanswered_write || self.own_text.is_none();
+        if may_arrive_late && self.has_expected_tombstone {
+            Tombstone::Unique
+        } else {
+            Tombstone::Plain
         }
     }
 }

@@ -1,6 +1,7 @@
 //! A store with a capacity, which can be paused. Keys that begin with `b` are on a second shard,
 //! which is never paused.
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
@@ -30,6 +31,8 @@ pub(super) struct SlowStore {
     lost: Arc<Mutex<Option<&'static str>>>,
     /// Decides which further requests get lost.
     loses: Arc<Mutex<Option<Filter>>>,
+    /// How long each of the next `replace_result` requests takes to arrive.
+    write_delays: Arc<Mutex<VecDeque<Duration>>>,
     /// The method and the token of each request.
     requests: Arc<Mutex<Vec<(&'static str, String)>>>,
 }
@@ -71,6 +74,12 @@ impl SlowStore {
         *self.loses.lock().unwrap() = Some(filter);
     }
 
+    /// Delays the next `replace_result` requests, so that later requests overtake them.
+    #[cfg(feature = "idempotent")]
+    pub(super) fn delay_writes(&self, delays: &[Duration]) {
+        self.write_delays.lock().unwrap().extend(delays);
+    }
+
     /// Looks into the store at once, ahead of all requests in flight.
     #[cfg(feature = "idempotent")]
     pub(super) fn has_result(&self, key: &str) -> bool {
@@ -105,7 +114,14 @@ impl SlowStore {
                 .lock()
                 .unwrap()
                 .is_some_and(|loses| loses(method, &locks[0]));
+        let delay = match method {
+            "replace_result" => self.write_delays.lock().unwrap().pop_front(),
+            _ => None,
+        };
         let request = here().spawn(async move {
+            if let Some(delay) = delay {
+                sleep(delay).await;
+            }
             if is_lost {
                 pending::<()>().await;
             }

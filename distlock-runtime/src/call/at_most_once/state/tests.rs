@@ -15,6 +15,7 @@ const OWN: &str = "first";
 const EARLIER: &str = r#"{"ttl":60000,"state":"running","write":0}"#;
 const REWRITTEN: &str = r#"{"ttl":60000,"state":"running","write":1}"#;
 const CHECKED: &str = r#"{"ttl":0,"state":"ended","checked":1000}"#;
+const UNIQUE_TOMBSTONE: &str = r#"{"ttl":0,"state":"ended","checked":1000,"cleared":true}"#;
 
 /// The age at which the horizon of `EARLIER` and `SETTLE` have both passed, in milliseconds.
 const SETTLED: u64 = 90_000;
@@ -31,6 +32,8 @@ struct Facts {
     is_sent: bool,
     is_confirmed: bool,
     is_unanswered: bool,
+    /// Whether the attempt has sent a write that expects a tombstone.
+    has_expected_tombstone: bool,
     starts: u8,
     may_have_effect: bool,
     has_returned: bool,
@@ -137,7 +140,7 @@ const EVENTS: [(&str, Event); 20] = [
 
 /// The other lookups and stored values. They only matter until the function starts, so combining
 /// them with the later events would only multiply the states.
-const VARIANTS: [(&str, Event); 8] = [
+const VARIANTS: [(&str, Event); 9] = [
     ("recovery_started", |state, facts| {
         start_lookup(state, facts, EARLIER, SETTLED - 1);
     }),
@@ -158,6 +161,9 @@ const VARIANTS: [(&str, Event); 8] = [
     }),
     ("begin_write", |state, facts| {
         write(state, facts, Some(CLEARED_MARK), true);
+    }),
+    ("begin_write", |state, facts| {
+        write(state, facts, Some(UNIQUE_TOMBSTONE), true);
     }),
     ("begin_write", |state, facts| {
         write(state, facts, Some(OWN), true);
@@ -184,9 +190,11 @@ fn start_lookup(state: &mut State, facts: &mut Facts, text: &'static str, age: u
 }
 
 fn write(state: &mut State, facts: &mut Facts, stored: Option<&str>, has_recover: bool) {
+    facts.has_expected_tombstone |= matches!(stored, Some(CLEARED_MARK | UNIQUE_TOMBSTONE));
+
     let is_justified = match stored {
         None => !facts.has_earlier,
-        Some(OWN | CLEARED_MARK) => true,
+        Some(OWN | CLEARED_MARK | UNIQUE_TOMBSTONE) => true,
         Some(CHECKED) if !has_recover => true,
         Some(_) => stored == facts.without_effect,
     };
@@ -339,7 +347,7 @@ fn the_last_write_replaces_the_confirmed_text() {
             it.facts.is_confirmed && it.state.own_text.is_some() && it.state.last_write().is_some()
         },
         |it| match it.state.last_write() {
-            Some(LastWrite::Clear { own_text } | LastWrite::End { own_text, .. }) => {
+            Some(LastWrite::Clear { own_text, .. } | LastWrite::End { own_text, .. }) => {
                 own_text == it.state.own_text
             }
             Some(LastWrite::Delete(deletion)) => deletion.known_text == it.state.own_text,
@@ -386,8 +394,54 @@ fn exactly_the_values_that_leave_no_doubt_are_replaced() {
 fn an_unanswered_write_is_blocked_by_a_tombstone() {
     check(
         |it| it.facts.is_unanswered,
-        |it| it.state.deletable_text().is_none() && it.state.deletion(None).needs_tombstone,
+        |it| it.state.deletable_text().is_none() && it.state.deletion(None).tombstone.is_some(),
     );
+}
+
+/// Returns the tombstone that the attempt writes if its call is dropped now.
+fn tombstone_after_drop(mut state: State) -> Option<Tombstone> {
+    let _ = state.work_ended(String::new());
+    match state.last_write() {
+        Some(LastWrite::Clear { tombstone, .. }) => Some(tombstone),
+        _ => None,
+    }
+}
+
+#[test]
+fn a_write_in_flight_that_expects_a_tombstone_is_blocked_by_another() {
+    check(
+        |it| it.facts.is_sent && !it.facts.is_confirmed && it.facts.has_expected_tombstone,
+        |it| tombstone_after_drop(it.state.clone()) == Some(Tombstone::Unique),
+    );
+}
+
+#[test]
+fn a_timed_out_write_that_expects_a_tombstone_is_blocked_by_another() {
+    check(
+        |it| it.state.is_marked() && it.facts.has_expected_tombstone,
+        |it| {
+            let mut state = it.state.clone();
+            state.mark_unanswered();
+            state.deletion(None).tombstone == Some(Tombstone::Unique)
+                && tombstone_after_drop(state) == Some(Tombstone::Unique)
+        },
+    );
+}
+
+#[test]
+fn every_other_tombstone_is_plain() {
+    check(
+        |it| !it.facts.has_expected_tombstone || it.state.is_marked() && !it.facts.is_unanswered,
+        |it| tombstone_after_drop(it.state.clone()) != Some(Tombstone::Unique),
+    );
+}
+
+#[test]
+fn no_tombstone_replaces_the_mark_of_another_attempt() {
+    for stored in [EARLIER, REWRITTEN, CHECKED, "unreadable"] {
+        assert!(!Tombstone::Plain.replaces(stored, false), "{stored}");
+        assert!(!Tombstone::Unique.replaces(stored, false), "{stored}");
+    }
 }
 
 #[test]
