@@ -1,4 +1,4 @@
-//! An uncontended call sends an SQL server the same statements with and without `wait`.
+//! The statements that an uncontended call sends to an SQL server, with and without `wait`.
 
 use std::time::Duration;
 
@@ -19,11 +19,13 @@ enum Kind {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn wait_adds_none_on_postgres() {
+async fn a_short_wait_adds_some_only_for_a_save_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();
-    expect(&server.url(), [2, 2, 2], count).await;
+
+    // A save sets its own timeouts, and the next acquisition then sets its shorter ones again.
+    expect(&server.url(), [(2, 2), (2, 4), (2, 4)], count).await;
 }
 
 #[cfg(feature = "mysql")]
@@ -32,16 +34,25 @@ async fn wait_adds_none_on_mysql() {
     let server = harness::mysql::Mysql::start("--general-log --log-output=TABLE").await;
     let sql = "SELECT count(*) FROM mysql.general_log WHERE user_host LIKE 'app%'";
     let count = async || server.query(sql).await[0][0].parse().unwrap();
-    expect(&server.url(), [2, 2, 4], count).await;
+    expect(&server.url(), [(2, 2), (2, 2), (4, 4)], count).await;
 }
 
-/// Checks the statements per call for each `Kind`. `count` returns the server's running total.
-async fn expect(url: &str, per_call: [usize; 3], count: impl AsyncFn() -> usize) {
+/// Checks the statements per call for each `Kind`, normally and with a `wait` that shortens the
+/// acquisition's timeout. `count` returns the server's running total.
+async fn expect(url: &str, per_call: [(usize, usize); 3], count: impl AsyncFn() -> usize) {
     let locks = connect(url).await;
     let kinds = [Kind::Plain, Kind::Idempotent, Kind::AtMostOnce];
 
-    for (kind, expected) in kinds.into_iter().zip(per_call) {
-        for wait in [0, 600_000, 5_000, 1_000, 50].map(Duration::from_millis) {
+    for (kind, (normal, short)) in kinds.into_iter().zip(per_call) {
+        for (wait, expected) in [
+            (0, normal),
+            (600_000, normal),
+            (5_000, short),
+            (1_000, short),
+            (50, short),
+        ] {
+            let wait = Duration::from_millis(wait);
+
             // A new connection, a sweep or a timeout adds statements to some rounds.
             let what = format!("{expected} statements for {kind:?} with a `wait` of {wait:?}");
             eventually(&what, async || {

@@ -203,3 +203,37 @@ async fn a_slow_release_succeeds_after_a_short_wait() {
     })
     .await;
 }
+
+/// With the acquisition's `statement_timeout`, a slow save would be cancelled, and might not have
+/// enough time left for a second try.
+#[rstest]
+#[case::idempotent(false)]
+#[case::at_most_once(true)]
+#[tokio::test]
+async fn a_save_gets_its_own_time_after_a_short_wait(#[case] is_at_most_once: bool) {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let record = "CREATE TABLE seen (key text, timeout interval);
+        CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO seen VALUES (NEW.key, current_setting('statement_timeout')::interval);
+            RETURN NULL; END $$;
+        CREATE TRIGGER record AFTER INSERT ON distlock_results
+            FOR EACH ROW EXECUTE FUNCTION record()";
+    database.run(record).await;
+    lock_and_release(&locks, "warm").await;
+
+    eventually("a call within its `wait`", async || {
+        let request = locks.lock(uuid::Uuid::new_v4().to_string());
+        let request = request.wait(2 * TIMEOUT).idempotent(FOREVER);
+        let work = async { Ok::<_, LockError>(()) };
+        if is_at_most_once {
+            request.at_most_once().run(work).await.is_ok()
+        } else {
+            request.run(work).await.is_ok()
+        }
+    })
+    .await;
+
+    let saves = "SELECT DISTINCT timeout > '1s' FROM seen WHERE key NOT LIKE '%distlock.mark'";
+    assert_eq!(database.query(saves).await, [[Some("t".to_owned())]]);
+}

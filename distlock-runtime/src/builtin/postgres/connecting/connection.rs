@@ -251,8 +251,8 @@ impl Connection {
     /// Sends a query over a direct connection.
     ///
     /// With `wait`, an acquisition has a shorter timeout than its release. To avoid switching back
-    /// and forth, the release tries the shorter timeouts first. If it needs more time, the
-    /// server rolls that statement back, so it is safe to send it again.
+    /// and forth, a release that saves no result tries the shorter timeouts first. If it needs more
+    /// time, the server rolls that statement back, so it is safe to send it again.
     async fn send_in_session(
         &self,
         session: &Session,

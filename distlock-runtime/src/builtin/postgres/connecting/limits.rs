@@ -35,8 +35,8 @@ pub(crate) enum Reuse {
     Exact,
     /// For acquisitions: the same `lock_timeout`, and 80 to 100% of the `statement_timeout`.
     Similar,
-    /// For releases: any shorter timeouts. If one expires, the request is sent again with the time
-    /// that is left. If that fails too, the watchdog retries the release.
+    /// For releases that save no result: any shorter timeouts. If one expires, the request is sent
+    /// again with the time that is left. If that fails too, the watchdog retries the release.
     Shorter,
 }
 

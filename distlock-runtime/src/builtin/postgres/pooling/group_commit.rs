@@ -44,7 +44,7 @@ use crate::store::StoreError;
 
 /// The size limit for a member's JSON. A larger request gains nothing from a batch, and would delay
 /// the other members.
-pub(crate) const MAX_MEMBER_BYTES: usize = 8 << 10;
+const MAX_MEMBER_BYTES: usize = 8 << 10;
 
 impl Pools {
     /// Sends a query, in a batch if possible. A request that received no reply is never retried.

@@ -28,7 +28,6 @@ use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
 use crate::builtin::postgres::connecting::limits::{Limits, RENEWAL_LOCK_TIMEOUT, Reuse};
 use crate::builtin::postgres::errors::is_lock_timeout;
-use crate::builtin::postgres::pooling::group_commit::MAX_MEMBER_BYTES;
 use crate::builtin::postgres::pooling::pool::{Pool, Pooled, Renewals};
 use crate::builtin::postgres::pooling::pools::Purpose;
 use crate::builtin::postgres::queries::Values;
@@ -387,8 +386,10 @@ impl PostgresStore {
             object
         };
 
-        // Give a large result the full timeout, so that it doesn't have to be uploaded twice.
-        let limits = if result.is_some_and(|result| result.len() > MAX_MEMBER_BYTES) {
+        // Give a save its full timeout immediately. If a shorter timeout cancelled a slow save, a
+        // second try might not have enough time left, and the call would return before its result
+        // is saved.
+        let limits = if result.is_some() {
             Limits::within(time)
         } else {
             Limits::reusing(time, Reuse::Shorter)
