@@ -17,6 +17,9 @@ use crate::escape::printable;
 use crate::failure::{BUSY, note};
 use crate::quoting::unmarked;
 
+/// The longest time for which distlock saves a result.
+pub(crate) const MAX_KEEP: Duration = Duration::from_secs(365 * 86_400);
+
 const EXIT_CODES: &str = "Examples:
   distlock status                         Find problems that need your attention
   distlock show order:42                  See who holds a lock and who is waiting for it
@@ -26,7 +29,8 @@ const EXIT_CODES: &str = "Examples:
 
 Exit codes:
   0    success
-  1    there was nothing to revoke, resolve or forget, or `status` or `doctor` found a problem
+  1    there was nothing to revoke, resolve, forget or restore, or `status` or `doctor` found a
+       problem
   2    invalid arguments
   125  the store is unreachable or rejected the request";
 
@@ -235,6 +239,9 @@ Example:
 To repeat work on purpose, such as a second payment for an order, use a new key instead.
 A deleted result can reappear if a process is still trying to save it.")]
     Forget(Forget),
+    /// Undo `forget`, unless the key has been used since. At a terminal, `forget` prints the whole
+    /// command, which passes the deleted record on standard input
+    Restore(Restore),
     /// Create or repair distlock's tables in PostgreSQL or MySQL
     Migrate,
     /// Check the store's configuration and suggest fixes
@@ -255,10 +262,22 @@ pub(crate) struct Forget {
     /// Clear the key only if the in-doubt attempt has this token, which `distlock show` prints
     #[arg(long, requires = "in_doubt", value_parser = name)]
     pub(crate) token: Option<String>,
-    /// Skip the five seconds in which you can cancel at a terminal. With --in-doubt, clear the key
-    /// even if the attempt's `settle` time hasn't passed yet
+    /// With --in-doubt, clear the key even if the attempt's `settle` time hasn't passed yet
     #[arg(long)]
     pub(crate) force: bool,
+}
+
+#[derive(Args)]
+pub(crate) struct Restore {
+    /// The key, without the store's prefix
+    #[arg(value_parser = any_key())]
+    pub(crate) key: String,
+    /// The record is an attempt that puts the key in doubt, and not a saved result
+    #[arg(long)]
+    pub(crate) in_doubt: bool,
+    /// How long to store the record, from 1s to 365d
+    #[arg(long = "for", value_name = "TIME", value_parser = keep)]
+    pub(crate) keep: Duration,
 }
 
 #[derive(Args)]
@@ -596,6 +615,15 @@ fn retention(text: &str) -> Result<Duration, String> {
             "warning: `{number}` means {number} seconds, after which the command can run again; \
              add a unit, as in `{number}h` or `{number}s`"
         ));
+    }
+    Ok(time)
+}
+
+/// Parses how long a restored record is stored.
+fn keep(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    if !(Duration::from_secs(1)..=MAX_KEEP).contains(&time) {
+        return Err("must be between 1s and 365d".to_owned());
     }
     Ok(time)
 }

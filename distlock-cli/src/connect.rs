@@ -10,6 +10,7 @@ use distlock::{LockManager, LockManagerBuilder, ServerCheck};
 use crate::arguments::{Store, prefix_setting, unquoted};
 use crate::failure::{Failure, USAGE, note};
 use crate::output::Output;
+use crate::quoting::quoted;
 use crate::target::Target;
 
 impl Store {
@@ -23,8 +24,27 @@ impl Store {
         Ok(Target {
             locks,
             prefix: LockManager::prefix_in_use(&self.url()?, setting.as_deref()),
+            options: self.options(),
+            has_url_option: self.url.is_some(),
             output,
         })
+    }
+
+    /// Returns the options that another command needs to reach the same keys, except for `--url`.
+    /// Each one starts with a space.
+    fn options(&self) -> String {
+        let path = |file: &Option<PathBuf>| file.as_ref().map(|it| it.display().to_string());
+        let given = [
+            ("store-prefix", self.prefix.clone()),
+            ("replica-acks", self.replica_acks.map(|it| it.to_string())),
+            ("cacert", path(&self.cacert)),
+            ("cert", path(&self.cert)),
+            ("cert-key", path(&self.cert_key)),
+        ];
+
+        let option =
+            |(name, value): (_, Option<String>)| Some(format!(" --{name}={}", quoted(&value?)));
+        given.into_iter().filter_map(option).collect()
     }
 
     /// Returns the store's URL from `--url` or `DISTLOCK_URL`.

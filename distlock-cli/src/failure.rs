@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, Write};
 
 use distlock::LockError;
+use distlock::store::StoreError;
 
 use crate::escape::printable;
 use crate::quoting::quoted;
@@ -245,6 +246,15 @@ fn describe(error: &LockError) -> String {
     };
     let (before, after) = (in_cli_terms(before), in_cli_terms(after));
     format!("{before}`{}`{after}", quoted(key))
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        Failure {
+            is_of_store: true,
+            ..Failure::new(error.to_string())
+        }
+    }
 }
 
 impl From<io::Error> for Failure {

@@ -1,7 +1,8 @@
-//! The `list`, `show`, `revoke`, `resolve`, `forget` and `migrate` subcommands.
+//! The `list`, `show`, `revoke`, `resolve`, `forget`, `restore` and `migrate` subcommands.
 
 mod forget;
 pub(crate) mod json;
+mod restore;
 mod text;
 
 use std::time::Duration;
@@ -12,8 +13,9 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 pub(crate) use self::forget::forget;
+pub(crate) use self::restore::restore;
 use crate::escape::printable;
-use crate::failure::{Failure, NEGATIVE, Outcome, note};
+use crate::failure::{NEGATIVE, Outcome, note};
 use crate::jobs;
 use crate::quoting::quoted;
 use crate::target::Target;
@@ -71,12 +73,7 @@ pub(crate) async fn show(target: &Target, key: &str, with_result: bool) -> Outco
         locks
             .store()
             .result(Lock::new(key, "", Duration::ZERO))
-            .await
-            .map_err(|error| {
-                let mut failure = Failure::new(error.to_string());
-                failure.is_of_store = true;
-                failure
-            })?
+            .await?
     } else {
         None
     };

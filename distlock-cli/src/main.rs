@@ -139,6 +139,7 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
         Command::Revoke { key, wait } => locks::revoke(target, key, *wait).await,
         Command::Resolve { key, result } => locks::resolve(target, key, result).await,
         Command::Forget(what) => locks::forget(target, what).await,
+        Command::Restore(what) => locks::restore(target, what).await,
         Command::Migrate => locks::migrate(target).await,
         // `execute` handles these.
         Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {

@@ -37,6 +37,16 @@ pub(crate) fn quoted(key: &str) -> String {
     }
 }
 
+/// Returns a command for `sh` or `bash` that prints `text`, and contains no invisible characters.
+/// `printf` is built into the shell, so the limit on the size of a program's arguments doesn't apply.
+pub(crate) fn printing(text: &str) -> String {
+    if text.contains(is_invisible) {
+        format!("printf -- '{}'", printf_format(text))
+    } else {
+        format!("printf %s '{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 /// Decodes an argument that isn't valid UTF-8 as a key wrapped in `MARKER` bytes.
 pub(crate) fn unmarked(argument: &OsStr) -> Result<String, &'static str> {
     const INVALID: &str = "the key is not valid UTF-8";

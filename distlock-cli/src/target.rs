@@ -15,6 +15,10 @@ pub(crate) struct Target {
     pub(crate) locks: LockManager,
     /// The prefix of the store's keys, if it has one.
     pub(crate) prefix: Option<String>,
+    /// The store options from the command line, for use in a command that we suggest. They never
+    /// include `--url`, which may contain a password.
+    pub(crate) options: String,
+    pub(crate) has_url_option: bool,
     pub(crate) output: Output,
 }
 

@@ -1,9 +1,8 @@
 //! The `forget` subcommand.
 
-mod preview;
-
 use distlock::{Doubt, JobStatus, LockError, LockManager};
 
+use super::restore::Backup;
 use super::{json, text};
 use crate::arguments::Forget;
 use crate::failure::{BUSY, Failure, NEGATIVE, Outcome, note};
@@ -19,15 +18,14 @@ pub(crate) async fn forget(target: &Target, what: &Forget) -> Outcome {
     let locks = &target.locks;
     let key = &what.key;
     let owner = job_of_record(locks, key).await;
-    let is_record = owner.is_some() && (key.ends_with("@status") || key.ends_with(LIST_ENTRY));
-    if !what.in_doubt && !what.force && !is_record {
-        preview::allow_cancelling(target, key).await;
-    }
-
     let found = inspect(locks, what).await?;
+    let backup = Backup::read(target, key, found.doubt.is_some()).await;
     let forgotten = delete(locks, what, &found).await?;
 
     print_outcome(target, what, &found, forgotten)?;
+    if forgotten && let Some(backup) = backup {
+        backup.print(target, key);
+    }
     if let Some(job) = owner {
         note_job_record(job, what, &found, forgotten);
     }

@@ -169,25 +169,81 @@ async fn a_wait_is_announced_only_on_a_terminal() {
 }
 
 #[tokio::test]
-async fn forget_leaves_time_to_cancel_only_on_a_terminal_without_force() {
+async fn forget_prints_a_command_that_restores_the_result() {
     let server = Server::start().await;
-    let run = async |line| output(&mut distlock(&server.url(), line)).await;
     let mut terminal = Terminal::open("", &server.url()).await;
 
-    for (line, is_delayed) in [
-        ("distlock forget k\n", true),
-        ("distlock forget k --force\n", false),
-        ("distlock forget k < /dev/null\n", false),
+    // The name is part of the saved record.
+    let hostile = r#"--name "$(printf 'it\047s $HOME! 5%%\134 \302\233 \342\200\256x')""#;
+    for (key, name, force) in [
+        ("plain", "", ""),
+        ("\"o'b; c\" --store-prefix shop:", "", "--force"),
+        (r#""$(printf 'a\tb')""#, hostile, ""),
     ] {
-        run("run k --idempotent 1h true").await;
-        let begin = std::time::Instant::now();
-        terminal.press(line).await;
-        terminal.expect("no longer has a saved result").await;
+        let pay = format!("distlock run {key} {name} --idempotent 1h echo charged");
+        assert!(terminal.enter(&pay).await.contains("charged"));
+        let show = format!("distlock show {key} --result --json | grep -v '\"expires'");
+        let saved = terminal.enter(&show).await;
 
-        let screen = std::mem::take(&mut terminal.screen);
-        assert_eq!(screen.contains("press Ctrl-C"), is_delayed, "{screen}");
-        assert!(!is_delayed || begin.elapsed().as_secs() >= 5);
+        let screen = terminal
+            .enter(&format!("distlock forget {key} {force}"))
+            .await;
+        assert!(screen.contains("deleted a saved result that"), "{screen}");
+        assert!(screen.is_ascii() && !screen.contains('\t'), "{screen}");
+        assert_ne!(terminal.enter(&show).await, saved);
+
+        let restored = terminal.enter(restoring_command(&screen)).await;
+        assert!(restored.contains("was restored"), "{restored}");
+        assert_eq!(terminal.enter(&show).await, saved);
+        assert!(!terminal.enter(&pay).await.contains("charged"));
     }
+}
+
+#[tokio::test]
+async fn forget_prints_a_command_that_puts_the_key_back_in_doubt() {
+    let server = Server::start().await;
+    let mut terminal = Terminal::open("", &server.url()).await;
+    let pay = "distlock run k --idempotent 1h --at-most-once false; echo status $?";
+    terminal.enter(pay).await;
+
+    for forget in ["distlock forget k", "distlock forget k --in-doubt"] {
+        let screen = terminal.enter(forget).await;
+        assert!(screen.contains("is no longer in doubt"), "{screen}");
+
+        terminal.enter(restoring_command(&screen)).await;
+        assert!(terminal.enter(pay).await.contains("status 77"));
+    }
+}
+
+#[tokio::test]
+async fn restoring_never_replaces_a_newer_result() {
+    let server = Server::start().await;
+    let mut terminal = Terminal::open("", &server.url()).await;
+    let pay = "distlock run k --idempotent 1h true";
+    let show = "distlock show k --result --json | grep -v '\"expires'";
+    terminal.enter(pay).await;
+    let screen = terminal.enter("distlock forget k").await;
+    terminal.enter(pay).await;
+    let newer = terminal.enter(show).await;
+
+    let refused = terminal.enter(restoring_command(&screen)).await;
+    assert!(refused.contains("nothing was restored"), "{refused}");
+    assert_eq!(terminal.enter(show).await, newer);
+}
+
+/// A result may contain personal data, which doesn't belong in a log.
+#[tokio::test]
+async fn forget_prints_no_result_without_a_terminal() {
+    let server = Server::start().await;
+    output(&mut distlock(&server.url(), "run k --idempotent 1h true")).await;
+
+    let ended = output(&mut distlock(&server.url(), "forget k --force")).await;
+    assert_eq!((ended.code, &*ended.stderr), (Some(0), ""));
+}
+
+fn restoring_command(screen: &str) -> &str {
+    let is_command = |line: &&str| line.contains("| distlock restore");
+    screen.lines().find(is_command).expect(screen)
 }
 
 /// Types the line, and then the keys of each step when its text has appeared. Both screens must be
@@ -279,6 +335,13 @@ impl Terminal {
             .write_all(keys.as_bytes())
             .await
             .unwrap();
+    }
+
+    /// Runs a command line, and returns its output.
+    async fn enter(&mut self, line: &str) -> String {
+        self.press(&format!("{line}\n")).await;
+        self.expect(PROMPT).await;
+        std::mem::take(&mut self.screen)
     }
 
     async fn expect(&mut self, text: &str) {
