@@ -272,6 +272,33 @@ async fn a_stray_standby_on_a_later_timeline_only_causes_a_warning() {
 }
 
 #[tokio::test]
+async fn a_successor_that_restarts_read_only_keeps_its_results() {
+    let (former, promoted) = pair().await;
+    promoted.promote().await;
+    let locks = connect("postgres", &former, &promoted).await;
+    until_on(&locks, &promoted).await;
+    let pay = |receipt: u8| {
+        let request = locks.lock("order").wait(LONG).idempotent(10 * LONG);
+        request.run(async move { Ok::<_, distlock::LockError>(receipt) })
+    };
+    assert_eq!(pay(1).await.unwrap(), 1);
+
+    promoted.demote().await;
+    until_on(&locks, &former).await;
+    let advice = format!(
+        "stop {} immediately and make {} writable",
+        former.address(),
+        promoted.address()
+    );
+    assert!(!logs_containing(Level::WARN, &advice).is_empty());
+
+    former.kill();
+    promoted.promote().await;
+    until_on(&locks, &promoted).await;
+    assert_eq!(pay(2).await.unwrap(), 1);
+}
+
+#[tokio::test]
 async fn a_standby_of_the_successor_keeps_a_new_process_off_the_former_primary() {
     let (former, promoted) = pair().await;
     promoted.promote().await;

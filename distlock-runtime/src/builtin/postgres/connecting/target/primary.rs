@@ -392,7 +392,9 @@ fn describe_conflict(outcome: &Outcome<'_>) -> Option<String> {
         ),
         Outcome::Elected(winner, Some(stray)) => format!(
             "distlock uses {0}, the only writable server, although {1} is on a later timeline; if \
-             {0} is the right primary, rebuild {1} as its standby",
+             {1} was promoted in a failover, stop {0} immediately and make {1} writable, because \
+             work whose result is saved on only one of them can run again; if {1} was promoted by \
+             mistake, rebuild it as a standby, which loses the results saved there",
             winner.label, stray.label
         ),
         Outcome::Stale(former, successor) => format!(
