@@ -243,14 +243,14 @@ impl<'a> NestedCall<'a> {
     }
 }
 
-/// Warns if a nested call has a `max_hold`, and none of its locks is limited to that time.
+/// Warns if a nested call has a `max_hold`, and none of its locks has any time limit.
 fn warn_of_ignored_max_hold(lease: &Lease) {
     let settings = lease.settings();
-    let (Some(limit), Origin::Application) = (settings.max_hold, settings.origin) else {
+    let (Some(_), Origin::Application) = (settings.max_hold, settings.origin) else {
         return;
     };
 
-    let is_limited = |root: &Lease| root.settings().max_hold.is_some_and(|it| it <= limit);
+    let is_limited = |root: &Lease| root.settings().max_hold.is_some();
     if !lease.roots().into_iter().any(is_limited) {
         events::max_hold_ignored(lease.request().context.function);
     }

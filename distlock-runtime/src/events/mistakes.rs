@@ -100,8 +100,8 @@ pub(crate) fn max_hold_ignored(function: Option<&'static str>) {
             target: "distlock",
             function,
             "`max_hold` has no effect on this call, because the calling function already holds \
-             its lock; remove it here, and set a `max_hold` on the calling function that is long \
-             enough for all of its work"
+             its lock; to limit nested calls too, also set a `max_hold` on the calling function \
+             that is long enough for all of its work"
         );
     }
 }

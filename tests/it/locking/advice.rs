@@ -185,12 +185,17 @@ async fn max_hold_of_a_reentrant_call_works_on_its_caller() {
     }
     let found = warnings("unlimited");
     assert!(
-        matches!(&found[..], [only] if only.contains("on the calling function")),
+        matches!(&found[..], [only] if only.contains("on the calling function") && !only.contains("remove")),
         "{found:?}"
     );
 
     let outer = locks.lock("limited").max_hold(SECOND);
     assert!(outer.run(limited()).await.unwrap_err().is_lost());
+    assert_eq!(warnings("limited"), [""; 0]);
+
+    // The caller may need a longer limit for its other work.
+    let outer = locks.lock("limited").wait(SECOND).max_hold(10 * SECOND);
+    outer.run(limited()).await.unwrap();
     assert_eq!(warnings("limited"), [""; 0]);
 }
 
