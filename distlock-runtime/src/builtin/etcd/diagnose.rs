@@ -27,8 +27,11 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
     });
 
     let checked = [
-        ("version", version),
-        ("replicas", members),
+        (
+            "version",
+            or_forbidden(version, "version", "endpoint status"),
+        ),
+        ("replicas", or_forbidden(members, "replicas", "member list")),
         ("compaction", compaction(client, time).await),
     ];
     let judged = checked.map(|(check, finding)| {
@@ -44,6 +47,19 @@ pub(super) async fn diagnose(client: &Client, time: Duration) -> Vec<Finding> {
         .into_iter()
         .chain([client.target.transport()])
         .collect()
+}
+
+/// Explains a denied request about the cluster itself. The error's own advice is to grant a
+/// permission on distlock's keys, which wouldn't help with such a request.
+fn or_forbidden(finding: Result<Finding>, check: &'static str, command: &str) -> Result<Finding> {
+    match finding {
+        Err(error) if error.is(Cause::Forbidden) => Ok(Finding::unknown(
+            check,
+            "only an administrator may read this from etcd, and locks don't need that permission",
+            format!("ask an administrator to run `etcdctl {command}`"),
+        )),
+        finding => finding,
+    }
 }
 
 /// Checks the version. After a crash, 3.5.0 to 3.5.2 may lose a write on one member.
@@ -113,4 +129,24 @@ async fn compaction(client: &Client, time: Duration) -> Result<Finding> {
         );
         Finding::warning("compaction", found, fix)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::StoreError;
+
+    #[test]
+    fn only_a_denied_request_is_left_to_an_administrator() {
+        let denied = StoreError::permanent("grant `readwrite`").because(Cause::Forbidden);
+        let finding = or_forbidden(Err(denied), "version", "endpoint status").unwrap();
+        let text = format!("{finding:?}");
+        assert!(
+            text.contains("administrator") && !text.contains("readwrite"),
+            "{text}"
+        );
+
+        let late = StoreError::unanswered("no answer");
+        assert!(or_forbidden(Err(late), "version", "endpoint status").is_err());
+    }
 }
