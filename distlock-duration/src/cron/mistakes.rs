@@ -39,7 +39,7 @@ pub(super) fn wrong_sixth_word(word: &str) -> String {
     }
 
     let advice = "has an invalid weekday in its sixth field; use `SUN` to `SAT`, `*`, a list or a \
-                  range, and remove any trailing command or comment";
+                  range, use `tz` for a time zone, and remove any trailing command or comment";
     backward_range(5, word).unwrap_or_else(|| advice.to_owned())
 }
 
@@ -78,13 +78,14 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
             "remove the spaces around the commas"
         }
         [first, ..] if first.starts_with('@') || !words.iter().skip(6).all(|it| is_numeric(it)) => {
-            "remove the trailing command or comment"
+            "use `tz` for a time zone, and remove the trailing command or comment"
         }
         // Detect the AWS format, which has `?` as its day or weekday. In our six-field format,
         // those positions hold the hour and the month, where `?` is invalid, so no expression is
         // valid in both formats.
         [_, _, day, _, weekday, year]
-            if [*day, *weekday].contains(&"?") || year.len() >= 4 && year.starts_with("20") =>
+            if [*day, *weekday].contains(&"?") && is_numeric(year)
+                || year.len() >= 4 && year.starts_with("20") =>
         {
             "remove the year field, and write weekdays by name"
         }
@@ -96,7 +97,8 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
     Some(format!("{WRONG_COUNT}; {advice}"))
 }
 
+/// Returns whether `word` could be a field without names. An offset such as `-0500` is not.
 fn is_numeric(word: &str) -> bool {
-    word.chars()
-        .all(|c| c.is_ascii_digit() || "*?,-/".contains(c))
+    let is_allowed = |c: char| c.is_ascii_digit() || "*?,-/".contains(c);
+    !word.starts_with('-') && word.chars().all(is_allowed)
 }

@@ -263,6 +263,25 @@ fn a_mistake_beside_seconds_is_named() {
 }
 
 #[test]
+fn a_trailing_time_zone_is_pointed_to_tz() {
+    for text in [
+        "0 9 * * * America/New_York",
+        "0 9 * * ? America/New_York",
+        "0 9 * * * -0500",
+        "0 9 * * * GMT +8",
+        "0 0 9 * * * EST",
+        "0 0 9 * * * -05:00",
+        "0 0 9 * * * -0500",
+        "0 0 9 * * ? * Asia/Tokyo",
+        "@daily Europe/Berlin",
+        "CRON_TZ=Asia/Tokyo 0 9 * * *",
+    ] {
+        let error = parse(text).unwrap_err();
+        assert!(error.contains("use `tz`"), "`{text}` {error}");
+    }
+}
+
+#[test]
 fn a_surprising_field_gets_a_warning() {
     for (text, advice) in [
         ("*/90 * * * * *", "the step of its second is too long"),
