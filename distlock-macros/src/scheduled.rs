@@ -156,8 +156,8 @@ fn signature(sig: &Signature) -> syn::Result<()> {
     match sig.receiver().filter(is_mutable) {
         Some(receiver) => Err(Error::new_spanned(
             receiver,
-            "`self` can't be mutable, because all runs of the job share it; use `&self` or \
-             `self: Arc<Self>`",
+            "`self` can't be mutable, because all runs of the job share it; use `self: Arc<Self>`, \
+             or `&self` if you don't spawn the job",
         )),
         None => Ok(()),
     }

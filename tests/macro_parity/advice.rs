@@ -1,6 +1,6 @@
 //! Triggers the macros' diagnostics, follows their advice, and checks that the result compiles.
 
-use crate::compiler::RUSTC;
+use crate::compiler::{RUSTC, root};
 
 const PRELUDE: &str = "
     #![deny(warnings)]
@@ -61,13 +61,22 @@ fn retry_is_removed_from_a_call_that_waits() {
 
     assert_eq!(said(&lock(r#"wait = "5s""#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0s", retry = 0"#), ""), "");
+
+    // Without `retry`, these calls would try only once.
+    assert_eq!(said(&lock(r#"wait = "0s", retry = 3"#), ""), "");
+    assert_eq!(said(&lock(r#"wait = "0ms", retry = n"#), "n: u32"), "");
+    assert_eq!(
+        said(&lock("wait = std::time::Duration::ZERO, retry = 3"), ""),
+        ""
+    );
 }
 
 #[test]
 fn a_saved_result_needs_a_stable_key() {
     let batch = "id: u8, ids: HashSet<u8>";
     assert_warns("#[once(keys = &ids)]", batch, "one key that identifies");
-    let stacked = r#"#[once(key = "batch:<id>")] #[distributed_lock(keys = &ids)]"#;
+    assert_warns("#[once(keys = &ids)]", batch, r#"keys = .., wait = "30s""#);
+    let stacked = r#"#[once(key = "batch:<id>")] #[distributed_lock(keys = &ids, wait = "30s")]"#;
     assert_eq!(said(stacked, batch), "");
     assert_eq!(said("#[once(keys = vec![a, b])]", "a: u8, b: u8"), "");
 
@@ -137,4 +146,55 @@ fn the_advice_of_an_error_compiles() {
         assert!(wrong.contains(advice), "{wrong}");
         assert_eq!(right, "");
     }
+}
+
+/// `Etc/GMT+8` is eight hours behind UTC, and the only zone named `San_Juan` is in Argentina.
+#[test]
+fn no_time_zone_is_guessed() {
+    let job = |tz: &str| {
+        let attribute =
+            format!(r#"#[distlock::scheduled(key = "k", cron = "@daily", tz = "{tz}")]"#);
+        said(&attribute, "")
+    };
+
+    for tz in ["GMT+8", "GMT-5", "UTC+8", "Etc/UTC+8", "San_Juan", "IST"] {
+        let text = job(tz);
+        assert!(text.contains("use an IANA name"), "{text}");
+    }
+    assert_eq!(job("Asia/Shanghai"), "");
+    assert_eq!(job("Etc/GMT+8"), "");
+}
+
+#[test]
+fn a_scheduled_method_is_spawned_through_an_arc() {
+    let service = |receiver: &str, start: &str| {
+        let code = format!(
+            r#"{PRELUDE}
+            use std::sync::Arc;
+            struct Service;
+            impl Service {{
+                #[distlock::scheduled(key = "k", every = "1h")]
+                async fn report({receiver}) {{}}
+            }}
+            async fn start(locks: &distlock::LockManager) {{
+                let service = Arc::new(Service);
+                {start};
+            }}
+            fn main() {{}}"#
+        );
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("main.rs");
+        std::fs::write(&file, code).unwrap();
+
+        // The compiler quotes distlock's source, whose path is relative inside this workspace.
+        RUSTC.program(root(), &file).rendered()
+    };
+
+    let spawn = "locks.spawn_job(service.report())";
+    for receiver in ["&self", "&mut self"] {
+        let text = service(receiver, spawn);
+        assert!(text.contains("use `self: Arc<Self>`"), "{text}");
+    }
+    assert_eq!(service("self: Arc<Self>", spawn), "");
+    assert_eq!(service("&self", "service.report().await"), "");
 }

@@ -190,6 +190,42 @@ async fn postgres_standbys_become_synchronous() {
 }
 
 #[tokio::test]
+async fn a_backup_tool_is_not_a_standby() {
+    // The standby's base backup would otherwise remove log segments that the tools still need.
+    let options = Postgres::options().setting("wal_keep_size", "256MB");
+    let server = options.start().await;
+    server
+        .run("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app")
+        .await;
+    let url = format!("postgres://app@{}/postgres", server.address());
+    migrate(&url).await;
+
+    // `app` can see only the names of the tools. An administrator sees that they replay nothing.
+    let _receivewal = server.archiver("pg_receivewal").await;
+    let _barman = server.archiver("barman_receive_wal").await;
+    says(&url, "replicas", "ok: no replicas").await;
+    let _renamed = server.archiver("nightly").await;
+    says(&server.url(), "replicas", "ok: no replicas").await;
+
+    let _standby = server.standby(false).await;
+    says(&server.url(), "replicas", "own writes then hang").await;
+
+    // A synchronous tool confirms commits, but it doesn't make a failover to the standby safe.
+    server
+        .run("ALTER SYSTEM SET synchronous_standby_names = 'barman_receive_wal'")
+        .await;
+    server.run("SELECT pg_reload_conf()").await;
+    eventually("a synchronous tool", async || {
+        let synchronous = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
+        !server.query(synchronous).await.is_empty()
+    })
+    .await;
+    let found = says(&server.url(), "replicas", "own writes then hang").await;
+    assert!(!found.contains("error:"), "{found}");
+    assert!(charges(&url).await);
+}
+
+#[tokio::test]
 async fn unreadable_standbys_hide_no_other_finding() {
     let server = Postgres::options().setting("fsync", "off").start().await;
     let setup = "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app; \

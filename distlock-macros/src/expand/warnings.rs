@@ -193,11 +193,15 @@ fn ignored_receiver(function: &Function, spec: &Spec) -> Option<Span> {
     (is_ignored && may_be_request).then_some(receiver.self_token.span)
 }
 
-/// Warns if the attribute has both `retry` and `wait`, unless both say to try only once.
+/// Warns if the attribute has both `retry` and `wait`. A `wait` of zero turns waiting off, so it
+/// doesn't conflict with `retry`.
 fn retry_with_wait(spec: &Spec) -> Option<TokenStream> {
-    let ((name, retry), (_, wait)) = spec.option("retry").zip(spec.option("wait"))?;
-    let tries_once = matches!((retry, wait), (Value::Count(0), Value::Millis(0)));
-    (!tries_once).then(|| lenient_warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))
+    let ((name, _), (_, wait)) = spec.option("retry").zip(spec.option("wait"))?;
+    let is_zero = match wait {
+        Value::Expression(Expr::Path(wait)) => wait.path.segments.last()?.ident == "ZERO",
+        wait => matches!(wait, Value::Millis(0)),
+    };
+    (!is_zero).then(|| lenient_warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))
 }
 
 /// Warns if the function borrows a transaction, which commits only after the call has ended.

@@ -60,8 +60,10 @@ fn expression(text: &str) -> Result<(), String> {
         .map_err(|problem| format!("`cron` {problem}"))
 }
 
-/// Checks the name of a time zone. If `name` is just a city, the error suggests that city's zone.
-/// Otherwise, it suggests the closest spelling.
+/// Checks the name of a time zone.
+///
+/// The error never suggests a similar name, because that zone may have a very different time. For
+/// example, `Etc/GMT+8` is 16 hours behind what people mean by `GMT+8`.
 #[cfg(feature = "cron")]
 fn zone(name: &str) -> Result<(), String> {
     let zones = jiff::tz::TimeZoneDatabase::bundled();
@@ -69,18 +71,5 @@ fn zone(name: &str) -> Result<(), String> {
         return Ok(());
     }
 
-    let names: Vec<String> = zones.available().map(|name| name.to_string()).collect();
-    let city = names
-        .iter()
-        .map(String::as_str)
-        .find(|known| known.ends_with(&format!("/{name}")));
-    Err(
-        match city
-            .or_else(|| crate::parse::suggest::nearest(name, names.iter().map(String::as_str)))
-        {
-            Some(meant) => format!("`tz` is not a known time zone; did you mean `{meant}`?"),
-            None => "`tz` is not a known time zone; use an IANA name such as `\"Europe/Berlin\"`"
-                .to_owned(),
-        },
-    )
+    Err("`tz` is not a known time zone; use an IANA name such as `\"Europe/Berlin\"`".to_owned())
 }

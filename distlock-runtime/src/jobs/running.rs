@@ -42,6 +42,9 @@ impl LockManager {
     /// the caller's locks. The task finishes after `stop_job` or a shutdown, or returns an error if
     /// the job can't start. Dropping the handle doesn't stop the task.
     ///
+    /// A task can't borrow from its caller, so a scheduled method must take `self: Arc<Self>`
+    /// instead of `&self`.
+    ///
     /// If you wrap the job in an `async` block, don't await anything before the job. Until the job
     /// is polled, `stop_job` has no way of knowing its key.
     ///
@@ -50,7 +53,8 @@ impl LockManager {
     /// Panics if called outside a Tokio runtime, like `tokio::spawn`.
     pub fn spawn_job<F>(&self, job: F) -> JoinHandle<F::Output>
     where
-        F: Future<Output: Send> + Send + 'static,
+        // The compiler quotes the next line, with its comment, if the job borrows a local variable.
+        F: Future<Output: Send> + Send + 'static, // Instead of `&self`, use `self: Arc<Self>`.
     {
         let mut starting = Some(self.engine.jobs.starting.subscribe());
         let mut job = Box::pin(self.scope(job));

@@ -35,9 +35,9 @@ pub const fn retry_overrides_wait() {}
     note = "the result is saved under the first of these keys, so a retry that lists them in \
             another order (as a `HashSet` does) would repeat the work. Give this attribute one \
             key that identifies the work, such as `key = \"batch:<id>\"`, and lock the list with \
-            `#[distributed_lock(keys = ..)]` below it. Note that after you change the key, earlier \
-            calls are no longer recognized. If the first key always identifies the work, add \
-            `#[allow(deprecated)]` to the function"
+            `#[distributed_lock(keys = .., wait = \"30s\")]` below it. Note that after you change \
+            the key, earlier calls are no longer recognized. If the first key always identifies \
+            the work, add `#[allow(deprecated)]` to the function"
 )]
 pub const fn first_key_may_vary() {}
 

@@ -204,7 +204,7 @@ pub(crate) async fn replicas(
     let following = count("following")?;
     let confirming = count("confirming")?;
     let stalled = count("stalled")?;
-    let required = awaited - count("subscribers")?;
+    let required = awaited - count("substitutes")?;
 
     let mut findings = vec![match (following, required) {
         _ if confirming < awaited => Finding::error(

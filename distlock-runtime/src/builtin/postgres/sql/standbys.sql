@@ -1,26 +1,36 @@
 -- Counts the standbys that a commit waits for, and the standbys that are connected:
 --
--- - `following`: those that receive the log. Backups and logical subscribers can't be promoted.
+-- - `following`: those that receive the log and can be promoted
 -- - `stalled`: those that haven't started to stream, for example because they have diverged
--- - `confirming`: those that `synchronous_standby_names` includes
--- - `subscribers`: the logical subscribers that can confirm a commit in place of a standby
+-- - `confirming`: the receivers of any kind that `synchronous_standby_names` includes
+-- - `substitutes`: the logical subscribers and backup tools that can confirm a commit in place of a
+--   standby
 --
--- `state` and `sync_state` are NULL unless the user has `pg_read_all_stats`. In that case, we
--- assume that every standby works, and recognize a synchronous subscriber by its name.
+-- `state`, `sync_state` and `replay_lsn` are NULL unless the user has `pg_read_all_stats`. In that
+-- case, we assume that every standby works, and recognize a backup tool or a synchronous substitute
+-- by its name.
 SELECT CASE
         WHEN current_setting('synchronous_standby_names') = ''
             OR current_setting('synchronous_commit') IN ('off', 'local') THEN 0
         ELSE coalesce(substring(lower(current_setting('synchronous_standby_names'))
             FROM '^ *(?:any|first)? *([0-9]+) *[(]')::bigint, 1)
     END AS awaited,
-    count(*) FILTER (WHERE coalesce(state, '') NOT IN ('startup', 'backup') AND NOT is_logical)
-        AS following,
-    count(*) FILTER (WHERE state = 'startup' AND NOT is_logical) AS stalled,
-    count(*) FILTER (WHERE is_logical AND coalesce(sync_state IN ('sync', 'quorum'),
+    count(*) FILTER (WHERE is_standby AND coalesce(state, '') <> 'startup') AS following,
+    count(*) FILTER (WHERE is_standby AND state = 'startup') AS stalled,
+    count(*) FILTER (WHERE NOT is_standby AND coalesce(sync_state IN ('sync', 'quorum'),
         ARRAY['*', nullif(lower(application_name), '')] && regexp_split_to_array(
-            lower(current_setting('synchronous_standby_names')), '[ ,()"]+'))) AS subscribers,
+            lower(current_setting('synchronous_standby_names')), '[ ,()"]+'))) AS substitutes,
     count(*) FILTER (WHERE coalesce(sync_state, '') <> 'async'
         AND coalesce(state, '') <> 'startup') AS confirming
 FROM pg_stat_replication AS sender,
-    -- Only logical replication connects to a database.
-    LATERAL (SELECT datid IS NOT NULL AS is_logical FROM pg_stat_get_activity(sender.pid)) AS kind
+    LATERAL (
+        -- Only logical replication connects to a database.
+        SELECT datid IS NULL
+            AND coalesce(sender.state, '') <> 'backup'
+            -- A backup tool stores the log, but never replays it.
+            AND (sender.write_lsn IS NULL OR sender.replay_lsn IS NOT NULL)
+            AND coalesce(sender.application_name, '') NOT IN
+                ('pg_receivewal', 'pg_basebackup', 'barman_receive_wal', 'barman_streaming_backup')
+            AS is_standby
+        FROM pg_stat_get_activity(sender.pid)
+    ) AS kind

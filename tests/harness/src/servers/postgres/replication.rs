@@ -5,6 +5,7 @@ use uuid::Uuid;
 use super::folder::{Folder, program};
 use super::{Options, Postgres};
 use crate::injection::network::Host;
+use crate::processes::daemon::Daemon;
 use crate::processes::tied;
 use crate::waiting::eventually::eventually;
 
@@ -99,6 +100,25 @@ impl Postgres {
             !self.query(&follows).await.is_empty()
         })
         .await;
+    }
+
+    /// Starts `pg_receivewal`, which archives this server's log under the application name `name`.
+    pub async fn archiver(&self, name: &str) -> Daemon {
+        let archive = self.folder.path().join(format!("archive_{name}"));
+        std::fs::create_dir(&archive).unwrap();
+
+        let source = format!(
+            "--dbname=host={} port={} user=postgres application_name={name}",
+            self.folder.path().display(),
+            self.port
+        );
+        let directory = format!("--directory={}", archive.display());
+        let arguments = vec![source, directory, "--synchronous".to_owned()];
+        let log = archive.with_extension("log");
+        let archiver = Daemon::start(program("pg_receivewal"), arguments, log).await;
+
+        self.until_followed(name, false).await;
+        archiver
     }
 
     /// Makes a standby the primary. Returns when it takes writes.
