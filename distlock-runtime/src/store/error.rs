@@ -68,6 +68,8 @@ pub(crate) enum Cause {
     Unreplicated,
     /// A retry won't help, but the error doesn't prove that the request had no effect.
     UnknownOutcome,
+    /// A cluster node has the lock, although it redirected a script that has several keys.
+    LockIsHere,
 }
 
 impl StoreError {

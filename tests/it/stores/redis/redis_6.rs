@@ -87,6 +87,26 @@ async fn locks_are_released_during_a_migration(#[values(false, true)] is_moved: 
 
 #[rstest]
 #[tokio::test]
+async fn a_held_lock_is_not_granted_on_the_target_of_a_migration(
+    #[values(Plain, Read, Permits(1))] held: Mode,
+) {
+    let cluster = Cluster::start_with(2, 0, redis_6()).await;
+    let (source, target) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let (locks, other) = (connect(&cluster.url()).await, connect(&cluster.url()).await);
+    let key = &cluster.keys_at(0, 1).await[0];
+    let guard = hold(held.lock(&locks, key)).await;
+
+    let slot = cluster.slot(key).await;
+    cluster.begin_move(slot, source, target).await;
+    let error = other.lock(key).ttl(SHORT_TTL).acquire().await.unwrap_err();
+    assert!(error.is_transient(), "{error}");
+
+    release(guard).await;
+    release(hold(other.lock(key)).await).await;
+}
+
+#[rstest]
+#[tokio::test]
 async fn the_documented_acl_works(#[values("", "+role", "+asking")] right: &str) {
     let server = redis_6().user(&documented_acl_with(right)).start().await;
     let (locks, other) = (connect(&url(&server)).await, connect(&url(&server)).await);

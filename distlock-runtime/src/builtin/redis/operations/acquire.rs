@@ -16,7 +16,7 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::address::elements;
 use crate::builtin::redis::protocol::command::Command;
-use crate::builtin::redis::protocol::errors::{is_cross_slot, is_wrong_type};
+use crate::builtin::redis::protocol::errors::{is_ask, is_cross_slot, is_wrong_type};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
 use crate::builtin::redis::protocol::scripts::{ACQUIRE, Eval, SHARE, WAIT, millis};
 use crate::builtin::redis::protocol::value::{
@@ -25,7 +25,7 @@ use crate::builtin::redis::protocol::value::{
 use crate::builtin::redis::transport::connection::{Connection, Reply, since, timeout_of};
 use crate::builtin::redis::transport::socket::Outgoing;
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Boxed, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{Boxed, Cause, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
 use crate::types::options::Options;
 
 /// The status that an acquisition script returns when it refuses the lock.
@@ -179,9 +179,7 @@ impl Connection {
 
             // The key may be a shared lock, which is stored as a sorted set. Retry with the script,
             // which checks whether all leases in the set have expired.
-            return self
-                .acquire_by_script(&since(begin, lock), AcquireKind::Retry)
-                .await;
+            return self.retry_by_script(&since(begin, lock)).await;
         }
 
         let replies: Result<Vec<_>, _> = replies.into_iter().collect();
@@ -193,7 +191,7 @@ impl Connection {
                     // caller measures it from this attempt.
                     let lock = since(begin, lock);
                     if self.link.capabilities.has_scripts {
-                        return self.acquire_by_script(&lock, AcquireKind::Retry).await;
+                        return self.retry_by_script(&lock).await;
                     }
 
                     let mut renewed = self.renew_without_scripts(&[lock], Time::now()).await;
@@ -206,6 +204,17 @@ impl Connection {
                 self.refused(&found, remaining, 0, QueuePosition::Unknown)
             }
             other => Err(self.unexpected(&Value::Array(other.to_vec()))),
+        }
+    }
+
+    /// Runs the acquisition script after a `SET` has found the lock's key on this server.
+    ///
+    /// While a slot is migrating, Redis 6 replies with `ASK` if any of a script's keys is missing.
+    /// Following that redirect would repeat the `SET` on the other node, where the lock is free.
+    async fn retry_by_script(&self, lock: &Lock<'_>) -> Result<AcquireReply> {
+        match self.acquire_by_script(lock, AcquireKind::Retry).await {
+            Err(error) if is_ask(&error) => Err(error.because(Cause::LockIsHere)),
+            reply => reply,
         }
     }
 

@@ -352,6 +352,12 @@ pub(crate) fn is_cross_slot(error: &StoreError) -> bool {
     error.is_some_and(has_several_slots)
 }
 
+/// Returns `true` if a cluster node redirected a command to the target of a slot migration.
+pub(crate) fn is_ask(error: &StoreError) -> bool {
+    let error = error.source().and_then(|source| source.downcast_ref());
+    error.and_then(code_of) == Some("ASK")
+}
+
 /// Like [`is_cross_slot`], but for an error that hasn't been converted to a `StoreError` yet.
 pub(crate) fn has_several_slots(error: &RedisError) -> bool {
     code_of(error) == Some("CROSSSLOT") || mentions(error, "CROSSSLOT")

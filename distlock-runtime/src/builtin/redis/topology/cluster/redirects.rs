@@ -23,7 +23,7 @@ use crate::builtin::Result;
 use crate::builtin::net::url::Host;
 use crate::builtin::redis::protocol::error_reply::code_of;
 use crate::builtin::redis::protocol::errors::is_non_local;
-use crate::store::{Lock, StoreError};
+use crate::store::{Cause, Lock, StoreError};
 
 /// The number of redirects that are followed without a backoff. One redirect is usually enough, but
 /// two nodes may briefly redirect to each other.
@@ -61,6 +61,10 @@ pub(super) enum Redirect {
 impl Redirect {
     /// Returns the redirect in an error, if there is one.
     pub(super) fn of(error: &StoreError) -> Option<Redirect> {
+        if error.is(Cause::LockIsHere) {
+            return Some(Redirect::TryAgain);
+        }
+
         let error: &RedisError = error.source()?.downcast_ref()?;
         let address = || {
             error
