@@ -16,7 +16,7 @@ use super::{LockEventKind, Reporter};
 use crate::LostReason;
 
 /// The name of each metric, and the text that an exporter shows as its `HELP`.
-const DESCRIPTIONS: [(&str, &str); 19] = [
+const DESCRIPTIONS: [(&str, &str); 20] = [
     (
         "distlock_acquires_total",
         "Calls that tried to acquire a lock",
@@ -87,6 +87,10 @@ const DESCRIPTIONS: [(&str, &str); 19] = [
     (
         "distlock_job_overrun_timestamp_seconds",
         "Unix time after which the current run is considered hung, or 0 if no run is in progress",
+    ),
+    (
+        "distlock_job_unscheduled",
+        "1 if an error, such as an unknown time zone, keeps this process from scheduling the job",
     ),
 ];
 

@@ -1,8 +1,8 @@
 //! The checks that run after connecting or migrating.
 //!
 //! The checks fail if the database user is missing a privilege. They log a warning if the tables
-//! are in an unexpected schema, are accessible to public roles, or are unlogged. distlock never
-//! moves the tables, because old and new processes must keep using the same ones.
+//! are missing, are in an unexpected schema, are accessible to public roles, or are unlogged.
+//! distlock never moves the tables, because old and new processes must keep using the same ones.
 //!
 //! Administrators may hide the system catalogs, so each check has its own query. If the server
 //! rejects a query, we only log a warning.
@@ -22,6 +22,7 @@ use crate::store::{Cause, Finding, StoreError};
 /// Tracks which warnings haven't been logged yet, so that each is logged at most once.
 pub(crate) struct Checks {
     search_path: AtomicBool,
+    missing: AtomicBool,
     roles: AtomicBool,
     unlogged: AtomicBool,
     unchecked: AtomicBool,
@@ -39,6 +40,7 @@ impl Checks {
     pub(crate) fn new(is_default_schema: bool) -> Checks {
         Checks {
             search_path: is_default_schema.into(),
+            missing: true.into(),
             roles: true.into(),
             unlogged: true.into(),
             unchecked: true.into(),
@@ -71,6 +73,13 @@ impl Checks {
                 the builder to silence this warning. If you choose another schema with \
                 `.schema()`, locks and saved results stay behind, so finished work can run again";
             warn!(target: "distlock", search_path, "{text}");
+        }
+
+        // This isn't an error, because a program may create the tables after it has connected.
+        if row.get("has_tables")? == Some(false) && self.missing.swap(false, Ordering::Relaxed) {
+            let text = "distlock's tables don't exist yet, so every call will fail until they do; \
+                set `.migrate(true)` on the builder, or run `distlock migrate`";
+            warn!(target: "distlock", schema, "{text}");
         }
 
         if let Some(roles) = row.get::<String>("roles")?
