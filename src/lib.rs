@@ -175,7 +175,7 @@ pub use distlock_runtime::conformance;
 #[cfg(feature = "idempotent")]
 pub use distlock_runtime::{
     AtMostOnceRequest, Doubt, FinishOnDrop, IdempotentRequest, JobOutcome, JobPause, JobProblem,
-    JobRun, JobRunStatus, JobStatus, Recovery, Schedule, TriggeredRun, finish_on_drop,
+    JobRun, JobRunStatus, JobStatus, Recovery, Schedule, Ticket, TriggeredRun, finish_on_drop,
     track_replay,
 };
 #[cfg(feature = "test-util")]

@@ -73,5 +73,7 @@ pub use types::doubt::{Doubt, Recovery};
 pub use types::error::{LockError, LostReason};
 pub use types::key::Key;
 pub use types::options::{Mode, OnLost, Release};
+#[cfg(feature = "idempotent")]
+pub use types::ticket::Ticket;
 #[cfg(fuzzing)]
 pub use {builtin::fuzz as fuzz_stores, call::at_most_once::fuzz as fuzz_calls};

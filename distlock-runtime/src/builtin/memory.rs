@@ -296,6 +296,11 @@ impl Store for MemoryStore {
         )
     }
 
+    fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Reply<'a, bool> {
+        let transfer = move |record: &mut Record, now| record.transfer(from, &lock, now);
+        boxed(async move { Ok(self.step_one(lock.key, transfer)) })
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         boxed(async move { Ok(self.step_one(lock.key, |record, _| record.result())) })
     }
@@ -347,7 +352,12 @@ impl Store for MemoryStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(async move { Ok(self.step_one(lock.key, Record::revoke)) })
+        boxed(async move { Ok(self.step_one(lock.key, |record, now| record.revoke(None, now))) })
+    }
+
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        let revoke = move |record: &mut Record, now| record.revoke(Some(lock.token), now);
+        boxed(async move { Ok(self.step_one(lock.key, revoke)) })
     }
 
     fn diagnose(&self, _: Duration) -> Boxed<'_, Vec<Finding>> {

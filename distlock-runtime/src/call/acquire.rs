@@ -11,6 +11,7 @@ mod busy;
 #[cfg(feature = "idempotent")]
 mod reserved_keys;
 pub(super) mod claim;
+pub(crate) mod transfer;
 pub(super) mod own_transaction;
 
 use std::sync::Arc;
@@ -158,6 +159,7 @@ fn report_end(report: AcquireReport<'_>, acquired: &Result<LockGuard, NoLock>) {
 
 /// Reenters the locks that the calling task already holds, and acquires the rest.
 async fn reenter(engine: Arc<Engine>, mut call: NestedCall<'_>) -> Result<LockGuard, NoLock> {
+    call.reject_ticket()?;
     call.exclude_siblings(&engine).await?;
 
     let added = match call.missing() {

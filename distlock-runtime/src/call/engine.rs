@@ -221,6 +221,7 @@ impl Engine {
             context,
             attempts: 0.into(),
             left_until: OnceLock::new(),
+            suspended: OnceLock::new(),
         };
 
         for key in request.keys.iter() {

@@ -40,7 +40,7 @@ mod at_most_once;
 #[cfg(feature = "idempotent")]
 mod values;
 
-pub(crate) use self::acquire::acquire_guard;
+pub(crate) use self::acquire::{acquire_guard, transfer};
 pub(crate) use self::engine::Engine;
 pub(crate) use self::nested::frames::HeldLocks;
 #[cfg(feature = "test-util")]

@@ -93,6 +93,14 @@ impl<'a> NestedCall<'a> {
             })
     }
 
+    /// Fails if the call has a ticket. Reentering the lock would accept any ticket unchecked.
+    pub(super) fn reject_ticket(&self) -> Result<(), LockError> {
+        match self.request.suspended.get() {
+            Some(_) => Err(self.refusal_of_guard()),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that each held key can be reentered.
     fn check(&self) -> Result<(), LockError> {
         self.held.iter().try_for_each(|(key, outer)| {

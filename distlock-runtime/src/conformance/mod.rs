@@ -21,6 +21,7 @@ mod shared;
 mod waiting;
 mod results;
 mod operator;
+mod transfer;
 mod managed;
 #[cfg(test)]
 mod tests;
@@ -82,6 +83,7 @@ pub async fn check(store: Arc<dyn Store>) {
         shared::rules(&store),
         results::rules(&store),
         operator::rules(&store),
+        transfer::rules(&store),
     ];
     check_all(rules.into_iter().flatten()).await;
 

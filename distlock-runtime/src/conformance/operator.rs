@@ -4,7 +4,7 @@
 use futures_util::TryStreamExt;
 
 use super::{MAX_WAIT, Rule, Tested, in_time, rules};
-use crate::store::{Cause, Lock, StoreError};
+use crate::store::{Cause, Lock, LockMode, StoreError};
 
 pub(super) fn rules(store: &Tested) -> Vec<Rule> {
     rules!(
@@ -13,6 +13,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         status_names_the_holder,
         list_returns_the_held_locks,
         a_revoked_lock_stays_held,
+        revoking_a_token_spares_other_holders,
         migrate_and_diagnose_leave_locks_intact,
     )
 }
@@ -123,6 +124,50 @@ async fn a_revoked_lock_stays_held(store: Tested) {
     }
 
     store.released(held).await;
+}
+
+async fn revoking_a_token_spares_other_holders(store: Tested) {
+    let revoke = async |holder| {
+        let lock = Lock {
+            timeout: MAX_WAIT,
+            ..holder
+        };
+        let holders = implemented("revoke_token", store.revoke_token(lock).await)?;
+        Some(holders.into_iter().map(|it| it.owner).collect::<Vec<_>>())
+    };
+
+    let held = store.lock("anna");
+    store.granted(held).await;
+    assert!(
+        revoke(store.lock("ben"))
+            .await
+            .is_none_or(|it| it.is_empty()),
+        "expected `revoke_token` to return no holders for a token that doesn't hold the lock"
+    );
+    store.renewed(held).await;
+    store.released(held).await;
+
+    if !store.has(LockMode::Read) {
+        return;
+    }
+    let readers = ["anna", "ben"].map(|owner| store.shared(LockMode::Read, owner));
+    for reader in readers {
+        store.granted(reader).await;
+    }
+    if let Some(owners) = revoke(readers[0]).await {
+        assert_eq!(
+            owners,
+            ["anna"],
+            "`revoke_token` returned the wrong holders"
+        );
+        let answers = store.renew_answers(&readers[..1]).await;
+        assert!(
+            matches!(&answers[0][..], [.., Err(error)] if error.is_revoked()),
+            "expected `renew` to report `StoreError::revoked` after `revoke_token`"
+        );
+    }
+    store.renewed(readers[1]).await;
+    store.release_all(&readers, &[true; 2]).await;
 }
 
 async fn migrate_and_diagnose_leave_locks_intact(store: Tested) {

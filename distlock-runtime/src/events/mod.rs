@@ -122,6 +122,12 @@ impl Reporter<'_> {
         );
     }
 
+    /// Reports that the lock was suspended. The reporter has the new token and its duration.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn suspended(self) {
+        event!(debug, self, "suspended", {}, "lock suspended");
+    }
+
     /// Reports that a call reuses a lock that its task already holds.
     pub(crate) fn nested(self) {
         event!(

@@ -74,6 +74,11 @@ fn log_cause(cause: &LockError, problem: &str) {
 /// Returns the last part of the `type` field, and the `title` field, for the error's response body.
 fn describe(error: &LockError) -> (&'static str, &'static str) {
     match (error.http_status(), error) {
+        (400, LockError::InvalidTicket { .. }) => ("ticket-invalid", "The ticket is malformed."),
+        (410, _) => (
+            "ticket-spent",
+            "The ticket has already been used, or has expired.",
+        ),
         (400, _) => (
             "key-invalid",
             "An ID in the request is empty, too long or not allowed.",

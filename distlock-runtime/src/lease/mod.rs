@@ -67,8 +67,8 @@ use futures_util::task::AtomicWaker;
 use tokio::sync::{Notify, Semaphore};
 
 use self::phase::{AtomicPhase, Phase};
-pub(crate) use self::release::{ReleaseOutcome, release};
-pub(crate) use self::retention::Retention;
+pub(crate) use self::release::{ReleaseOutcome, release, shorten};
+pub(crate) use self::retention::{MinHold, Retention};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::save::{TOMBSTONE, save};
 pub(crate) use self::timing::{RenewalState, deadline};
@@ -235,10 +235,12 @@ impl Lease {
         self.any_fencing_token()
     }
 
-    /// Returns the lock token, a UUID that identifies this acquisition.
+    /// Returns the lock token, a UUID that identifies the lock's holder in the store and the logs.
     ///
-    /// The same token appears in the logs and in the store. When calls in the same process hand the
-    /// lock over to each other, they share the token.
+    /// **The token doesn't identify a call.** When calls in the same process hand the lock over to
+    /// each other, they share one token. Don't use it as an idempotency key or a row ID, and don't
+    /// give it to a client. To pass a lock to a later request, use
+    /// [`LockGuard::suspend`](crate::LockGuard::suspend).
     pub fn token(&self) -> &str {
         self.0.acquisition.token()
     }

@@ -90,6 +90,16 @@ pub(crate) async fn release(
     .await
 }
 
+/// Renews the locks of an acquisition with a shorter `ttl`, and ignores the replies.
+pub(crate) async fn shorten(
+    store: &dyn Store,
+    acquisition: &Acquisition,
+    ttl: Duration,
+    timeout: Duration,
+) {
+    expire_after(ttl, store, &acquisition.locks(timeout), &|_, _| ()).await;
+}
+
 /// Renews the locks one last time, so that they expire after `rest`. The replies are passed to
 /// `answer` as if this were a release.
 async fn expire_after(

@@ -7,22 +7,55 @@
 //! instead. Retaining and sealing use the same mutex, so a lock can't be retained once its release
 //! has started.
 
+use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use super::Lease;
+use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 
 /// Prevents a lease and its outer leases from being released. They can still be lost.
 pub(crate) struct Retention {
     // Fields drop in this order, so a nested call ends before its outer calls do.
-    _own: Arc<Retained>,
+    own: Arc<Retained>,
     _outer: Vec<Retention>,
 }
 
 /// Holds the guard of a call that has finished. Dropping the last retention drops the guard, which
 /// releases the locks.
 #[derive(Default)]
-pub(super) struct Retained(Mutex<Option<Box<dyn Send>>>);
+pub(super) struct Retained {
+    guard: Mutex<Option<Box<dyn Send>>>,
+    /// The end of `min_hold`, while one of the retentions is waiting for it.
+    min_hold: Mutex<Option<Time>>,
+}
+
+/// The retention that implements `min_hold`.
+pub(crate) struct MinHoldRetention(Retention);
+
+impl Drop for MinHoldRetention {
+    fn drop(&mut self) {
+        *self.0.own.min_hold.lock() = None;
+    }
+}
+
+/// The rest of a sealed lease's `min_hold`.
+pub(crate) struct MinHold {
+    retained: Arc<Retained>,
+    end: Time,
+}
+
+impl MinHold {
+    pub(crate) fn remaining(&self) -> Duration {
+        self.end.remaining()
+    }
+
+    /// Drops `guard` when `min_hold` has passed.
+    pub(crate) fn defer(self, guard: Box<dyn Send>) {
+        *self.retained.guard.lock() = Some(guard);
+    }
+}
 
 impl Lease {
     /// Delays the release until the returned value is dropped. Returns `None` if the release has
@@ -41,10 +74,32 @@ impl Lease {
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
 
-        Some(Retention {
-            _own: own,
-            _outer: outer,
-        })
+        Some(Retention { own, _outer: outer })
+    }
+
+    /// Like [`retain`](Self::retain), for a `min_hold` that lasts until `end`.
+    pub(crate) fn retain_for_min_hold(&self, end: Time) -> Option<MinHoldRetention> {
+        let retention = self.retain()?;
+        *retention.own.min_hold.lock() = Some(end);
+        Some(MinHoldRetention(retention))
+    }
+
+    /// Seals the lease if `min_hold` is its only retention, and the rest of that time is in `range`.
+    /// The caller must then pass its guard to [`MinHold::defer`].
+    pub(crate) fn seal_for_min_hold(&self, range: Range<Duration>) -> Option<MinHold> {
+        let mut state = self.0.retention.lock();
+        let retained = state.as_ref()?.upgrade()?;
+
+        // Count the references first. If `min_hold` ends in between, the other reference may be a
+        // different retention, but then the time is no longer set.
+        let is_alone = Arc::strong_count(&retained) == 2;
+        let end = (*retained.min_hold.lock())?;
+        if !is_alone || !range.contains(&end.remaining()) {
+            return None;
+        }
+
+        *state = None;
+        Some(MinHold { retained, end })
     }
 
     /// Seals the lease, so that no more work can delay its release. Returns `true` if the locks can
@@ -60,7 +115,7 @@ impl Lease {
             return true;
         };
 
-        *retained.0.lock() = Some(guard());
+        *retained.guard.lock() = Some(guard());
         false
     }
 

@@ -98,6 +98,7 @@ impl LockRequest {
             engine: engine.clone(),
             keys: self.keys.clone(),
             options,
+            resume: self.resume.clone(),
         };
         let key = self.keys.first().cloned().unwrap_or_default();
 

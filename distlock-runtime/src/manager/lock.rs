@@ -25,6 +25,7 @@ impl LockManager {
             engine: scope::intercepted(self.engine.clone()),
             keys: keys.into_iter().map(Into::into).collect(),
             options: Options::new(),
+            resume: None,
         }
     }
 }

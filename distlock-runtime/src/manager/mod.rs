@@ -15,6 +15,7 @@ mod diagnose;
 mod doubts;
 
 mod request;
+mod resume;
 mod on_drop;
 #[cfg(feature = "idempotent")]
 mod idempotent;

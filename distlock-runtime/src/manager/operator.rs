@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 
+use crate::base::sync::Mutex;
 use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, StoreError};
 use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
@@ -117,23 +118,33 @@ impl LockManager {
         )
     }
 
-    /// Revokes the lock from its holders. This is `LockManager::revoke` without the extra handling
-    /// for jobs.
-    pub(crate) async fn revoke_holders(&self, key: String) -> Result<Vec<Holder>, LockError> {
+    /// Revokes the lock from its holders, or only from the one with `token`. This is
+    /// `LockManager::revoke` without the extra handling for jobs.
+    pub(crate) async fn revoke_holders(
+        &self,
+        key: String,
+        token: Option<&str>,
+    ) -> Result<Vec<Holder>, LockError> {
         let key = self.engine.key(key)?;
         self.engine.migrated().await?;
 
-        let holders = self
-            .engine
-            .store
-            .revoke(self.lock_for(&key))
-            .await
-            .map_err(|error| failed("revoke", &key, error))?;
+        let (store, lock) = (&self.engine.store, self.lock_for(&key));
+        let holders = match token {
+            Some(token) => store.revoke_token(Lock { token, ..lock }).await,
+            None => store.revoke(lock).await,
+        };
+        let holders = holders.map_err(|error| failed("revoke", &key, error))?;
 
-        let (revoked, others): (Vec<_>, Vec<_>) = holders
+        let (mut revoked, others): (Vec<_>, Vec<_>) = holders
             .into_iter()
             .partition(|holder| holder.is_revoked && !holder.is_kept_by_transaction);
         events::revoked(self.engine.shown_keys, &key, &revoked);
+
+        for holder in revoked.iter_mut().filter(|holder| holder.is_suspended()) {
+            let released = self.release_suspended(lock, holder).await;
+            released.map_err(|error| failed("release the suspended", &key, error))?;
+            holder.remaining = Some(Duration::ZERO);
+        }
 
         let text = match others.first() {
             None => return Ok(revoked),
@@ -155,6 +166,21 @@ impl LockManager {
             }
         };
         Err(failed("revoke", &key, StoreError::permanent(text)))
+    }
+
+    /// Releases a suspended lock, which has no holder to release it. This is safe because no code
+    /// is running under the lock.
+    async fn release_suspended(&self, lock: Lock<'_>, holder: &Holder) -> Result<(), StoreError> {
+        let locks = [Lock {
+            token: holder.token.as_deref().unwrap_or_default(),
+            owner: &holder.owner,
+            ..lock
+        }];
+
+        let outcome = Mutex::new(Err(StoreError::unanswered("the store didn't respond")));
+        let answer = |_, released: Result<_, _>| *outcome.lock() = released.map(drop);
+        self.engine.store.release(&locks, &answer).await;
+        outcome.into_inner()
     }
 
     pub(crate) fn operator_timeout(&self) -> Duration {

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::resume::Resume;
 use crate::call::{
     BlockingGuard, Engine, LockGuard, Prepared, acquire_guard, by_outcome, of_prepared, run,
 };
@@ -37,6 +38,7 @@ pub struct LockRequest {
     pub(crate) engine: Arc<Engine>,
     pub(crate) keys: Vec<String>,
     pub(crate) options: Options,
+    pub(crate) resume: Option<Resume>,
 }
 
 /// # Take the lock
@@ -122,6 +124,51 @@ impl LockRequest {
             .clone()
             .block_on(self.acquire())?
             .map(BlockingGuard::new)
+    }
+}
+
+/// # Resume a suspended lock
+#[cfg(feature = "idempotent")]
+impl LockRequest {
+    /// Takes over the lock that [`LockGuard::suspend`] returned `ticket` for, instead of acquiring a
+    /// free one.
+    ///
+    /// Follow this method with [`run`](Self::run) or [`acquire`](Self::acquire). The lock is then
+    /// renewed and released as usual. To extend a suspension, resume the lock and suspend it again,
+    /// which returns a new ticket.
+    ///
+    /// **A ticket works only once**, even if the work fails or is cancelled. The exception is a
+    /// store that loses its latest writes, for example in a failover to a lagging replica. A ticket
+    /// that was used just before can then work again.
+    ///
+    /// The call never waits for the lock. It fails with [`LockError::InvalidTicket`] if the ticket
+    /// is spent, expired or malformed. If the store fails, the call retries twice, or more often if
+    /// you set [`retry`](Self::retry). After a [`LockError::Store`], the ticket may or may not
+    /// have been spent, and it is safe to try it again.
+    ///
+    /// The request must be for one exclusive lock, without `min_hold` or `idempotent`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::{LockError, LockManager};
+    /// use std::time::Duration;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> Result<(), LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let guard = locks.lock("seat:12A").acquire().await?;
+    /// let ticket = guard.suspend(Duration::from_secs(600)).await?.to_string();
+    ///
+    /// let book = || locks.lock("seat:12A").resume(&ticket).run(async { Ok(()) });
+    /// book().await?;
+    /// assert!(matches!(book().await, Err(LockError::InvalidTicket { .. })));
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("restore_lock", "reclaim"))]
+    pub fn resume(mut self, ticket: impl AsRef<str>) -> Self {
+        let key = self.keys.first().map_or("", String::as_str);
+        self.resume = Some(Resume::of(ticket.as_ref(), key));
+        self
     }
 }
 
@@ -267,6 +314,9 @@ impl LockRequest {
     /// raises the default to fit `min_hold`. You can't use this option for an idempotent call, or
     /// inside a function that holds the same key.
     ///
+    /// When a call with `permits` finishes early, it shortens its lease with one more request. If
+    /// the process then dies, the permit expires about a second after `min_hold`.
+    ///
     /// A [shutdown](crate::LockManager::shutdown) neither waits for `min_hold` nor cuts it short.
     /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and
     /// Kubernetes, it can take longer to expire, as it does after a crash.
@@ -327,9 +377,12 @@ impl LockRequest {
     /// the store.
     pub(crate) fn prepare(self, identity: Identity) -> Result<Prepared, LockError> {
         let keys: Result<Vec<Key>, LockError> = self.keys.into_iter().map(Key::new).collect();
-        let request = self
-            .engine
-            .request(Keys::new(keys?)?, &self.options, None, identity)?;
+        let keys = Keys::new(keys?)?;
+        let request = match self.resume {
+            None => self.engine.request(keys, &self.options, None, identity)?,
+            Some(resume) => resume.request(&self.engine, keys, &self.options)?,
+        };
+
         Ok(Prepared {
             engine: self.engine,
             acquisition: Acquisition::new(request),

@@ -1,10 +1,11 @@
-//! Implements `LockManager::revoke`.
+//! Implements `LockManager::revoke` and `revoke_token`.
 //!
 //! This module sits above the `jobs` layer because the key may belong to a job.
 
 #[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
 use crate::store::Holder;
+use crate::types::error::invalid;
 use crate::{LockError, LockManager};
 
 /// # Revoke a lock
@@ -17,6 +18,9 @@ impl LockManager {
     /// [`LostReason::Revoked`](crate::LostReason::Revoked) within a third of its `ttl`. The next
     /// caller can acquire the lock once the holder has released it or the lease has expired. This
     /// method doesn't wait for that to happen.
+    ///
+    /// A [suspended](crate::LockGuard::suspend) lock is released immediately, and its ticket stops
+    /// working.
     ///
     /// If a function finishes before its next renewal, the call succeeds and its result is saved.
     /// However, the call may pass the revoked lock directly to a waiter in the same process. In
@@ -56,8 +60,51 @@ impl LockManager {
     /// ```
     #[doc(alias("force_unlock", "break_lock"))]
     pub async fn revoke(&self, key: impl Into<String>) -> Result<Vec<Holder>, LockError> {
-        let key = key.into();
-        let holders = self.revoke_holders(key.clone()).await?;
+        self.revoke_matching(key.into(), None).await
+    }
+
+    /// Like [`revoke`](Self::revoke), but only for the holder that has `token`.
+    ///
+    /// Use this method to stop one of several readers or permit holders, or to be sure that the
+    /// lock hasn't changed hands since you read the token from [`status`](Self::status). Returns an
+    /// empty list if no holder has the token.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`LockError::InvalidOption`] if `token` is empty, and otherwise the same errors as
+    /// `revoke`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use distlock::LockManager;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), distlock::LockError> {
+    /// let locks = LockManager::in_memory();
+    /// let stuck = locks.lock("exports").permits(3).acquire().await?;
+    /// let _healthy = locks.lock("exports").permits(3).acquire().await?;
+    /// assert_eq!(locks.revoke_token("exports", stuck.lease().token()).await?.len(), 1);
+    /// # Ok(()) }
+    /// ```
+    pub async fn revoke_token(
+        &self,
+        key: impl Into<String>,
+        token: &str,
+    ) -> Result<Vec<Holder>, LockError> {
+        let token = token.trim().to_ascii_lowercase();
+        if token.is_empty() {
+            return Err(invalid("token", "the token is empty"));
+        }
+        self.revoke_matching(key.into(), Some(&token)).await
+    }
+
+    async fn revoke_matching(
+        &self,
+        key: String,
+        token: Option<&str>,
+    ) -> Result<Vec<Holder>, LockError> {
+        let holders = self.revoke_holders(key.clone(), token).await?;
         #[cfg(feature = "idempotent")]
         if !holders.is_empty() {
             boxed(crate::jobs::note_revocation(self, &key, &holders)).await;

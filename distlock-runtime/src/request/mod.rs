@@ -29,7 +29,7 @@ use crate::types::key::{Key, Keys};
 use crate::types::options::Settings;
 
 /// The keys and resolved options of one call. Immutable, except for `context`, `attempts` and
-/// `left_until`.
+/// the `OnceLock`s.
 pub(crate) struct Request {
     /// Identifies the lock manager's engine. A call can only reenter locks that were acquired
     /// through the same engine.
@@ -54,6 +54,8 @@ pub(crate) struct Request {
     /// The time at which `min_hold` ends. This is only set if a shutdown begins during `min_hold`,
     /// in which case the locks expire at this time instead of being released.
     pub(crate) left_until: OnceLock<Time>,
+    /// The token of the suspended lock, if the call resumes one.
+    pub(crate) suspended: OnceLock<Box<str>>,
 }
 
 impl Request {
@@ -72,6 +74,7 @@ impl Request {
             context: CallContext::nobody(),
             attempts: AtomicU32::new(0),
             left_until: OnceLock::new(),
+            suspended: OnceLock::new(),
         }
     }
 
@@ -123,6 +126,7 @@ impl Request {
             context: self.context.for_another_lock(),
             attempts: AtomicU32::new(0),
             left_until: OnceLock::new(),
+            suspended: OnceLock::new(),
         }
     }
 
@@ -277,9 +281,13 @@ pub(crate) struct Acquisition {
 impl Acquisition {
     /// Creates an acquisition with a new random token.
     pub(crate) fn new(request: Arc<Request>) -> Acquisition {
+        Acquisition::with_token(request, Token::new())
+    }
+
+    pub(crate) fn with_token(request: Arc<Request>, token: Token) -> Acquisition {
         Acquisition {
             request,
-            token: Token::new(),
+            token,
             others: Vec::new(),
             result: None,
         }

@@ -323,6 +323,18 @@ impl Store for Link {
         Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
+    fn transfer<'a>(
+        &'a self,
+        from: &'a str,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<bool, StoreError>> {
+        let from = from.to_owned();
+        let request = move |server: &Server, locks: Vec<Lock<'_>>| {
+            server.step(|store| now(store.transfer(&from, locks[0])))
+        };
+        Box::pin(async move { self.ask_for(owned(&[lock]), request).await? })
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {

@@ -68,6 +68,10 @@ pub(crate) enum Cause {
     Unreplicated,
     /// A retry won't help, but the error doesn't prove that the request had no effect.
     UnknownOutcome,
+    /// The store can't transfer a lock to another token.
+    NoTransfers,
+    /// The token of a ticket doesn't hold the lock.
+    NotSuspended,
     /// A cluster node has the lock, although it redirected a script that has several keys.
     LockIsHere,
 }

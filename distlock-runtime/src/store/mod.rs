@@ -149,8 +149,9 @@ use crate::base::erased::boxed;
 /// | Locks (required) | [`acquire`](Self::acquire), [`renew`](Self::renew), [`release`](Self::release) |
 /// | Setup and shutdown | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background) |
 /// | Shared locks, a FIFO queue and fencing tokens | [`check`](Self::check), [`wait`](Self::wait), [`fencing_token`](Self::fencing_token) |
+/// | Suspended locks | [`transfer`](Self::transfer) |
 /// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result), [`longest_result`](Self::longest_result) |
-/// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`diagnose`](Self::diagnose) |
+/// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`revoke_token`](Self::revoke_token), [`diagnose`](Self::diagnose) |
 /// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
 /// | PostgreSQL transactions | [`schema`](Self::schema) |
 ///
@@ -173,8 +174,8 @@ use crate::base::erased::boxed;
 /// # Cancel safety
 ///
 /// distlock may drop any future that a store returns, at any time. The outcome of the request is
-/// then unknown. After dropping an [`acquire`](Self::acquire) or [`wait`](Self::wait) future,
-/// distlock calls [`release`](Self::release).
+/// then unknown. After dropping an [`acquire`](Self::acquire), [`wait`](Self::wait) or
+/// [`transfer`](Self::transfer) future, distlock calls [`release`](Self::release).
 ///
 /// Don't block the thread inside a future. If you move work to `spawn_blocking` or a spawned task,
 /// that work continues after the future is dropped, and may set the lock later. `release` must
@@ -345,6 +346,26 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         )))
     }
 
+    /// Gives the exclusive lock that the token `from` holds to the token of `lock`.
+    ///
+    /// In a single step, the store replaces the token and the owner, and starts a lease with the
+    /// new `ttl`. Waiters keep their places. The change must be as durable as a saved result,
+    /// because it is what prevents a ticket from being used twice.
+    ///
+    /// Returns `true` if the new token now holds the lock, even if it already did, because a retry
+    /// may follow a lost reply. Returns `false` if the lock is free, revoked or held by any other
+    /// token. This method never creates a lock.
+    ///
+    /// distlock uses this method to suspend and resume locks, so `from` may have been stored by
+    /// another process. The default implementation returns an error.
+    fn transfer<'a>(
+        &'a self,
+        from: &'a str,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<bool, StoreError>> {
+        boxed(ready(Err(lacks("transfer"))))
+    }
+
     /// Returns the saved result of a key, if there is one.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         boxed(ready(Err(no_results())))
@@ -444,6 +465,14 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The default implementation returns an error.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         boxed(ready(Err(lacks("revoke"))))
+    }
+
+    /// Like [`revoke`](Self::revoke), but only for the holder that has the token of `lock`.
+    ///
+    /// Returns an empty list if there is no such holder. The default implementation returns an
+    /// error.
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        boxed(ready(Err(lacks("revoke_token"))))
     }
 
     /// Checks the settings of the store's servers.

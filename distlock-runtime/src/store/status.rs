@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{Stream, TryFutureExt, stream};
 
+use super::token::is_suspended;
 use super::{LockMode, StoreError};
 use crate::base::erased::boxed;
 
@@ -120,6 +121,17 @@ impl Holder {
             is_revoked: false,
             is_kept_by_transaction: false,
         }
+    }
+
+    /// Returns `true` if the lock is [suspended](crate::LockGuard::suspend) until someone uses its
+    /// ticket. The owner is then the process that suspended it.
+    pub fn is_suspended(&self) -> bool {
+        self.token.as_deref().is_some_and(is_suspended)
+    }
+
+    /// Returns whether this holder has `token`. `None` matches any holder.
+    pub(crate) fn matches(&self, token: Option<&str>) -> bool {
+        token.is_none() || self.token.as_deref() == token
     }
 }
 

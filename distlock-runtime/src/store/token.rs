@@ -2,7 +2,18 @@
 
 use std::fmt;
 
+use uuid::Uuid;
+
 use crate::base::task;
+
+/// The third group of a suspended lock's token. It starts with the UUID version for custom formats.
+/// The other digits keep another program's version 8 UUIDs from being mistaken for such a token.
+const SUSPENDED: &str = "8d15";
+
+/// Returns whether `token` belongs to a suspended lock, under which no code is running.
+pub(crate) fn is_suspended(token: &str) -> bool {
+    token.split('-').nth(2) == Some(SUSPENDED)
+}
 
 /// The random UUID of one acquisition, as text. The store compares it on each renewal and release.
 ///
@@ -19,8 +30,20 @@ pub(crate) struct Token {
 
 impl Token {
     pub(crate) fn new() -> Token {
+        Token::of(task::uuid())
+    }
+
+    /// Creates the token of a suspended lock from the hash of its ticket.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn suspended(mut hash: [u8; 16]) -> Token {
+        (hash[6], hash[7]) = (0x8d, 0x15);
+        let uuid = uuid::Builder::from_bytes(hash).with_variant(uuid::Variant::RFC4122);
+        Token::of(uuid.into_uuid())
+    }
+
+    fn of(uuid: Uuid) -> Token {
         let mut text = [0; 36];
-        task::uuid().hyphenated().encode_lower(&mut text);
+        uuid.hyphenated().encode_lower(&mut text);
         Token {
             text,
             waits: false,

@@ -347,6 +347,10 @@ impl Store for TestStore {
         self.request(lock, Store::fencing_token)
     }
 
+    fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Reply<'a, bool> {
+        self.request(lock, move |memory, lock| memory.transfer(from, lock))
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         self.request(lock, Store::result)
     }
@@ -391,6 +395,10 @@ impl Store for TestStore {
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         self.memory.revoke(lock)
+    }
+
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        self.memory.revoke_token(lock)
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -230,6 +230,18 @@ pub enum LockError {
         /// Whether the job's replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll).
         polls: bool,
     },
+    /// The ticket passed to [`resume`](crate::LockRequest::resume) doesn't belong to a suspended
+    /// lock. The function didn't run.
+    ///
+    /// The ticket may have been used already, may have expired or been revoked, or may be for
+    /// another key. The store keeps no record of old tickets, so it can't tell these cases apart.
+    #[non_exhaustive]
+    InvalidTicket {
+        /// The key of the lock.
+        key: String,
+        /// Whether the string isn't a ticket at all. In that case, no request was sent.
+        is_malformed: bool,
+    },
 }
 
 /// The reason why a lock was lost.
@@ -434,15 +446,20 @@ impl LockError {
     ///
     /// | Status | Errors |
     /// |---|---|
-    /// | 400 | [`InvalidKey`](Self::InvalidKey) |
+    /// | 400 | [`InvalidKey`](Self::InvalidKey), and [`InvalidTicket`](Self::InvalidTicket) for a malformed ticket |
     /// | 404 | [`UnknownJob`](Self::UnknownJob) |
     /// | 409 | [`Busy`](Self::Busy). Add a `Retry-After` header, because an `IdempotencyLayer` around the handler would otherwise save the response |
+    /// | 410 | Any other `InvalidTicket` |
     /// | 422 | [`DifferentRequest`](Self::DifferentRequest) caused by different parameters or keys |
     /// | 503 | [`Store`](Self::Store), [`Overloaded`](Self::Overloaded), [`NoReplica`](Self::NoReplica), [`ShuttingDown`](Self::ShuttingDown), and [`InDoubt`](Self::InDoubt) with a `retry_after` |
     /// | 500 | [`Lost`](Self::Lost) and any other `InDoubt` (the outcome is unknown in both cases), [`UnreadableResult`](Self::UnreadableResult), and programming errors, such as a `DifferentRequest` caused by moving the function |
     pub fn http_status(&self) -> u16 {
         match self {
-            LockError::InvalidKey { .. } => 400,
+            LockError::InvalidKey { .. }
+            | LockError::InvalidTicket {
+                is_malformed: true, ..
+            } => 400,
+            LockError::InvalidTicket { .. } => 410,
             LockError::UnknownJob { .. } => 404,
             LockError::Busy { .. } => 409,
             LockError::DifferentRequest {

@@ -12,4 +12,6 @@ pub(crate) mod key;
 pub(crate) mod reserved;
 #[cfg(feature = "idempotent")]
 pub(crate) mod due_times;
+#[cfg(feature = "idempotent")]
+pub(crate) mod ticket;
 pub(crate) mod error;

@@ -65,11 +65,15 @@ impl<S: Service> CoordinatedStore<S> {
         )
     }
 
-    /// Revokes all current holders of a key, and returns them.
-    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>) -> Result<Vec<Holder>> {
+    /// Revokes all current holders of a key, or only the one with `token`, and returns them.
+    pub(super) async fn revoke_holders(
+        &self,
+        lock: &Lock<'_>,
+        token: Option<&str>,
+    ) -> Result<Vec<Holder>> {
         let view = repeat_if_interrupted(|| self.service.read(lock)).await?;
         let nodes: Vec<_> = holding(&view)
-            .filter(|(_, holds)| *holds)
+            .filter(|(node, holds)| *holds && holder(&node.entry).matches(token))
             .map(|(node, _)| node.clone())
             .collect();
 

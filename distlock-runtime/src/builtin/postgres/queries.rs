@@ -175,6 +175,8 @@ pub(crate) struct Queries {
     /// Replaces the result of a key whose lock the caller holds.
     pub(crate) replace_held: Query,
     pub(crate) revoke: Query,
+    /// Gives an exclusive lock to another token.
+    pub(crate) transfer: Query,
 }
 
 impl Queries {
@@ -236,6 +238,10 @@ impl Queries {
             busy_for: builder.busy_for(),
             replace_held: unprepared(include_str!("sql/replace_held.sql"), REPLACE).saving(),
             revoke: unprepared(include_str!("sql/revoke.sql"), &[TEXT, TEXTS]),
+            transfer: unprepared(
+                include_str!("sql/transfer.sql"),
+                &[TEXT, TEXT, TEXT, TEXT, NUMBER, FLAG],
+            ),
         }
     }
 }

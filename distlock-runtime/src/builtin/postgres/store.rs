@@ -169,6 +169,10 @@ impl Store for PostgresStore {
         })
     }
 
+    fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Reply<'a, bool> {
+        boxed(async move { self.transfer_lock(from, &lock).await })
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         boxed(async move {
             let rows = self
@@ -248,7 +252,11 @@ impl Store for PostgresStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(self.revoke_holders(lock))
+        boxed(self.revoke_holders(lock, None))
+    }
+
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        boxed(self.revoke_holders(lock, Some(lock.token)))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -346,6 +346,25 @@ impl Record {
         held
     }
 
+    /// Gives an exclusive lock from the token `from` to the caller. Returns whether the caller now
+    /// holds it.
+    pub(crate) fn transfer(&mut self, from: &str, lock: &Lock<'_>, now: Now) -> bool {
+        let is_held = self.holders.iter().any(|holder| {
+            (holder.role, holder.mode) == (CallerRole::Holds, LockMode::Exclusive)
+                && [from, lock.token].contains(&holder.token.as_str())
+        });
+        if !is_held {
+            return false;
+        }
+
+        self.holders.clear();
+        upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now);
+
+        // A backend writes a new fencing token durably, so a crash can't bring the old holder back.
+        issue_token(std::slice::from_mut(self), now);
+        true
+    }
+
     /// Issues a new fencing token to a holder. Returns `None` to any other caller.
     pub(crate) fn fencing_token(&mut self, lock: &Lock<'_>, now: Now) -> Option<FencingToken> {
         self.holder(lock)?;
@@ -384,12 +403,17 @@ impl Record {
         self.result.as_ref().map(|saved| saved.text.to_string())
     }
 
-    /// Marks all holders as revoked, and returns them.
-    pub(crate) fn revoke(&mut self, now: Now) -> Vec<Holder> {
+    /// Marks all holders as revoked, or only the one with `token`, and returns them.
+    pub(crate) fn revoke(&mut self, token: Option<&str>, now: Now) -> Vec<Holder> {
         for holder in &mut self.holders {
-            holder.role = CallerRole::Revoked;
+            if token.is_none_or(|token| holder.token == token) {
+                holder.role = CallerRole::Revoked;
+            }
         }
-        self.status("", now).holders
+
+        let mut holders = self.status("", now).holders;
+        holders.retain(|holder| holder.matches(token));
+        holders
     }
 
     pub(crate) fn status(&self, key: &str, now: Now) -> LockStatus {

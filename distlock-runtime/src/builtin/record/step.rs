@@ -42,6 +42,7 @@ use crate::builtin::Result;
 use crate::builtin::leases::Leases;
 use crate::builtin::sweeping::Sweeping;
 use crate::builtin::wait::waiters::Waiters;
+use crate::store::token::is_suspended;
 use crate::store::{Lock, StoreError, is_listed};
 
 /// How long the store must be idle before we assume that the backend may have closed its
@@ -313,8 +314,9 @@ impl<B: Backend> Steps<B> {
         }
 
         for (lock, record) in locks.iter().zip(records) {
+            // Nothing renews a suspended lock, so it needs no connection.
             let mut holders = record.holders.iter();
-            if holders.any(|holder| holder.token == lock.token) {
+            if holders.any(|holder| holder.token == lock.token) && !is_suspended(lock.token) {
                 self.leases.insert(&[*lock]);
             } else {
                 self.leases.remove(&[*lock]);

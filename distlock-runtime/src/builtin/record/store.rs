@@ -247,6 +247,23 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
+    /// Revokes all holders, or only the one with `token`.
+    fn revoke_holders<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        token: Option<String>,
+    ) -> Reply<'a, Vec<Holder>> {
+        // If the clock has been set back, a step corrects the times in the record. The `REVOKER`
+        // token makes it do so even for a record written by an older version of distlock.
+        let lock = Lock {
+            token: REVOKER,
+            ..lock
+        };
+        boxed(self.step_one(lock, move |record, _, now| {
+            record.revoke(token.as_deref(), now)
+        }))
+    }
+
     async fn keys(
         &self,
         search: Search,
@@ -472,6 +489,20 @@ impl<B: Backend> Store for RecordStore<B> {
         boxed(self.step_one(lock, Record::fencing_token))
     }
 
+    fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Reply<'a, bool> {
+        self.is_disconnected.store(false, Ordering::Relaxed);
+
+        let token = from.to_owned();
+        let step = self.step_one(lock, move |record, lock, now| {
+            record.transfer(&token, lock, now)
+        });
+        let old = Lock {
+            token: from,
+            ..lock
+        };
+        boxed(step.inspect_ok(move |_| self.steps.leases.remove(&[old])))
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Option<String>> {
         boxed(self.step_one_for(StepKind::Read, lock, |record, _, _| record.result()))
     }
@@ -554,13 +585,11 @@ impl<B: Backend> Store for RecordStore<B> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        // If the clock has been set back, a step corrects the times in the record. The `REVOKER`
-        // token makes it do so even for a record written by an older version of distlock.
-        let lock = Lock {
-            token: REVOKER,
-            ..lock
-        };
-        boxed(self.step_one(lock, |record, _, now| record.revoke(now)))
+        self.revoke_holders(lock, None)
+    }
+
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
+        self.revoke_holders(lock, Some(lock.token.to_owned()))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -62,16 +62,9 @@ impl<'a> Acquiring<'a> {
         let deadline = wait.map_or(started, |wait| {
             started.saturating_add(acquisition.request.settings.wait_budget(wait))
         });
-        let claim = Claim {
-            engine: call.engine.clone(),
-            acquisition: acquisition.clone(),
-            is_unsettled: false,
-            expects_refusal: false,
-            first_write: None,
-        };
 
         Acquiring {
-            claim,
+            claim: Claim::new(call.engine.clone(), acquisition.clone()),
             call,
             acquisition,
             started,

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::busy::busy;
+use super::transfer;
 use crate::LockError;
 use crate::admission::Permit;
 use crate::base::clock::Time;
@@ -22,7 +23,7 @@ use crate::call::engine::Engine;
 use crate::events::Finality;
 use crate::lease::{Lease, deadline};
 use crate::request::{Acquisition, Request};
-use crate::store::{Acquired, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{Acquired, Cause, Grant, MarkChange, Refusal, StoreError, WILL_QUEUE};
 
 /// The permit for an attempt, or the error that prevents the attempt from being sent. The error is
 /// boxed to keep the futures small.
@@ -68,6 +69,16 @@ impl From<LockError> for NoLock {
 }
 
 impl Claim {
+    pub(in crate::call) fn new(engine: Arc<Engine>, acquisition: Acquisition) -> Claim {
+        Claim {
+            engine,
+            acquisition,
+            is_unsettled: false,
+            expects_refusal: false,
+            first_write: None,
+        }
+    }
+
     /// Makes one attempt to acquire the locks. `next_try` is how soon the caller will retry after a
     /// refusal.
     ///
@@ -187,7 +198,11 @@ impl Claim {
             lock.mark = mark.as_ref();
         }
 
-        let answer = self.engine.store.acquire(&locks).await;
+        let answer = match self.acquisition.request.suspended.get() {
+            None => self.engine.store.acquire(&locks),
+            Some(token) => boxed(transfer::resume(&*self.engine.store, token, &locks)),
+        }
+        .await;
         self.engine
             .admission()
             .breaker
@@ -353,6 +368,8 @@ impl Refused {
             Refused::Held(refusal) => reporter.refused(refusal, finality),
             Refused::Late => reporter.late_grant(),
             Refused::Done(_) => {}
+            // A spent ticket is no failure of the store.
+            Refused::Failed(error) if error.is(Cause::NotSuspended) => {}
             Refused::Failed(error) => reporter.failed(error),
         }
     }
@@ -378,6 +395,16 @@ impl Refused {
                     found: error.to_string(),
                 }
                 .into();
+            }
+            Refused::Failed(error) if error.is(Cause::NotSuspended) => {
+                return LockError::InvalidTicket {
+                    key: key(0),
+                    is_malformed: false,
+                }
+                .into();
+            }
+            Refused::Failed(error) if error.is(Cause::NoTransfers) => {
+                return transfer::unsupported("resume", engine).into();
             }
             Refused::Failed(error) => error,
             Refused::Late => StoreError::unanswered(

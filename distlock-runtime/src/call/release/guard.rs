@@ -1,12 +1,13 @@
 //! Defines [`LockGuard`], which owns acquired locks and releases them.
 //!
 //! Normally, [`LockGuard::release_as`] ends the lease and releases the locks in the store with one
-//! request. There are three special cases:
+//! request. There are four special cases:
 //!
 //! - A local caller is waiting and is eligible for the lock. It acquires the lock without a request
 //!   (see `hand_over`).
 //! - The call has a result, which is saved as part of the release. If it has an at-most-once mark
 //!   but no result, the final write to the mark is sent before anything else (see `result`).
+//! - The call has a permit, and only `min_hold` delays its release (see `shorten`).
 //! - The call is nested, its lease is retained, or it has a result but has lost its lock. The
 //!   watchdog saves the result, and the outer call or `Drop` releases the locks.
 //!
@@ -20,6 +21,9 @@
 
 mod hand_over;
 mod result;
+mod shorten;
+#[cfg(feature = "idempotent")]
+mod suspend;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -219,6 +223,10 @@ impl LockGuard {
     ///
     /// Only the additional locks that a nested call acquired are released.
     async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
+        if let Some(min_hold) = self.seal_for_shortening() {
+            return self.shorten(min_hold, how).await;
+        }
+
         self.save_while_held().await;
         self.lease.check().map_err(NotReleased::Lost)?;
 

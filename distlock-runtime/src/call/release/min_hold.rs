@@ -19,7 +19,8 @@ pub(in crate::call) fn begin(guard: &LockGuard) {
     };
 
     let (engine, request) = (guard.engine().clone(), guard.lease().request().clone());
-    let (end, retention) = (Time::after(min_hold), guard.lease().retain());
+    let end = Time::after(min_hold);
+    let retention = guard.lease().retain_for_min_hold(end);
     task::spawn_on(runtime, async move {
         let shutdown = tokio::time::timeout(min_hold, engine.closing()).await;
         if shutdown.is_ok() {

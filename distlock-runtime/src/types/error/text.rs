@@ -50,6 +50,7 @@ impl LockError {
             LockError::Overloaded { .. } => ("Overloaded", "overloaded"),
             LockError::UnknownJob { .. } => ("UnknownJob", "unknown_job"),
             LockError::NoReplica { .. } => ("NoReplica", "no_replica"),
+            LockError::InvalidTicket { .. } => ("InvalidTicket", "invalid_ticket"),
             LockError::NotInstalled => ("NotInstalled", "not_installed"),
             LockError::AlreadyInstalled => ("AlreadyInstalled", "already_installed"),
             LockError::ShuttingDown => ("ShuttingDown", "shutting_down"),
@@ -82,6 +83,9 @@ impl fmt::Display for LockError {
             LockError::WouldDeadlock { key } => locks::would_deadlock(f, key),
             LockError::UpgradeNotSupported { key } => locks::no_upgrade(f, key),
             LockError::ForeignValue { key, found } => locks::foreign_value(f, key, found),
+            LockError::InvalidTicket { key, is_malformed } => {
+                locks::invalid_ticket(f, key, *is_malformed)
+            }
             LockError::Overloaded {
                 key, max_waiters, ..
             } => locks::overloaded(f, key, *max_waiters),

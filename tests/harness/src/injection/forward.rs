@@ -81,6 +81,16 @@ macro_rules! forward_store {
             self.$inner.revoke(lock)
         }
     };
+    (@revoke_token $inner:tt) => {
+        fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+            self.$inner.revoke_token(lock)
+        }
+    };
+    (@transfer $inner:tt) => {
+        fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
+            self.$inner.transfer(from, lock)
+        }
+    };
     (@diagnose $inner:tt) => {
         fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> { self.$inner.diagnose(timeout) }
     };

@@ -94,7 +94,7 @@ fn named(queries: Queries) -> Vec<(&'static str, Query)> {
         ask ask_share renew renew_saving release release_saving
         release_unmarking release_share release_several fence result download transactions_ended
         forget poll blocked heartbeat status keys result_keys replace replace_held revoke
-        busy_for
+        busy_for transfer
     }
 }
 

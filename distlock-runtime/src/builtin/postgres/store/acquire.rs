@@ -16,7 +16,7 @@ use std::slice::from_ref;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio_postgres::Row;
 
 use super::{PostgresStore, fencing_token, millis};
@@ -24,6 +24,7 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, Rows, Values};
+use crate::store::token::is_suspended;
 use crate::store::{Acquired, Grant, Lock, Refusal, WILL_QUEUE};
 
 /// How many acquisitions go straight to the SQL function after a plain `INSERT` finds an existing
@@ -75,6 +76,36 @@ impl PostgresStore {
         }
 
         self.ask(locks, /* waits */ false).await.map(Acquired::from)
+    }
+
+    /// Gives the lock that the token `from` holds to `lock`.
+    pub(super) async fn transfer_lock(&self, from: &str, lock: &Lock<'_>) -> Result<bool> {
+        let (locks, ttl) = (from_ref(lock), millis(lock.ttl));
+        let starts_work = !is_suspended(lock.token);
+        let values: Values<'_> = &[
+            &lock.key,
+            &from,
+            &lock.token,
+            &lock.owner,
+            &ttl,
+            &starts_work,
+        ];
+
+        let query = &self.queries.transfer;
+        let rows = self.query_for(locks, query, values, Value::default, lock.timeout);
+        if rows.await?.is_empty() {
+            return Ok(false);
+        }
+
+        // Nothing renews a suspended lock, so it needs no connection.
+        self.leases.remove(&[Lock {
+            token: from,
+            ..*lock
+        }]);
+        if starts_work {
+            self.leases.insert(locks);
+        }
+        Ok(true)
     }
 
     /// Calls `distlock_acquire_free` for an exclusive lock. If the lock is granted and carries a

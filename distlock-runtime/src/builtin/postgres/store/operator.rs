@@ -38,8 +38,16 @@ impl PostgresStore {
 
     /// Revokes the current holders of a lock, without affecting callers that acquire it in the
     /// meantime. Returns the revoked holders, and any whose lock is held by an open transaction.
-    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
+    ///
+    /// If there is a `token`, all other holders are ignored.
+    pub(super) async fn revoke_holders(
+        &self,
+        lock: Lock<'_>,
+        token: Option<&str>,
+    ) -> Result<Vec<Holder>> {
         let mut holders = self.status(lock).await?.holders;
+        holders.retain(|holder| holder.matches(token));
+
         let deadline = Instant::now() + lock.timeout;
         let mut pending = revocable(&holders);
         let mut revoked = HashSet::new();

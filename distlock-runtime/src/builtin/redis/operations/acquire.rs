@@ -18,14 +18,18 @@ use crate::builtin::redis::protocol::address::elements;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{is_ask, is_cross_slot, is_wrong_type};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
-use crate::builtin::redis::protocol::scripts::{ACQUIRE, Eval, SHARE, WAIT, millis};
+use crate::builtin::redis::protocol::scripts::{
+    ACQUIRE, Eval, SHARE, TRANSFER, WAIT, millis, transfer,
+};
 use crate::builtin::redis::protocol::value::{
     OTHER_PROGRAM, is_bare_lock, is_revoked, is_value_of, owner,
 };
 use crate::builtin::redis::transport::connection::{Connection, Reply, since, timeout_of};
 use crate::builtin::redis::transport::socket::Outgoing;
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Boxed, Cause, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE};
+use crate::store::{
+    Boxed, Cause, Grant, HolderKind, Lock, LockMode, Refusal, StoreError, WILL_QUEUE,
+};
 use crate::types::options::Options;
 
 /// The status that an acquisition script returns when it refuses the lock.
@@ -45,13 +49,15 @@ const NO_EXPIRY: i64 = -1;
 
 /// The kind of acquisition, which determines the command to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AcquireKind {
+pub(crate) enum AcquireKind<'a> {
     /// There are no earlier, unanswered requests with these tokens.
     First,
     /// An earlier request may have set the locks.
     Retry,
     /// Joins the lock's queue if the lock isn't granted.
     Wait,
+    /// Takes the lock over from this token.
+    Transfer(&'a str),
 }
 
 /// The place of a refused caller in the lock's queue.
@@ -67,8 +73,12 @@ impl Connection {
     pub(crate) async fn acquire(
         &self,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
+        if let ([lock], AcquireKind::Transfer(from)) = (locks, kind) {
+            return boxed(self.transfer(from, lock)).await;
+        }
+
         if let [lock] = locks
             && lock.expects_refusal
             && let Some(remaining) = boxed(self.busy_for(lock)).await?
@@ -106,6 +116,24 @@ impl Connection {
             });
         }
         boxed(self.query_holder(lock)).await
+    }
+
+    /// Takes a lock over from the token `from`. A refusal means that this token doesn't hold it.
+    async fn transfer(&self, from: &str, lock: &Lock<'_>) -> Result<AcquireReply> {
+        if !self.link.capabilities.has_scripts {
+            let error = StoreError::permanent("the server doesn't support Lua scripts");
+            return Err(error.because(Cause::NotImplemented));
+        }
+
+        let command = |eval| transfer(eval, from, lock, self.identity());
+        let reply = self.call(&TRANSFER, &command, lock.timeout).await;
+        Ok(match self.int_reply(reply)? {
+            GRANTED => AcquireReply::Granted(Grant::default()),
+            _ => AcquireReply::Refused {
+                refusal: Refusal::by_another_caller(Duration::ZERO),
+                ahead: None,
+            },
+        })
     }
 
     /// Checks with a single command whether a lock is held. Returns the time left on the lease
@@ -219,7 +247,11 @@ impl Connection {
     }
 
     /// Acquires one lock with a script, which is chosen by the lock's mode and by `kind`.
-    async fn acquire_by_script(&self, lock: &Lock<'_>, kind: AcquireKind) -> Result<AcquireReply> {
+    async fn acquire_by_script(
+        &self,
+        lock: &Lock<'_>,
+        kind: AcquireKind<'_>,
+    ) -> Result<AcquireReply> {
         let script = match kind {
             AcquireKind::Wait => &WAIT,
             _ if lock.mode.is_shared() => &SHARE,
@@ -228,7 +260,7 @@ impl Connection {
 
         let mut mark = match kind {
             AcquireKind::First => self.mark_to_send(lock),
-            AcquireKind::Retry | AcquireKind::Wait => None,
+            AcquireKind::Retry | AcquireKind::Wait | AcquireKind::Transfer(_) => None,
         };
         let reply = loop {
             match self
@@ -268,7 +300,7 @@ impl Connection {
         &self,
         reply: &Value,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
         match elements(reply) {
             [] if matches!(reply, Value::Int(GRANTED | GRANTED_WITH_MARK)) => {
@@ -322,7 +354,7 @@ impl Connection {
         &'a self,
         locks: &'a [Lock<'a>],
         bytes: usize,
-        kind: AcquireKind,
+        kind: AcquireKind<'a>,
     ) -> Boxed<'a, Result<AcquireReply>> {
         boxed(async move {
             let Some(lock) = locks.iter().find(|lock| lock.idempotent) else {

@@ -126,12 +126,12 @@ pub(crate) static STATUS: Script = Script {
     has_result: |_| true,
     arguments: |command, _, identity| command.number(identity.is_bare().into()),
 };
-/// Marks the holders of a lock as revoked.
+/// Marks the holder with the lock's token as revoked, or all holders if the token is empty.
 pub(crate) static REVOKE: Script = Script {
     source: Source::new(include_str!("scripts/revoke.lua")),
     helpers: &[],
     has_result: |_| false,
-    arguments: |command, _, identity| command.number(identity.is_bare().into()),
+    arguments: |command, lock, identity| command.number(identity.is_bare().into()).arg(lock.token),
 };
 pub(crate) static ACQUIRE_ALL: Source = Source::new(include_str!("scripts/acquire_all.lua"));
 pub(crate) static RENEW_ALL: Source = Source::new(include_str!("scripts/renew_all.lua"));
@@ -140,6 +140,7 @@ pub(crate) static REPLACE: Source = Source::new(include_str!("scripts/replace.lu
 pub(crate) static FORGET: Source = Source::new(include_str!("scripts/forget.lua"));
 pub(crate) static ON_RESULT: Source = Source::new(include_str!("scripts/on_result.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
+pub(crate) static TRANSFER: Source = Source::new(include_str!("scripts/transfer.lua"));
 
 /// Returns the script that renews a lock of this mode.
 pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
@@ -447,6 +448,12 @@ pub(crate) fn heartbeat(
     })
 }
 
+/// Adds the key and arguments of `TRANSFER`, which gives the lock of the token `from` to `lock`.
+pub(crate) fn transfer(eval: Command, from: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
+    let command = eval.key_count(1).name(&identity.name_of(lock), "");
+    command.value(lock).number(millis(lock.ttl)).arg(from)
+}
+
 /// Adds the keys and arguments of `RAISE`, which raises the locks' last fencing tokens to `token`.
 pub(crate) fn raise(
     eval: Command,
@@ -533,9 +540,10 @@ mod tests {
             &REVOKE,
         ]
         .map(|script| &script.source);
-        for source in scripts
-            .into_iter()
-            .chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE])
+        for source in
+            scripts
+                .into_iter()
+                .chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE, &TRANSFER])
         {
             assert!(
                 !source.whole().0.contains("-- include"),

@@ -185,7 +185,7 @@ impl Servers for Cluster {
     async fn acquire(
         &self,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
         let mut redirects =

@@ -63,7 +63,7 @@ impl Servers for Server {
     async fn acquire(
         &self,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
         let timeout = time_to_connect(locks, self.connect_timeout());
@@ -231,7 +231,7 @@ impl Server {
     pub(crate) async fn acquire_unconfirmed(
         &self,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
         let connection = self

@@ -5,6 +5,7 @@
 //! requests, acquires locks across slots, and runs the waiters' subscription and heartbeats.
 
 use std::fmt;
+use std::future::ready;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -68,7 +69,7 @@ impl<S: Servers> RedisStore<S> {
     async fn acquire_slot(
         &self,
         locks: &[Lock<'_>],
-        mut kind: AcquireKind,
+        mut kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
         let mut is_retry = false;
         loop {
@@ -96,7 +97,11 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Acquires several locks in one command if the server allows that, or else slot by slot.
-    async fn acquire_several(&self, locks: &[Lock<'_>], kind: AcquireKind) -> Result<AcquireReply> {
+    async fn acquire_several(
+        &self,
+        locks: &[Lock<'_>],
+        kind: AcquireKind<'_>,
+    ) -> Result<AcquireReply> {
         if !locks.is_empty() && self.setup.has_one_shard() {
             match self.acquire_slot(locks, kind).await {
                 Err(error) if is_cross_slot(&error) => {}
@@ -112,7 +117,7 @@ impl<S: Servers> RedisStore<S> {
     async fn acquire_by_slot<'a>(
         &self,
         locks: &[Lock<'a>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
     ) -> Result<AcquireReply> {
         // A proxy may use a different hash function, so behind a proxy even keys in the same slot
         // are acquired separately.
@@ -365,6 +370,14 @@ impl<S: Servers> Store for RedisStore<S> {
         })
     }
 
+    fn transfer<'a>(&'a self, from: &'a str, lock: Lock<'a>) -> Boxed<'a, Result<bool>> {
+        boxed(async move {
+            let kind = AcquireKind::Transfer(from);
+            let reply = self.acquire_slot(from_ref(&lock), kind).await?;
+            Ok(matches!(reply, AcquireReply::Granted(_)))
+        })
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>>> {
         boxed(async move {
             let read = || {
@@ -443,6 +456,17 @@ impl<S: Servers> Store for RedisStore<S> {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
+        boxed(async move {
+            let all = Lock { token: "", ..lock };
+            Ok(self.inspect(&REVOKE, &all).await?.holders)
+        })
+    }
+
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
+        // The script would take an empty token to mean all holders.
+        if lock.token.is_empty() {
+            return boxed(ready(Ok(Vec::new())));
+        }
         boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 

@@ -130,6 +130,15 @@ pub(super) fn foreign_value(f: &mut Formatter<'_>, key: &str, found: &str) -> fm
     )
 }
 
+pub(super) fn invalid_ticket(f: &mut Formatter<'_>, key: &str, is_malformed: bool) -> fmt::Result {
+    let problem = if is_malformed {
+        "is malformed; pass the whole string that `suspend` returned"
+    } else {
+        "has already been used, has expired or been revoked, or was issued for another key"
+    };
+    write!(f, "the ticket for lock `{}` {problem}", OneLine(key))
+}
+
 pub(super) fn overloaded(f: &mut Formatter<'_>, key: &str, max_waiters: usize) -> fmt::Result {
     write!(
         f,

@@ -5,6 +5,7 @@
 -- KEYS[1]  the lock
 -- ARGV[1]  unused
 -- ARGV[2]  1 if the lock has a bare key, else 0
+-- ARGV[3]  the token of the only holder to revoke and return, or '' for all holders
 --
 -- Returns {holders, {}, -2}, which has the same shape as the reply of `status.lua`. The holders are
 -- listed as they are after the revocation, in the format of `holders()`.
@@ -24,7 +25,12 @@ local function is_revocable(value)
   return string.find(value, '^' .. string.rep('[%x%-]', 36) .. AFTER_TOKEN)
 end
 
-local found = holders(lock, now, ARGV[2] == '1')
+local found = {}
+for _, holder in ipairs(holders(lock, now, ARGV[2] == '1')) do
+  if ARGV[3] == '' or string.sub(holder[2], 1, 36) == ARGV[3] then
+    found[#found + 1] = holder
+  end
+end
 for _, holder in ipairs(found) do
   local kind, value, remaining = unpack(holder)
   if remaining > 0 and is_revocable(value) then

@@ -22,7 +22,7 @@ impl Server {
         &'a self,
         replicas: &'a Replicas,
         locks: &'a [Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'a>,
         sent_on: &'a mut Option<Arc<Connection>>,
     ) -> Boxed<'a, Result<AcquireReply>> {
         boxed(async move {
@@ -59,6 +59,12 @@ impl Server {
             let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
                 return Ok(reply);
             };
+
+            if let AcquireKind::Transfer(_) = kind {
+                // Keep the lock, so that a retry can still confirm it. If the caller gives up, it
+                // releases the lock.
+                return Err(unconfirmed.after_unanswered());
+            }
 
             if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
                 // Don't release the locks here. The caller acquired each of them earlier by waiting

@@ -26,7 +26,7 @@ pub(crate) trait Servers: SendHeartbeats + fmt::Debug + Send + Sync + 'static {
     fn acquire(
         &self,
         locks: &[Lock<'_>],
-        kind: AcquireKind,
+        kind: AcquireKind<'_>,
         sent_on: &mut Option<Arc<Connection>>,
     ) -> impl Future<Output = Result<AcquireReply>> + Send;
 

@@ -1,0 +1,29 @@
+-- Gives an exclusive lock to another token, without freeing it in between. Only the tokens are
+-- compared, because the caller doesn't know which process stored the lock.
+--
+-- KEYS[1]  the lock
+-- ARGV[1]  the new value: token and owner
+-- ARGV[2]  the new ttl in milliseconds
+-- ARGV[3]  the token that must hold the lock
+--
+-- Returns 1 if the lock now has the new value, or 0 if it is free, revoked or held by a third token.
+
+-- include value
+
+-- The token of a revoked lock has a suffix, so it matches neither of ours.
+local function token_of(value)
+  return string.match(without_time(value), '^([^/]*)/')
+end
+
+local found, value = redis.call('GET', KEYS[1]), ARGV[1]
+if not found or (token_of(found) ~= ARGV[3] and token_of(found) ~= token_of(value)) then
+  return 0
+end
+
+-- Only a final slash shows that there are no waiters. Otherwise, set the flag that makes the
+-- release look at the queue.
+if string.sub(found, -1) ~= '/' and string.sub(value, -1) == '/' then
+  value = value .. '+'
+end
+redis.call('SET', KEYS[1], value, 'PX', ARGV[2])
+return 1

@@ -1,0 +1,61 @@
+//! Shortens the lease of a permit whose call has finished before the end of its `min_hold`.
+//!
+//! The permit is still released at the end of `min_hold`, because an expiry wakes no waiters. The
+//! shorter lease matters only if this process dies first. Without it, a crash would stop a rate
+//! limit on all replicas for a whole `ttl`.
+//!
+//! An exclusive lock is never shortened, because it may be handed over to a local waiter, which
+//! would rely on the old deadline.
+
+use std::time::Duration;
+
+use super::LockGuard;
+use crate::Release;
+use crate::base::task;
+use crate::call::release::NotReleased;
+use crate::lease::{MinHold, shorten};
+use crate::store::LockMode;
+use crate::types::options::Options;
+
+/// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
+const MARGIN: Duration = Duration::from_secs(1);
+
+impl LockGuard {
+    /// Seals the lease if only `min_hold` delays its release, and shortening it is worth a request.
+    pub(super) fn seal_for_shortening(&self) -> Option<MinHold> {
+        let LockMode::Permits(_) = self.lease.settings().mode else {
+            return None;
+        };
+
+        // Nothing renews the lease afterwards, so it must already last beyond `min_hold`, in case
+        // the request fails.
+        let longest = self.lease.remaining().checked_sub(MARGIN)?;
+        self.lease.seal_for_min_hold(Options::MIN_TTL..longest)
+    }
+
+    /// Ends the lease, postpones the release until `min_hold` has passed, and shortens the lease in
+    /// the store. A failure of that request doesn't affect the call.
+    pub(super) async fn shorten(
+        &mut self,
+        min_hold: MinHold,
+        how: Release,
+    ) -> Result<(), NotReleased> {
+        let engine = self.call.engine.clone();
+        engine.watchdog.unwatch(&self.lease);
+        let ended = self.lease.end();
+
+        let (acquisition, ttl) = (self.acquisition(), min_hold.remaining() + MARGIN);
+        self.lease.request().context.leave_caller();
+        min_hold.defer(Box::new(self.take()));
+        self.is_released = true;
+
+        let timeout = self.release_timeout(ended.map_err(NotReleased::Lost)?);
+        let store = engine.store.clone();
+        let shortening = async move { shorten(&*store, &acquisition, ttl, timeout).await };
+        match engine.watchdog.ensure_running() {
+            Ok(runtime) if how == Release::Background => task::spawn_on(runtime, shortening),
+            _ => shortening.await,
+        }
+        Ok(())
+    }
+}
