@@ -65,10 +65,10 @@ fn retry_is_removed_from_a_call_that_waits() {
     // Without `retry`, these calls would try only once.
     assert_eq!(said(&lock(r#"wait = "0s", retry = 3"#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0ms", retry = n"#), "n: u32"), "");
-    assert_eq!(
-        said(&lock("wait = std::time::Duration::ZERO, retry = 3"), ""),
-        ""
-    );
+    for zero in ["ZERO", "from_secs(0)"] {
+        let arguments = format!("wait = std::time::Duration::{zero}, retry = 3");
+        assert_eq!(said(&lock(&arguments), ""), "");
+    }
 }
 
 #[test]

@@ -66,16 +66,20 @@ impl Backup {
             "deleted {deleted} from {target}; to undo this, run:"
         ));
 
+        // The URL may contain a password. Without a placeholder, the command would fall back to
+        // `DISTLOCK_URL`, which may name another store.
+        let url = if target.has_url_option {
+            " --url YOUR_URL"
+        } else {
+            ""
+        };
         let _ = writeln!(
             io::stderr(),
-            "{} | distlock restore {}{flag} --for {seconds}s{}",
+            "{} | distlock restore {}{flag} --for {seconds}s{}{url}",
             printing(&self.record),
             quoted(key),
             target.options
         );
-        if target.has_url_option {
-            note("add the same `--url` to that command; it is left out in case it has a password");
-        }
     }
 }
 
@@ -88,10 +92,14 @@ pub(crate) async fn restore(target: &Target, what: &Restore) -> Outcome {
         return Err(Failure::with(USAGE, text));
     }
 
+    let locks = &target.locks;
     let restored = if what.in_doubt {
-        restore_attempt(&target.locks, what, &record).await?
+        // Hold the lock, so that no attempt can start between the checks and the write.
+        let restoring = restore_attempt(locks, what, &record);
+        locks.lock(key).retry(0).run(restoring).await?
     } else {
-        replace(&target.locks, what, None, &record).await?
+        // A result would hide a later attempt that may have done the work again.
+        locks.doubt(key).await?.is_none() && replace(locks, what, None, &record).await?
     };
 
     let said = if restored {
@@ -114,20 +122,15 @@ async fn restore_attempt(
     record: &str,
 ) -> Result<bool, Failure> {
     let key = &what.key;
-    let restoring = async {
-        if locks.status(key).await?.result.is_some() || locks.doubt(key).await?.is_some() {
-            return Ok(false);
-        }
+    if locks.status(key).await?.result.is_some() || locks.doubt(key).await?.is_some() {
+        return Ok(false);
+    }
 
-        // For a minute after `forget`, a placeholder takes the attempt's place.
-        let mark_key = record_key(key, true);
-        let mark = Lock::new(&mark_key, "", Duration::ZERO);
-        let placeholder = locks.store().result(mark).await?;
-        replace(locks, what, placeholder.as_deref(), record).await
-    };
-
-    // Hold the lock, so that no attempt can start between the checks and the write.
-    locks.lock(key).retry(0).run(restoring).await
+    // For a minute after `forget`, a placeholder takes the attempt's place.
+    let mark_key = record_key(key, true);
+    let mark = Lock::new(&mark_key, "", Duration::ZERO);
+    let placeholder = locks.store().result(mark).await?;
+    replace(locks, what, placeholder.as_deref(), record).await
 }
 
 /// Saves `record` if the stored value still equals `old`, and returns whether it did.

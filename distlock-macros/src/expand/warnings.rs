@@ -199,6 +199,10 @@ fn retry_with_wait(spec: &Spec) -> Option<TokenStream> {
     let ((name, _), (_, wait)) = spec.option("retry").zip(spec.option("wait"))?;
     let is_zero = match wait {
         Value::Expression(Expr::Path(wait)) => wait.path.segments.last()?.ident == "ZERO",
+        Value::Expression(Expr::Call(wait)) => {
+            let function = wait.func.to_token_stream().to_string();
+            function.contains("from_") && wait.args.to_token_stream().to_string() == "0"
+        }
         wait => matches!(wait, Value::Millis(0)),
     };
     (!is_zero).then(|| lenient_warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))

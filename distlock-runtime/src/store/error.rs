@@ -66,7 +66,7 @@ pub(crate) enum Cause {
     Full,
     /// Too few replicas confirmed a write in time.
     Unreplicated,
-    /// A retry won't help, but the error doesn't prove that the request had no effect.
+    /// The server sent this error, but it doesn't prove that the request had no effect.
     UnknownOutcome,
     /// The store can't transfer a lock to another token.
     NoTransfers,

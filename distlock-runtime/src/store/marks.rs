@@ -19,7 +19,7 @@ pub(crate) const CLEARED_END: &str = r#","cleared":true}"#;
 /// Returns whether `text` is a cleared mark of either form.
 #[cfg(feature = "idempotent")]
 pub(crate) fn is_cleared_mark(text: &str) -> bool {
-    text == CLEARED_MARK || text.ends_with(CLEARED_END)
+    text == CLEARED_MARK || text.starts_with(r#"{"mark":1,"#) && text.ends_with(CLEARED_END)
 }
 
 /// Returns whether `key` has a `%distlock.` suffix. These are the keys that

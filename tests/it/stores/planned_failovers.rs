@@ -1,5 +1,5 @@
 //! Follows the manual's procedure for each store's planned failover, under a stream of `#[once]`
-//! calls, and checks that no work is repeated.
+//! calls, and checks that no work is repeated or left in doubt.
 
 mod orders;
 
@@ -8,7 +8,7 @@ use harness::sentinel::{Fall, Guarded, SERVICE};
 use harness::server::Server;
 use redis::cmd;
 
-use self::orders::Orders;
+use self::orders::{Harm, Orders};
 
 async fn run(server: &Server, line: &str) {
     let mut command = redis::Cmd::new();
@@ -23,7 +23,7 @@ async fn lost_results_are_noticed() {
     let orders = Orders::start(&server.url()).await;
 
     run(&server, "FLUSHALL").await;
-    assert!(orders.count_repeats().await > 0);
+    assert!(orders.count_harm().await.repeats > 0);
 }
 
 #[ignore = "run by `cargo xtask full failovers`"]
@@ -48,7 +48,25 @@ async fn sentinel() {
     run(old, &format!("REPLICAOF {address}")).await;
     run(old, "CLIENT UNPAUSE").await;
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
+}
+
+/// A paused primary doesn't answer the sentinels, so they may fail over before they are told to.
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn sentinel_fails_over_during_the_pause() {
+    let guarded = Guarded::start(1).await;
+    let orders = Orders::start(&guarded.url()).await;
+
+    let old = guarded.primary();
+    run(old, "CLIENT PAUSE 60000 WRITE").await;
+    let new = guarded.successor().await;
+    guarded.names(new).await;
+    let address = new.address().replace(':', " ");
+    run(old, &format!("REPLICAOF {address}")).await;
+    run(old, "CLIENT UNPAUSE").await;
+
+    assert_eq!(orders.count_harm().await, Harm::default());
 }
 
 #[ignore = "run by `cargo xtask full failovers`"]
@@ -60,7 +78,7 @@ async fn cluster() {
     run(&cluster.nodes[3], "CLUSTER FAILOVER").await;
     cluster.successor(0).await;
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
 }
 
 #[cfg(feature = "postgres")]
@@ -75,7 +93,7 @@ async fn postgres() {
     old.shut_down().await;
     new.promote().await;
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
 }
 
 #[cfg(feature = "mysql")]
@@ -108,7 +126,7 @@ async fn mysql() {
     assert_eq!(waited, [["0"]]);
     new.promote().await;
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
 }
 
 #[cfg(feature = "etcd")]
@@ -129,7 +147,7 @@ async fn etcd() {
     finish(etcd.etcdctl(&format!("move-leader {id}"))).await;
     etcd.members[old].kill();
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
 }
 
 #[cfg(feature = "zookeeper")]
@@ -145,5 +163,5 @@ async fn zookeeper() {
     old.relaunch().await;
     ensemble.ready().await;
 
-    assert_eq!(orders.count_repeats().await, 0);
+    assert_eq!(orders.count_harm().await, Harm::default());
 }

@@ -181,7 +181,7 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
         {
             StoreError::permanent(text)
         }
-        _ if is_rolled_back(code) => StoreError::transient(text),
+        _ if is_rolled_back(code, reply.routine().is_some()) => StoreError::transient(text),
         // A pooler or a compatible database may send any other code after the commit.
         _ => StoreError::unanswered(text),
     }
@@ -189,12 +189,22 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
 
 /// Returns whether a code is known to mean that the server rejected the request or rolled it back,
 /// for a reason that may pass.
-fn is_rolled_back(code: &SqlState) -> bool {
+///
+/// `has_routine` means that the error names the server's routine that raised it. A pooler's own
+/// errors don't.
+fn is_rolled_back(code: &SqlState, has_routine: bool) -> bool {
+    let is_in = |starts: &[&str]| starts.iter().any(|start| code.code().starts_with(start));
+    if code == &SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN {
+        return false;
+    }
+
     // These are a read-only or failed transaction, a missing prepared statement, a conflict, a lack
     // of resources, an object that is in use, a cancellation, and a server that is starting.
-    let known = ["25", "26", "40", "53", "55", "57014", "57P03"];
-    code != &SqlState::T_R_STATEMENT_COMPLETION_UNKNOWN
-        && known.iter().any(|start| code.code().starts_with(start))
+    let is_known = is_in(&["25", "26", "40", "53", "55", "57014", "57P03"]);
+
+    // The server also rolls back a statement that raises any other error, such as a trigger's own
+    // code. Only a shutdown, a system error or an internal error can come after the commit.
+    is_known || has_routine && !is_in(&["57", "58", "XX000"])
 }
 
 #[cfg(test)]
@@ -204,10 +214,13 @@ mod tests {
     #[test]
     fn only_known_codes_prove_a_rollback() {
         for code in ["25006", "40001", "40P01", "53100", "57014", "57P03"] {
-            assert!(is_rolled_back(&SqlState::from_code(code)), "{code}");
+            assert!(is_rolled_back(&SqlState::from_code(code), false), "{code}");
         }
-        for code in ["40003", "57000", "58030", "XX000", "ZZ999"] {
-            assert!(!is_rolled_back(&SqlState::from_code(code)), "{code}");
+        for code in ["40003", "57000", "58030", "XX000"] {
+            assert!(!is_rolled_back(&SqlState::from_code(code), true), "{code}");
+        }
+        for code in ["27000", "XX001", "ZZ999"].map(SqlState::from_code) {
+            assert!(is_rolled_back(&code, true) && !is_rolled_back(&code, false));
         }
     }
 }

@@ -45,7 +45,7 @@ use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, finishers, saved};
 use crate::lease::Lease;
 use crate::request::{Mark, ResultMark, SaveOutcome};
-use crate::store::{Boxed, MarkChange, Reply, StoreError, key_is_busy};
+use crate::store::{Boxed, MarkChange, Reply, StoreError, is_cleared_mark, key_is_busy};
 use crate::types::key::Key;
 use crate::{LostReason, events};
 
@@ -242,12 +242,18 @@ impl MarkedAttempt {
         // Match any version of the earlier attempt's mark, because a late request from another
         // process may have rewritten that mark with an earlier horizon.
         let is_earlier = |text: &str| earlier.as_ref().is_some_and(|it| it.is_rewritten_as(text));
+        let may_replace = |text: &str| {
+            let is_needless = self.mark.is(text) || is_earlier(text);
+            tombstone.map_or(is_needless, |it| it.replaces(text, is_needless))
+        };
         let mut stored = needless;
 
         for _ in 0..MAX_SWAPS {
             let expiring = match &stored {
-                Some(text) => slot.expiring_with_result(text, result_end).await?,
-                None => None,
+                Some(text) if !is_cleared_mark(text) => {
+                    slot.expiring_with_result(text, result_end).await?
+                }
+                _ => None,
             };
             let write = match (expiring, tombstone) {
                 (Some(write), _) => write,
@@ -257,7 +263,7 @@ impl MarkedAttempt {
 
             let swap = slot.swap(stored.as_deref(), &write, Purpose::Deletion);
             match swap.await? {
-                Swap::Found(Some(text)) if self.mark.is(&text) || is_earlier(&text) => {
+                Swap::Found(Some(text)) if may_replace(&text) => {
                     stored = Some(text);
                 }
                 // Leave any other mark alone. If our deletion was delayed, that mark could belong

@@ -43,7 +43,7 @@ pub fn result(text: &str) {
 pub fn mark(text: &str) {
     assert_eq!(
         StoredMark::parse(text.to_owned()).is_none(),
-        text == crate::store::CLEARED_MARK,
+        crate::store::is_cleared_mark(text),
         "a damaged mark must leave its key in doubt"
     );
 

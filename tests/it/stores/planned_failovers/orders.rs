@@ -42,6 +42,13 @@ async fn charge(locks: &LockManager, ledger: &Ledger, id: u64) -> Result<u64, Lo
     Ok(id)
 }
 
+/// The numbers of orders that were charged twice, and that were left in doubt.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Harm {
+    pub(super) repeats: usize,
+    in_doubt: usize,
+}
+
 impl Orders {
     /// Starts the stream, with distlock's default settings. Returns once it is under way.
     pub(super) async fn start(url: &str) -> Orders {
@@ -64,8 +71,8 @@ impl Orders {
     }
 
     /// Waits until calls succeed again, and stops the stream. Then submits each charged order once
-    /// more from a new lock manager, and returns the number of orders that were charged twice.
-    pub(super) async fn count_repeats(self) -> usize {
+    /// more from a new lock manager, and counts the orders that went wrong.
+    pub(super) async fn count_harm(self) -> Harm {
         self.until_more_succeed().await;
         self.ledger.is_closed.store(true, SeqCst);
         self.workers.join_all().await;
@@ -84,7 +91,7 @@ impl Orders {
             started.len(),
             ledger.failed.load(SeqCst)
         );
-        repeats
+        Harm { repeats, in_doubt }
     }
 
     async fn until_more_succeed(&self) {

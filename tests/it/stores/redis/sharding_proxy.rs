@@ -182,6 +182,28 @@ async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
 }
 
 #[tokio::test]
+async fn redlock_also_releases_after_an_unknown_err() {
+    let servers = tokio::join!(Server::start(), Server::start(), Server::start());
+    let servers = <[Server; 3]>::from(servers);
+    let links = join_all(servers.iter().map(Proxy::start)).await;
+    let builder = LockManager::builder().redlock(links.iter().map(Proxy::url));
+    let locks = builder.build().await.unwrap();
+    let monitor = servers[0].monitor().await;
+
+    for link in &links {
+        let failure = Trip::Answer(|_| b"-ERR the backend went away\r\n".into());
+        link.arm(&redis_key("k"), 0, failure);
+    }
+    locks.lock("k").acquire().await.unwrap_err();
+
+    links[0].tripped(1).await;
+    eventually("a release", async || {
+        !commands_for(&monitor, "k").await.is_empty()
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_listing_names_the_proxy_and_no_keys() {
     let proxy = Sharded::start("resp2").await;
     let locks = connect(&proxy.url).await;

@@ -26,7 +26,7 @@ use crate::builtin::redis::protocol::errors::{has_several_slots, is_noscript};
 use crate::builtin::redis::protocol::scripts::{Eval, Script, Source};
 use crate::builtin::redis::transport::connection::{Connection, Reply, left, timeout_of};
 use crate::builtin::redis::transport::socket::{Outgoing, Socket};
-use crate::store::{Lock, MarkChange, StoreError};
+use crate::store::{Cause, Lock, MarkChange, StoreError};
 
 /// How long batching is turned off after the server rejects a batch. For example, a proxy may
 /// reject a batch whose keys are on several shards.
@@ -231,6 +231,15 @@ impl<'a> Running<'a> {
         }
     }
 
+    /// Explains the last form's error, which doesn't show whether an earlier batch has run.
+    fn final_error(&mut self, error: RedisError) -> StoreError {
+        let error = self.explain(error);
+        match self.batch_error.take().map(|batch| self.explain(*batch)) {
+            Some(batch) if batch.may_have_run() => error.because(Cause::UnknownOutcome),
+            _ => error,
+        }
+    }
+
     fn explain(&self, error: RedisError) -> StoreError {
         // A `CROSSSLOT` error shows that there are several shards behind this endpoint, regardless
         // of what `HELLO` reported.
@@ -255,7 +264,7 @@ impl Future for Running<'_> {
                     self.note_failed_batch(error);
                     Form::Hash
                 }
-                (_, Err(error)) => return Poll::Ready(Err(self.explain(error))),
+                (_, Err(error)) => return Poll::Ready(Err(self.final_error(error))),
                 (_, Ok(reply)) => {
                     // Only a release that finds no lock returns 0. That doesn't prove a loss if
                     // the failed batch may have released the lock.

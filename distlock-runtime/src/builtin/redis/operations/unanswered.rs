@@ -131,7 +131,7 @@ impl Unanswered {
                     ..*lock
                 })
                 .await;
-            let has_reply = !reply.as_ref().is_err_and(StoreError::is_unanswered);
+            let has_reply = !reply.as_ref().is_err_and(StoreError::may_have_run);
             self.0.change(lock, |entry| {
                 if has_reply {
                     PendingRequests::resolve(entry, connection);
@@ -159,10 +159,10 @@ enum Origin {
 
 impl InFlight<'_> {
     /// Records the outcome of the request. If the server replied, this disarms the guard and
-    /// resolves earlier requests on the same connection. After an unanswered error, it does
+    /// resolves earlier requests on the same connection. If the outcome is unknown, it does
     /// nothing.
     pub(crate) fn finish(&mut self, reply: &Result<AcquireReply>) {
-        if reply.as_ref().is_err_and(StoreError::is_unanswered) {
+        if reply.as_ref().is_err_and(StoreError::may_have_run) {
             return;
         }
         let Some(connection) = self.sent_on.take() else {

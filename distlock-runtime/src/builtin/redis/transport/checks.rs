@@ -20,7 +20,7 @@ use crate::store::{Cause, Finding, Lock, StoreError};
 const MIN_VERSION: (u32, u32) = (6, 0);
 
 /// The oldest version that distlock is tested with.
-const TESTED: (u32, u32) = (7, 0);
+const TESTED: (u32, u32) = (6, 2);
 
 /// The number of sample keys to read when checking whether a server owns all slots.
 const SAMPLE_KEYS: u32 = 16;
@@ -247,7 +247,7 @@ impl Info<'_> {
                 )
             } else {
                 format!(
-                    "Redis {version} is older than 7.0, the oldest version that distlock is \
+                    "Redis {version} is older than 6.2, the oldest version that distlock is \
                     tested with"
                 )
             };

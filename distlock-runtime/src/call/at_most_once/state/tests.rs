@@ -15,7 +15,8 @@ const OWN: &str = "first";
 const EARLIER: &str = r#"{"ttl":60000,"state":"running","write":0}"#;
 const REWRITTEN: &str = r#"{"ttl":60000,"state":"running","write":1}"#;
 const CHECKED: &str = r#"{"ttl":0,"state":"ended","checked":1000}"#;
-const UNIQUE_TOMBSTONE: &str = r#"{"ttl":0,"state":"ended","checked":1000,"cleared":true}"#;
+const UNIQUE_TOMBSTONE: &str =
+    r#"{"mark":1,"ttl":0,"state":"ended","checked":1000,"cleared":true}"#;
 
 /// The age at which the horizon of `EARLIER` and `SETTLE` have both passed, in milliseconds.
 const SETTLED: u64 = 90_000;

@@ -38,12 +38,18 @@ impl Server {
     /// added to prolong the load.
     pub async fn loading(&self) {
         // Each of the 20,000 keys takes 0.5 ms to load. The server serves its connections every
-        // 1,024 bytes, which is about 40 keys.
-        self.query::<()>(cmd("DEBUG").arg("POPULATE").arg(20_000).arg("loading"))
-            .await
-            .unwrap();
-        self.config("loading-process-events-interval-bytes", "1024")
-            .await;
+        // 1,024 bytes, which is about 40 keys. Redis 6 always does so every 2 MB, so it needs large
+        // values.
+        let mut populate = cmd("DEBUG");
+        populate.arg("POPULATE").arg(20_000).arg("loading");
+        if self.is_redis_6() {
+            self.config("rdbcompression", "no").await;
+            populate.arg(10_000);
+        } else {
+            self.config("loading-process-events-interval-bytes", "1024")
+                .await;
+        }
+        self.query::<()>(&populate).await.unwrap();
         self.config("key-load-delay", "500").await;
         // The reply comes after the load. The request may time out earlier.
         runtime().spawn(query_at::<()>(

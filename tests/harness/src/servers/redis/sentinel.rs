@@ -326,7 +326,7 @@ impl Guarded {
     /// Waits for a new primary that both a sentinel and the server itself report. The server's role
     /// alone isn't enough: starved sentinels may miss a promotion, abort that failover, and promote
     /// another replica.
-    async fn successor(&self) -> &Server {
+    pub async fn successor(&self) -> &Server {
         let named = async {
             loop {
                 // The pause between two polls.

@@ -158,7 +158,7 @@ impl Options {
                 .prefix("distlock-it-")
                 .tempdir()
                 .unwrap();
-            let port = free_port();
+            let port = self.choose_port();
             let link = self.linked.then(free_port);
             let clock = self.has_own_clock.then(FakeClock::new);
             let options = link.into_iter().fold(self.clone(), Self::announces);
@@ -184,6 +184,18 @@ impl Options {
             );
         }
         panic!("redis-server ended at once, five times; its log is above");
+    }
+
+    /// Returns a free port. Redis 6 always puts its cluster bus 10,000 ports higher, where outgoing
+    /// connections also get their ports, so that one must be free too.
+    fn choose_port(&self) -> u16 {
+        loop {
+            let port = free_port();
+            let bus = || std::net::TcpListener::bind(("127.0.0.1", port + 10_000));
+            if !self.is_redis_6() || bus().is_ok() {
+                return port;
+            }
+        }
     }
 
     /// Whether the server's program is missing, or too old for the tests.

@@ -159,7 +159,14 @@ async fn failed_requests_share_one_discovery() {
     let cluster = Cluster::start(3, 0).await;
     let manager = connect_fail_fast(&cluster.url()).await;
     let guards = join_all((0..200).map(|key| hold(manager.lock(key.to_string())))).await;
-    let discoveries = async || cluster.nodes[0].calls().await["cluster|nodes"];
+    // Redis 6 doesn't count subcommands separately.
+    let node = &cluster.nodes[0];
+    let command = if node.is_redis_6() {
+        "cluster"
+    } else {
+        "cluster|nodes"
+    };
+    let discoveries = async || node.calls().await[command];
     let (before, begin) = (discoveries().await, Instant::now());
     cluster.nodes.iter().for_each(Server::freeze);
     // Until the view of the cluster is out of date.

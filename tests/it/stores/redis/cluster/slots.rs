@@ -171,8 +171,10 @@ async fn waiters_resume_after_the_migration() {
             .wait(FOREVER)
             .acquire(),
     );
+    // In Redis 6, this reply comes from the migration's target.
+    let replying = usize::from(halfway.cluster.nodes[0].is_redis_6());
     let told = || async {
-        halfway.cluster.nodes[0]
+        halfway.cluster.nodes[replying]
             .info("errorstats")
             .await
             .unwrap()

@@ -15,7 +15,7 @@ use std::fmt;
 use crate::FencingToken;
 use crate::builtin::Result;
 use crate::builtin::wait::waiters::AcquireReply;
-use crate::store::{Acquired, Refusal, StoreError};
+use crate::store::{Acquired, Cause, Refusal, StoreError};
 
 /// The state of a vote: `Yes` once a quorum has voted yes, `No` once a quorum is impossible, and
 /// `Open` until then.
@@ -140,7 +140,8 @@ impl Votes {
             .filter(|(_, error)| !error.is_transient())
             .count();
         if self.blocks_quorum(permanent + self.foreign.len()) {
-            StoreError::permanent(text)
+            let may_have_run = self.failed.iter().any(|(_, error)| error.may_have_run());
+            StoreError::permanent(text).because(may_have_run.then_some(Cause::UnknownOutcome))
         } else {
             StoreError::unanswered(text)
         }
@@ -270,7 +271,7 @@ mod tests {
 
     use super::{AcquireVotes, Tally, Verdict, Votes};
     use crate::builtin::wait::waiters::AcquireReply;
-    use crate::store::{Acquired, Refusal, StoreError};
+    use crate::store::{Acquired, Cause, Refusal, StoreError};
 
     fn count(nodes: usize, answers: &str) -> Votes {
         let mut count = Votes::new(nodes);

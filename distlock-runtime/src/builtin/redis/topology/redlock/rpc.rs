@@ -130,7 +130,7 @@ fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
     match answer {
         Ok(AcquireReply::Granted(_)) => value.was_set(index),
         // The request may still arrive, so it stays in flight.
-        Err(error) if error.is_unanswered() => {}
+        Err(error) if error.may_have_run() => {}
         _ => value.mark_absent(index),
     }
 }
