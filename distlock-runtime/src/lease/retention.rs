@@ -7,7 +7,6 @@
 //! instead. Retaining and sealing use the same mutex, so a lock can't be retained once its release
 //! has started.
 
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -84,9 +83,9 @@ impl Lease {
         Some(MinHoldRetention(retention))
     }
 
-    /// Seals the lease if `min_hold` is its only retention, and the rest of that time is in `range`.
+    /// Seals the lease if `min_hold` is its only retention, and less than `longest` of it is left.
     /// The caller must then pass its guard to [`MinHold::defer`].
-    pub(crate) fn seal_for_min_hold(&self, range: Range<Duration>) -> Option<MinHold> {
+    pub(crate) fn seal_for_min_hold(&self, longest: Duration) -> Option<MinHold> {
         let mut state = self.0.retention.lock();
         let retained = state.as_ref()?.upgrade()?;
 
@@ -94,7 +93,7 @@ impl Lease {
         // different retention, but then the time is no longer set.
         let is_alone = Arc::strong_count(&retained) == 2;
         let end = (*retained.min_hold.lock())?;
-        if !is_alone || !range.contains(&end.remaining()) {
+        if !is_alone || end.remaining() >= longest {
             return None;
         }
 

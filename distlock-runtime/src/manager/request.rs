@@ -144,7 +144,8 @@ impl LockRequest {
     /// The call never waits for the lock. It fails with [`LockError::InvalidTicket`] if the ticket
     /// is spent, expired or malformed. If the store fails, the call retries twice, or more often if
     /// you set [`retry`](Self::retry). After a [`LockError::Store`], the ticket may or may not
-    /// have been spent, and it is safe to try it again.
+    /// have been spent, and it is safe to try it again. A spent ticket therefore doesn't prove that
+    /// the work was done, so check your own data.
     ///
     /// The request must be for one exclusive lock, without `min_hold` or `idempotent`.
     ///
@@ -315,7 +316,8 @@ impl LockRequest {
     /// inside a function that holds the same key.
     ///
     /// When a call with `permits` finishes early, it shortens its lease with one more request. If
-    /// the process then dies, the permit expires about a second after `min_hold`.
+    /// the process then dies, the permit expires about a second after `min_hold`. The same goes for
+    /// a guard that you [`release`](LockGuard::release), but not for a call or guard that is dropped.
     ///
     /// A [shutdown](crate::LockManager::shutdown) neither waits for `min_hold` nor cuts it short.
     /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and

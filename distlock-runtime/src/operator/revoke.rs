@@ -65,9 +65,10 @@ impl LockManager {
 
     /// Like [`revoke`](Self::revoke), but only for the holder that has `token`.
     ///
-    /// Use this method to stop one of several readers or permit holders, or to be sure that the
-    /// lock hasn't changed hands since you read the token from [`status`](Self::status). Returns an
-    /// empty list if no holder has the token.
+    /// Use this method to stop one of several readers or permit holders, or to leave the lock
+    /// alone if another process has acquired it since you read the token from
+    /// [`status`](Self::status). Calls in one process can [share a token](crate::Lease::token).
+    /// Returns an empty list if no holder has the token.
     ///
     /// # Errors
     ///

@@ -87,6 +87,14 @@ impl Engine {
         }
     }
 
+    /// Fails once a shutdown no longer waits for holders.
+    pub(crate) fn ensure_not_closed(&self) -> Result<(), LockError> {
+        if self.shutdown.has_reached(Stage::Closed) {
+            return Err(LockError::ShuttingDown);
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_closing(&self) -> bool {
         self.shutdown.has_reached(Stage::Closing)
     }

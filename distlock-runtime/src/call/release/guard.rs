@@ -268,7 +268,13 @@ impl LockGuard {
         self.lease
             .reporter()
             .acquired(self.lease.any_fencing_token());
-        self.call.engine.ensure_open()?;
+
+        // A call that has spent its ticket can't be repeated on another replica, so treat it as a
+        // holder, which a shutdown waits for.
+        match self.lease.request().suspended.get() {
+            Some(_) => self.call.engine.ensure_not_closed()?,
+            None => self.call.engine.ensure_open()?,
+        }
         Ok(self)
     }
 

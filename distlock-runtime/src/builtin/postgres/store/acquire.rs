@@ -20,12 +20,13 @@ use serde_json::{Value, json};
 use tokio_postgres::Row;
 
 use super::{PostgresStore, fencing_token, millis};
+use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::builtin::Result;
-use crate::builtin::postgres::queries::rows::MaybeRow;
+use crate::builtin::postgres::queries::rows::{MaybeRow, column};
 use crate::builtin::postgres::queries::{Query, Rows, Values};
 use crate::store::token::is_suspended;
-use crate::store::{Acquired, Grant, Lock, Refusal, WILL_QUEUE};
+use crate::store::{Acquired, Grant, Lock, Refusal, StoreError, WILL_QUEUE};
 
 /// How many acquisitions go straight to the SQL function after a plain `INSERT` finds an existing
 /// row.
@@ -91,10 +92,18 @@ impl PostgresStore {
             &starts_work,
         ];
 
-        let query = &self.queries.transfer;
-        let rows = self.query_for(locks, query, values, Value::default, lock.timeout);
-        if rows.await?.is_empty() {
-            return Ok(false);
+        let (query, deadline) = (&self.queries.transfer, Time::after(lock.timeout));
+        loop {
+            let rows = self.query_for(locks, query, values, Value::default, lock.timeout);
+            match column(&rows.await?)?.pop() {
+                None => return Ok(false),
+                Some(true) => break,
+                Some(false) if Time::now() < deadline => {}
+                Some(false) => {
+                    let text = "other requests kept changing the lock's row";
+                    return Err(StoreError::transient(text));
+                }
+            }
         }
 
         // Nothing renews a suspended lock, so it needs no connection.

@@ -15,13 +15,12 @@ use crate::base::task;
 use crate::call::release::NotReleased;
 use crate::lease::{MinHold, shorten};
 use crate::store::LockMode;
-use crate::types::options::Options;
 
 /// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
 const MARGIN: Duration = Duration::from_secs(1);
 
 impl LockGuard {
-    /// Seals the lease if only `min_hold` delays its release, and shortening it is worth a request.
+    /// Seals the lease if only `min_hold` delays its release, and the lease would become shorter.
     pub(super) fn seal_for_shortening(&self) -> Option<MinHold> {
         let LockMode::Permits(_) = self.lease.settings().mode else {
             return None;
@@ -30,7 +29,7 @@ impl LockGuard {
         // Nothing renews the lease afterwards, so it must already last beyond `min_hold`, in case
         // the request fails.
         let longest = self.lease.remaining().checked_sub(MARGIN)?;
-        self.lease.seal_for_min_hold(Options::MIN_TTL..longest)
+        self.lease.seal_for_min_hold(longest)
     }
 
     /// Ends the lease, postpones the release until `min_hold` has passed, and shortens the lease in

@@ -31,7 +31,8 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// After any error, the lock is released.
+    /// After an error, there is no ticket, and the lock is released as if the guard had been
+    /// dropped.
     ///
     /// - [`LockError::InvalidOption`] if the lock or the store doesn't support suspending, or if a
     ///   closure passed to [`Lease::spawn_blocking`](crate::Lease::spawn_blocking) is still running.
@@ -76,6 +77,10 @@ impl LockGuard {
                 self.is_released = true;
                 claim.is_unsettled = false;
                 claim.acquisition.reporter().suspended();
+
+                // A delayed acquisition could still set the old token once the lock is free. Only a
+                // release finds out whether such a request is in flight.
+                self.call.engine.watchdog.release_again(self.acquisition());
                 Ok(ticket)
             }
             Ok(false) => {
@@ -90,7 +95,10 @@ impl LockGuard {
             Err(error) => {
                 let operation = format!("suspend lock `{}`", self.lease.key());
                 let attempts = claim.acquisition.request.attempts();
-                Err(self.call.engine.store_error(operation, attempts, error))
+
+                // Release the old token first. After that, a late transfer can't succeed.
+                drop(self);
+                Err(claim.engine.store_error(operation, attempts, error))
             }
         }
     }
