@@ -324,56 +324,9 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
         .filter(|(.., source)| matches!(source, Debian(_)));
     debian::install(&of_debian.map(|(package, ..)| *package).collect::<Vec<_>>())?;
     for (package, _, source) in &wanted {
-        match source {
-            Debian(_) => {}
-            Unpacked(_) => debian::unpack(package, &Path::new(TARGET).join(UNPACKED))?,
-            Conda(version, _) => {
-                let create = [
-                    "create",
-                    "--quiet",
-                    "--yes",
-                    "--override-channels",
-                    "--channel",
-                    "conda-forge",
-                    "--prefix",
-                ];
-                let names = package.split(' ').map(|name| with_version(name, version));
-                succeed(
-                    Command::new("micromamba")
-                        .args(create)
-                        .arg(prefix(package, version))
-                        .args(names),
-                )?;
-            }
-            Npm(version) => succeed(
-                Command::new("npm")
-                    .args(["install", "--ignore-scripts", "--no-audit", "--prefix"])
-                    .arg(prefix(package, version))
-                    .arg(format!("{package}@{version}")),
-            )?,
-            Pip(version) => succeed(
-                Command::new("python3")
-                    .args(["-m", "pip", "install", "--quiet", "--target"])
-                    .arg(prefix(package, version))
-                    .arg(format!("{package}=={version}.*")),
-            )?,
-            // An optimized build would take longer than all runs of the program.
-            Cargo(version) => {
-                let install = [
-                    "install",
-                    "--locked",
-                    "--debug",
-                    "--config=profile.dev.package.'*'.opt-level=0",
-                ];
-                succeed(
-                    cargo()
-                        .args(install)
-                        .args(["--version", version, package, "--root"])
-                        .arg(cache(version)),
-                )?;
-            }
-        }
+        install_one(package, source)?;
     }
+
     wanted.retain(|need| !is_there(need));
     if wanted.is_empty() {
         Ok(())
@@ -384,6 +337,60 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
             packages.join(", ")
         ))
     }
+}
+
+/// Installs one package, unless it is Debian's. Those are all installed by a single command.
+fn install_one(package: &str, source: &Source) -> Result<(), String> {
+    match source {
+        Debian(_) => {}
+        Unpacked(_) => debian::unpack(package, &Path::new(TARGET).join(UNPACKED))?,
+        Conda(version, _) => {
+            let create = [
+                "create",
+                "--quiet",
+                "--yes",
+                "--override-channels",
+                "--channel",
+                "conda-forge",
+                "--prefix",
+            ];
+            let names = package.split(' ').map(|name| with_version(name, version));
+            succeed(
+                Command::new("micromamba")
+                    .args(create)
+                    .arg(prefix(package, version))
+                    .args(names),
+            )?;
+        }
+        Npm(version) => succeed(
+            Command::new("npm")
+                .args(["install", "--ignore-scripts", "--no-audit", "--prefix"])
+                .arg(prefix(package, version))
+                .arg(format!("{package}@{version}")),
+        )?,
+        Pip(version) => succeed(
+            Command::new("python3")
+                .args(["-m", "pip", "install", "--quiet", "--target"])
+                .arg(prefix(package, version))
+                .arg(format!("{package}=={version}.*")),
+        )?,
+        // An optimized build would take longer than all runs of the program.
+        Cargo(version) => {
+            let install = [
+                "install",
+                "--locked",
+                "--debug",
+                "--config=profile.dev.package.'*'.opt-level=0",
+            ];
+            succeed(
+                cargo()
+                    .args(install)
+                    .args(["--version", version, package, "--root"])
+                    .arg(cache(version)),
+            )?;
+        }
+    }
+    Ok(())
 }
 
 /// Adds a version to the name of a package from conda-forge, unless the name has its own.

@@ -1,5 +1,7 @@
 //! Standbys, which follow a server and can take its place.
 
+use std::os::unix::fs::PermissionsExt;
+
 use uuid::Uuid;
 
 use super::folder::{Folder, program};
@@ -106,6 +108,8 @@ impl Postgres {
     pub async fn archiver(&self, name: &str) -> Daemon {
         let archive = self.folder.path().join(format!("archive_{name}"));
         std::fs::create_dir(&archive).unwrap();
+        // The server's user removes the folder after the test.
+        std::fs::set_permissions(&archive, PermissionsExt::from_mode(0o777)).unwrap();
 
         let source = format!(
             "--dbname=host={} port={} user=postgres application_name={name}",
