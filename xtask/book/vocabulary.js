@@ -113,7 +113,7 @@ const VOCABULARY = {
         "first lock, getting started",
         "try a lock, skip if busy, non blocking",
         "wait forever, block until the lock, blocking acquire",
-        "later request, another thread, another process",
+        "across requests, later request, another process, seat booking",
         "force unlock, delete a lock, force release",
         "who holds, key is locked, list locks, all locks",
         "extend, long running",
