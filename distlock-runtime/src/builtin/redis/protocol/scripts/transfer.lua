@@ -15,7 +15,11 @@ local function token_of(value)
   return string.match(without_time(value), '^([^/]*)/')
 end
 
-local found, value = redis.call('GET', KEYS[1]), ARGV[1]
+local found, value = redis.pcall('GET', KEYS[1]), ARGV[1]
+if type(found) == 'table' then
+  -- The key is a sorted set if readers or permit holders have acquired the lock in the meantime.
+  return string.find(found.err, 'WRONGTYPE') and 0 or found
+end
 if not found or (token_of(found) ~= ARGV[3] and token_of(found) ~= token_of(value)) then
   return 0
 end
