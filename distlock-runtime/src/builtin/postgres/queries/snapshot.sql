@@ -952,3 +952,31 @@ FROM (
     FROM ROWS FROM (json_to_recordset($1::json) AS (key text, max_holders bigint)) WITH ORDINALITY member
     ORDER BY 1, ordinality
 ) m;
+
+-- transfer
+-- Parameters: text, text, text, text, int8, bool. Planned each time.
+WITH seen AS (
+    SELECT l.xmin AS version
+    FROM "public".distlock_locks l
+    WHERE l.key = $1
+    AND l.token IN ($2, $3)
+    AND l.expires > clock_timestamp()
+    AND NOT EXISTS (SELECT
+        FROM "public".distlock_callers c
+        WHERE c.key = $1
+        AND c.token = $3
+        AND c.state = 'left')
+), changed AS (
+    UPDATE "public".distlock_locks l SET token = $3, owner = $4, expires = clock_timestamp() + $5 * interval '1 ms', fence = "public".distlock_fence(l.fence)
+    WHERE l.key = $1
+    AND l.xmin = (TABLE seen)
+    AND l.token IN ($2, $3)
+    AND CASE WHEN $6
+    AND EXISTS (TABLE seen) THEN EXISTS (SELECT
+        FROM "public".distlock_locks k
+        WHERE k.key = $1 FOR UPDATE)
+    ELSE true END
+    RETURNING true
+)
+SELECT EXISTS (TABLE changed)
+FROM seen;
