@@ -33,11 +33,7 @@ async fn on_one_server() {
         Box::pin(async { crate::manager::config::prefixes_are_apart(&cluster.url("shop")).await }),
         Box::pin(limited::a_full_namespace_is_read_and_cleaned(&cluster)),
         limited::a_reader_lists_locks_and_gets_none(&cluster),
-        polite::a_standby_sends_few_requests(&cluster),
-        Box::pin(polite::a_list_takes_one_request(&cluster)),
-        Box::pin(polite::a_call_takes_few_requests(&cluster)),
-        Box::pin(polite::an_unanswered_call_takes_few_requests(&cluster)),
-        polite::retry_after_is_kept(&cluster),
+        Box::pin(check_the_load(&cluster)),
     );
 
     // A proxy can recognize the sweep's request only without TLS.
@@ -45,6 +41,23 @@ async fn on_one_server() {
     shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
     let forgetting = forget::spares_a_newer_result(&cluster.admin_address, url_at, "DELETE /");
     Box::pin(forgetting).await;
+}
+
+/// Runs the checks that count requests. They need the flow control API of Kubernetes 1.29.
+async fn check_the_load(cluster: &Kubernetes) {
+    let version = cluster.request("GET", "/version", None).await.unwrap();
+    let minor = version["gitVersion"].as_str().unwrap().split('.').nth(1);
+    if minor.unwrap().parse::<u32>().unwrap() < 29 {
+        return;
+    }
+
+    tokio::join!(
+        polite::a_standby_sends_few_requests(cluster),
+        Box::pin(polite::a_list_takes_one_request(cluster)),
+        Box::pin(polite::a_call_takes_few_requests(cluster)),
+        Box::pin(polite::an_unanswered_call_takes_few_requests(cluster)),
+        polite::retry_after_is_kept(cluster),
+    );
 }
 
 async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Value> {
