@@ -38,6 +38,8 @@ pub(crate) enum Capability {
     Fencing,
     /// Saved results of idempotent calls.
     Results,
+    /// Locks can be suspended, and resumed by another process.
+    Tickets,
     /// See [`Servers`]. A test that needs them gets its own.
     Servers,
     /// The part of [`Servers`] that other tests don't notice: faults of the network, and changes

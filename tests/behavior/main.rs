@@ -32,20 +32,29 @@ use libtest_mimic::{Arguments, Trial};
 use tokio::sync::OnceCell;
 
 use crate::context::Context;
-use crate::fixture::Capability::{self, Fencing, Proxies, Queue, Results, Servers, Shared, Url};
+use crate::fixture::Capability::{
+    self, Fencing, Proxies, Queue, Results, Servers, Shared, Tickets, Url,
+};
 use crate::fixture::{Files, Fixture, Memory, Redis, Route, Start};
 use crate::suite::Test;
 
-const ALL: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Proxies, Url];
+const ALL: &[Capability] = &[
+    Queue, Shared, Fencing, Results, Tickets, Servers, Proxies, Url,
+];
+
+/// On etcd and ZooKeeper, only the process that acquired a lock can renew it.
+const WITHOUT_TICKETS: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Proxies, Url];
 
 fn stores() -> Vec<Store> {
     let mut stores = vec![
-        Store::new("memory", &[Queue, Shared, Fencing, Results], async |_| {
-            Memory::default()
-        }),
+        Store::new(
+            "memory",
+            &[Queue, Shared, Fencing, Results, Tickets],
+            async |_| Memory::default(),
+        ),
         Store::new(
             "file",
-            &[Queue, Shared, Fencing, Results, Url],
+            &[Queue, Shared, Fencing, Results, Tickets, Url],
             async |_| Files(Folder::new()),
         ),
         Store::redis("redis", ALL, Options::default()),
@@ -68,11 +77,15 @@ fn stores() -> Vec<Store> {
     #[cfg(feature = "mysql")]
     stores.push(Store::new("mysql", ALL, fixture::mysql::Mysql::start));
     #[cfg(feature = "etcd")]
-    stores.push(Store::new("etcd", ALL, fixture::etcd::Etcd::start));
+    stores.push(Store::new(
+        "etcd",
+        WITHOUT_TICKETS,
+        fixture::etcd::Etcd::start,
+    ));
     #[cfg(feature = "zookeeper")]
     stores.push(Store::new(
         "zookeeper",
-        ALL,
+        WITHOUT_TICKETS,
         fixture::zookeeper::ZooKeeper::start,
     ));
     #[cfg(feature = "kubernetes")]
@@ -117,6 +130,9 @@ const SAMPLE: &[&str] = &[
     "silence::before_the_renewals_of_a_busy_process",
     "status::holders_and_waiters",
     "revoke::frees_nothing_by_itself",
+    "revoke::an_unknown_token_revokes_nothing",
+    "tickets::are_either_supported_or_rejected",
+    "tickets::exactly_one_of_many_resumers_wins",
     #[cfg(feature = "all-stores")]
     "command::migrate_and_doctor",
 ];

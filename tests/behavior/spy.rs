@@ -195,7 +195,7 @@ impl fmt::Debug for Spy {
 #[deny(clippy::missing_trait_methods)]
 impl Store for Spy {
     harness::forward_store!(inner: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, has_polling_standbys, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
-    harness::forward_store!(inner: status, list, list_results, list_marks, revoke, diagnose, run_in_background);
+    harness::forward_store!(inner: status, list, list_results, list_marks, revoke, revoke_token, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         self.note(locks, Caller::Other);
@@ -277,6 +277,16 @@ impl Store for Spy {
             self.send("fencing_token", self.inner.fencing_token(lock))
                 .await?
         })
+    }
+
+    fn transfer<'a>(
+        &'a self,
+        from: &'a str,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<bool, StoreError>> {
+        self.note(&[lock], Caller::Other);
+        let request = self.inner.transfer(from, lock);
+        Box::pin(async move { self.send("transfer", request).await? })
     }
 
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {

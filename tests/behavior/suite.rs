@@ -73,6 +73,7 @@ mod needs;
 mod bystanders;
 mod status;
 mod revoke;
+mod tickets;
 mod aging;
 mod idle;
 pub(crate) mod leader;
@@ -112,6 +113,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         bystanders::TESTS,
         status::TESTS,
         revoke::TESTS,
+        tickets::TESTS,
         aging::TESTS,
         idle::TESTS,
         leader::TESTS,

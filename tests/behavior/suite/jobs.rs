@@ -19,7 +19,8 @@ tests![
     jobs_are_listed,
     a_stopped_job_finishes_its_run_and_disappears,
     min_hold_keeps_others_out,
-    min_hold_outlasts_a_shutdown
+    min_hold_outlasts_a_shutdown,
+    min_hold_frees_the_permit_of_a_dead_process(Shared)
 ];
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -396,4 +397,22 @@ async fn min_hold_outlasts_a_shutdown(cx: &Context) {
     // This wait is shorter than the lock's ttl.
     under(cx.other.lock("k").wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 4 * SECOND);
+}
+
+async fn min_hold_frees_the_permit_of_a_dead_process(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let still_running = hold(cx.other.lock("k").permits(2)).await;
+    let begin = Instant::now();
+    under(locks.lock("k").permits(2).min_hold(2 * SECOND), yield_now()).await;
+
+    // The lease isn't shortened if the machine has stalled until the end of `min_hold`.
+    if begin.elapsed() < 2 * SECOND {
+        spy.inject(Fault::DropRequests);
+    }
+
+    // This wait is shorter than the permit's ttl.
+    under(cx.locks.lock("k").permits(2).wait(LONG), yield_now()).await;
+    assert!(begin.elapsed() >= 2 * SECOND);
+    still_running.release().await.unwrap();
+    spy.heal();
 }

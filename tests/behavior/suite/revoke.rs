@@ -5,6 +5,8 @@ use super::*;
 tests![
     holders_stop_before_the_next_begins,
     frees_nothing_by_itself,
+    a_token_revokes_only_its_holder,
+    an_unknown_token_revokes_nothing,
     unreleased_lease_runs_out,
     finished_work_is_saved(Results),
     follows_a_local_hand_over,
@@ -61,6 +63,48 @@ async fn frees_nothing_by_itself(cx: &Context) {
         guard.release().await.unwrap();
         cx.until_holders("k", 0).await;
     }
+}
+
+/// A store without permits has only one holder.
+async fn a_token_revokes_only_its_holder(cx: &Context) {
+    let (mode, count) = if cx.has(Capability::Shared) {
+        (Permits(3), 3)
+    } else {
+        (Plain, 1)
+    };
+    let request = || mode.of(cx.locks.lock("k")).ttl(SHORT_TTL).wait(LONG);
+    let mut guards = join_all((0..count).map(|_| hold(request()))).await;
+    let stuck = guards.remove(count / 2);
+
+    let token = stuck.lease().token();
+    let revoked = cx.other.revoke_token("k", token).await.unwrap();
+    assert!(
+        matches!(&revoked[..], [holder] if holder.token.as_deref() == Some(token)),
+        "{revoked:?}"
+    );
+    assert_eq!(stuck.lease().lost().await, LostReason::Revoked);
+
+    let holders = cx.other.status("k").await.unwrap().holders;
+    let spared = holders.iter().filter(|holder| !holder.is_revoked);
+    assert_eq!(spared.count(), count - 1, "{holders:?}");
+    for guard in guards {
+        guard.release().await.unwrap();
+    }
+}
+
+async fn an_unknown_token_revokes_nothing(cx: &Context) {
+    let guard = hold(cx.locks.lock("k")).await;
+    let unknown = uuid::Uuid::new_v4().to_string();
+    for token in [&unknown, &guard.lease().token()[..8], "junk"] {
+        assert_eq!(cx.other.revoke_token("k", token).await.unwrap(), []);
+    }
+    for empty in ["", " "] {
+        let error = cx.other.revoke_token("k", empty).await.unwrap_err();
+        assert!(matches!(error, LockError::InvalidOption { .. }), "{error}");
+    }
+
+    assert!(!cx.other.status("k").await.unwrap().holders[0].is_revoked);
+    guard.release().await.unwrap();
 }
 
 async fn unreleased_lease_runs_out(cx: &Context) {

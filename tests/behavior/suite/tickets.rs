@@ -1,0 +1,317 @@
+//! Suspending a lock, and resuming it in another process. `sim/scenarios` has the exact times.
+
+use distlock::{LockGuard, Ticket};
+
+use super::*;
+
+tests![
+    are_either_supported_or_rejected,
+    exactly_one_of_many_resumers_wins(Tickets),
+    wrong_tickets_are_refused_without_waiting(Tickets),
+    used_and_expired_tickets_are_refused(Tickets),
+    an_expired_ticket_is_refused_whoever_holds_the_lock(Tickets),
+    a_lost_lock_is_not_suspended(Tickets),
+    revoke_frees_a_suspended_lock(Tickets),
+    a_suspension_can_be_extended(Tickets),
+    a_resumed_lock_is_renewed(Tickets),
+    the_fencing_token_rises(Tickets, Fencing),
+    waiters_acquire_the_lock_after_its_release(Tickets, Queue),
+    an_annotated_function_reenters_a_resumed_lock(Tickets),
+    lost_replies_are_retried(Tickets, Fencing),
+    a_dropped_transfer_releases_the_lock(Tickets),
+];
+
+/// A well-formed ticket that was never issued.
+const UNKNOWN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
+
+async fn suspend(request: LockRequest) -> Ticket {
+    suspend_guard(hold(request).await).await
+}
+
+async fn suspend_guard(guard: LockGuard) -> Ticket {
+    guard.suspend(TTL).boxed().await.unwrap()
+}
+
+/// Resumes a lock, and releases it.
+fn redeem(request: LockRequest, ticket: impl AsRef<str>) -> Work<'static> {
+    request.resume(ticket).run(returns(7)).boxed()
+}
+
+/// Returns the HTTP status with which a ticket for `k` is refused. If the call waited for the lock,
+/// the test would hang.
+async fn refusal(cx: &Context, ticket: impl AsRef<str>) -> u16 {
+    let request = cx.other.lock("k").wait(TTL).retry(u32::MAX);
+    match redeem(request, ticket).await {
+        Err(error @ LockError::InvalidTicket { .. }) => error.http_status(),
+        other => panic!("expected an invalid ticket, but got {other:?}"),
+    }
+}
+
+async fn are_either_supported_or_rejected(cx: &Context) {
+    let suspended = hold(cx.locks.lock("k")).await.suspend(TTL).boxed().await;
+    if cx.has(Capability::Tickets) {
+        let ticket = suspended.unwrap();
+        assert_eq!(redeem(cx.other.lock("k"), ticket).await.unwrap(), 7);
+        return;
+    }
+
+    let resumed = redeem(cx.other.lock("k"), UNKNOWN).await;
+    for (error, method) in [
+        (suspended.unwrap_err(), "suspend"),
+        (resumed.unwrap_err(), "resume"),
+    ] {
+        assert!(
+            matches!(error, LockError::InvalidOption { option, .. } if option == method)
+                && error.to_string().contains("can't pass a lock"),
+            "{error}"
+        );
+    }
+    cx.until_holders("k", 0).await;
+}
+
+async fn exactly_one_of_many_resumers_wins(cx: &Context) {
+    let issuer = cx.manager().await;
+    let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
+    let tickets = join_all(keys.iter().map(|key| suspend(issuer.lock(key)))).await;
+    issuer.shutdown(LONG).await;
+
+    for (key, ticket) in keys.iter().zip(tickets) {
+        let racers = [&cx.locks, &cx.other, &cx.locks, &cx.other];
+        let outcomes = join_all(racers.map(|locks| redeem(locks.lock(key), &ticket))).await;
+        let is_refused = |it: &&Outcome| matches!(it, Err(LockError::InvalidTicket { .. }));
+        assert!(
+            outcomes.iter().any(Result::is_ok) && outcomes.iter().filter(is_refused).count() == 3,
+            "{outcomes:?}"
+        );
+    }
+}
+
+async fn wrong_tickets_are_refused_without_waiting(cx: &Context) {
+    let guard = hold(cx.locks.lock("k")).await;
+    let old_token = guard.lease().token().to_owned();
+    let ticket = suspend_guard(guard).await;
+    let for_another_key = suspend(cx.locks.lock("j")).await;
+
+    let status = cx.other.status("k").await.unwrap();
+    assert!(status.holders[0].is_suspended(), "{status:?}");
+    assert!(!format!("{status:?}").contains(ticket.as_ref()));
+    let shown_token = status.holders[0].token.as_deref().unwrap();
+
+    for wrong in [shown_token, &old_token, for_another_key.as_ref(), UNKNOWN] {
+        assert_eq!(refusal(cx, wrong).await, 410, "{wrong}");
+    }
+    for junk in ["", "junk", &ticket.as_ref()[1..]] {
+        assert_eq!(refusal(cx, junk).await, 400, "{junk}");
+    }
+
+    assert_eq!(refused(cx.other.lock("k")).await, "ours");
+    redeem(cx.other.lock("k"), ticket).await.unwrap();
+    redeem(cx.other.lock("j"), for_another_key).await.unwrap();
+}
+
+async fn used_and_expired_tickets_are_refused(cx: &Context) {
+    let used = suspend(cx.locks.lock("k")).await;
+    let guard = hold(cx.other.lock("k").resume(&used)).await;
+    assert_eq!(refusal(cx, &used).await, 410);
+    guard.release().await.unwrap();
+    assert_eq!(refusal(cx, &used).await, 410);
+
+    // Wait for a real expiry, which also shows that the duration replaces the ttl.
+    let guard = hold(cx.locks.lock("k")).await;
+    let expired = guard.suspend(Duration::from_millis(100)).boxed().await;
+    cx.until_holders("k", 0).await;
+    assert_eq!(refusal(cx, expired.unwrap()).await, 410);
+    assert_eq!(cx.holders("k").await, 0);
+}
+
+async fn an_expired_ticket_is_refused_whoever_holds_the_lock(cx: &Context) {
+    let ticket = suspend(cx.locks.lock("k")).await;
+    cx.expire("k").await;
+
+    for mode in cx.modes() {
+        let successor = hold(mode.of(cx.locks.lock("k")).wait(LONG)).await;
+        assert_eq!(refusal(cx, &ticket).await, 410, "{mode:?}");
+        successor.release().await.unwrap();
+    }
+}
+
+async fn a_lost_lock_is_not_suspended(cx: &Context) {
+    for mode in cx.modes() {
+        let key = format!("{mode:?}");
+        let guard = hold(cx.locks.lock(&key)).await;
+        cx.expire(&key).await;
+
+        let successor = hold(mode.of(cx.other.lock(&key)).wait(LONG)).await;
+        lost(guard.suspend(TTL).boxed().await);
+        successor.release().await.unwrap();
+    }
+
+    let revoked = hold(cx.locks.lock("k")).await;
+    cx.other.revoke("k").await.unwrap();
+    lost(revoked.suspend(TTL).boxed().await);
+}
+
+async fn revoke_frees_a_suspended_lock(cx: &Context) {
+    for is_by_token in [false, true] {
+        let ticket = suspend(cx.locks.lock("k")).await;
+        let revoked = if is_by_token {
+            let holder = cx.other.status("k").await.unwrap().holders.remove(0);
+            cx.other.revoke_token("k", &holder.token.unwrap()).await
+        } else {
+            cx.other.revoke("k").await
+        };
+
+        assert_eq!(revoked.unwrap().len(), 1);
+        assert_eq!(cx.holders("k").await, 0);
+        assert_eq!(refusal(cx, ticket).await, 410);
+    }
+}
+
+async fn a_suspension_can_be_extended(cx: &Context) {
+    let first = suspend(cx.locks.lock("k")).await;
+    let guard = hold(cx.other.lock("k").resume(&first)).await;
+    let second = guard.suspend(10 * TTL).boxed().await.unwrap();
+
+    let holder = cx.locks.status("k").await.unwrap().holders.remove(0);
+    assert!(holder.remaining > Some(9 * TTL), "{holder:?}");
+    assert_eq!(holder.owner, "other");
+    assert_eq!(refusal(cx, first).await, 410);
+    redeem(cx.locks.lock("k"), second).await.unwrap();
+}
+
+async fn a_resumed_lock_is_renewed(cx: &Context) {
+    let ticket = suspend(cx.locks.lock("k")).await;
+    let guard = hold(cx.other.lock("k").ttl(SHORT_TTL).resume(ticket)).await;
+    let first_deadline = Instant::now() + guard.lease().remaining();
+
+    let holder = cx.locks.status("k").await.unwrap().holders.remove(0);
+    assert!(!holder.is_suspended(), "{holder:?}");
+    assert!(holder.remaining < Some(2 * SHORT_TTL), "{holder:?}");
+
+    until("a renewal", async || {
+        guard.lease().ensure_held().unwrap();
+        Instant::now() + guard.lease().remaining() > first_deadline + SHORT_TTL / 4
+    })
+    .await;
+    guard.release().await.unwrap();
+}
+
+async fn the_fencing_token_rises(cx: &Context) {
+    let fenced = |locks: &LockManager| locks.lock("k").fencing_token(true);
+    let token = |guard: &LockGuard| guard.lease().fencing_token().unwrap();
+
+    let guard = hold(fenced(&cx.locks)).await;
+    let first = token(&guard);
+    let guard = hold(fenced(&cx.other).resume(suspend_guard(guard).await)).await;
+    let second = token(&guard);
+    guard.release().await.unwrap();
+    let third = token(&hold(fenced(&cx.locks)).await);
+
+    assert!(first < second && second < third, "{first} {second} {third}");
+}
+
+async fn waiters_acquire_the_lock_after_its_release(cx: &Context) {
+    let resumer = cx.manager().await;
+    let guards = [
+        hold(cx.locks.lock("free").wait(LONG)).await,
+        acquire_from_the_queue(cx, "queued").await,
+        acquire_by_hand_over(cx, "handed over").await,
+    ];
+
+    for guard in guards {
+        let key = guard.lease().key().to_owned();
+        let wait = |locks: &LockManager| start(locks.lock(&key).wait(LONG).run(returns(7)).boxed());
+        let waiters = [wait(&cx.locks).await, wait(&cx.other).await];
+
+        // The local waiter must join the store's queue, instead of taking the lock over.
+        let ticket = suspend_guard(guard).await;
+        cx.until_waiters(&key, 2).await;
+        let resumed = hold(resumer.lock(&key).resume(ticket)).await;
+        assert!(!waiters.iter().any(tokio::task::JoinHandle::is_finished));
+
+        resumed.release().await.unwrap();
+        for waiter in waiters {
+            assert_eq!(waiter.await.unwrap().unwrap(), 7, "{key}");
+        }
+    }
+}
+
+async fn acquire_from_the_queue(cx: &Context, key: &str) -> LockGuard {
+    let first = hold(cx.other.lock(key)).await;
+    let second = waiter(cx.locks.lock(key)).await;
+    cx.until_waiters(key, 1).await;
+    first.release().await.unwrap();
+    second.await.unwrap()
+}
+
+/// A lock is handed over only within a quarter of a second, which a slow machine may miss.
+async fn acquire_by_hand_over(cx: &Context, key: &str) -> LockGuard {
+    loop {
+        let first = hold(cx.locks.lock(key).wait(LONG)).await;
+        let token = first.lease().token().to_owned();
+        let second = waiter(cx.locks.lock(key)).await;
+        first.release().await.unwrap();
+
+        let second = second.await.unwrap();
+        if second.lease().token() == token {
+            return second;
+        }
+        second.release().await.unwrap();
+    }
+}
+
+async fn an_annotated_function_reenters_a_resumed_lock(cx: &Context) {
+    #[distributed_lock(key = "k")]
+    async fn book() -> Outcome {
+        Ok(7)
+    }
+
+    let ticket = suspend(cx.other.lock("k")).await;
+    assert!(book().await.unwrap_err().is_busy());
+
+    let booked = cx.locks.lock("k").resume(ticket).run(book().boxed());
+    assert_eq!(booked.boxed().await.unwrap(), 7);
+    assert_eq!(cx.holders("k").await, 0);
+}
+
+async fn lost_replies_are_retried(cx: &Context) {
+    let transfers = |requests: Vec<_>| requests.into_iter().filter(|it| *it == "transfer").count();
+
+    for method in ["transfer", "fencing_token"] {
+        let (issuer, spy) = cx.spied().await;
+        let guard = hold(issuer.lock("k")).await;
+        spy.inject(Fault::DropNextAnswer);
+        let ticket = suspend_guard(guard).await;
+        assert_eq!(transfers(spy.requests()), 2);
+
+        let (resumer, spy) = cx.spied().await;
+        spy.inject(Fault::HoldAnswersTo(method));
+        let call = start(redeem(resumer.lock("k").fencing_token(true), ticket)).await;
+        until(method, async || spy.requests().contains(&method)).await;
+        spy.inject(Fault::DropNextAnswer);
+
+        assert_eq!(call.await.unwrap().unwrap(), 7);
+        assert_eq!(transfers(spy.requests()), 2, "{method}");
+    }
+}
+
+/// Each future is dropped after the store has replaced the token.
+async fn a_dropped_transfer_releases_the_lock(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let until_suspended = async |expected: bool| {
+        until("the transfer", async || {
+            cx.other.status("k").await.unwrap().holders[0].is_suspended() == expected
+        })
+        .await;
+    };
+    spy.inject(Fault::HoldAnswersTo("transfer"));
+
+    let guard = hold(locks.lock("k")).await;
+    poll_until(guard.suspend(TTL), until_suspended(true)).await;
+    cx.until_holders("k", 0).await;
+
+    let ticket = suspend(cx.other.lock("k").wait(LONG)).await;
+    poll_until(redeem(locks.lock("k"), &ticket), until_suspended(false)).await;
+    cx.until_holders("k", 0).await;
+    assert_eq!(refusal(cx, ticket).await, 410);
+}
