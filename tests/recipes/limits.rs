@@ -16,6 +16,52 @@ mod semaphore {
     }
 }
 
+/// The advice in `shared-locks.md` for a limit that depends on the tenant.
+mod plans {
+    use distlock::{LockError, distributed_lock};
+
+    use crate::fixture::*;
+
+    struct Plan {
+        exports: u32,
+    }
+
+    struct Shop;
+
+    impl Shop {
+        async fn plan(&self, tenant: u32) -> Result<Plan, LockError> {
+            Ok(Plan { exports: tenant })
+        }
+
+        #[distributed_lock(key = "exports:<tenant>", permits = self.plan(tenant).await?.exports)]
+        async fn export(&self, tenant: u32) -> Result<(), LockError> {
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_tenant_has_its_own_limit() {
+        let (_, locks) = start().await;
+        let _small = locks.lock("exports:1").permits(1).acquire().await.unwrap();
+        let _large = locks.lock("exports:2").permits(2).acquire().await.unwrap();
+        assert!(locks.scope(Shop.export(1)).await.unwrap_err().is_busy());
+        locks.scope(Shop.export(2)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_raised_limit_waits_for_the_old_permit() {
+        let (_, locks) = start().await;
+        let hour = std::time::Duration::from_secs(3_600);
+        let old = locks.lock("exports:2").permits(1).min_hold(hour);
+        old.acquire().await.unwrap().release().await.unwrap();
+
+        seconds(3_599).await;
+        assert!(locks.scope(Shop.export(2)).await.unwrap_err().is_busy());
+        seconds(2).await;
+        locks.scope(Shop.export(2)).await.unwrap();
+    }
+}
+
 mod streams {
     use crate::fixture::*;
 

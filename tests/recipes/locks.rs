@@ -107,25 +107,10 @@ mod run {
     }
 }
 
-mod two_requests {
-    use crate::fixture::*;
-
-    sample!("lock-and-unlock-manually-3");
-
-    #[tokio::test(start_paused = true)]
-    async fn the_second_request_unlocks() {
-        let (_, locks) = start().await;
-        let edits = Edits::default();
-        let token = begin(&locks, &edits, 7).await.unwrap();
-        assert!(begin(&locks, &edits, 7).await.unwrap_err().is_busy());
-        assert!(end(&edits, &token).await.unwrap());
-    }
-}
-
 mod force_unlock {
     use crate::fixture::*;
 
-    sample!("lock-and-unlock-manually-4");
+    sample!("lock-and-unlock-manually-3");
 
     #[tokio::test(start_paused = true)]
     async fn the_holder_loses_its_lock() {

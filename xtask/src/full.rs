@@ -34,6 +34,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("drill", drill),
     ("replicas", replicas),
     ("stripe", stripe),
+    ("rates", rates),
     ("partitions", partitions),
     ("patroni", patroni),
     ("failovers", failovers),
@@ -64,6 +65,7 @@ const FAULTY_STORES: &[&str] = &[
     "renewal-error-ignored",
     "other-prefix",
     "mark-not-read",
+    "transfer-without-check",
     "save-without-check --minutes 2",
 ];
 
@@ -244,6 +246,14 @@ fn stripe(run: &Run) {
     if needs::provide(run, &["postgres", "stripe"]) {
         let arguments = "--test recipe_faults -- --ignored --test-threads 4 --show-output stripe::";
         run.command("Stripe", &format!("{ALL_FEATURES} {arguments}"));
+    }
+}
+
+/// Measures the rate limit on each store that supports it, and prints the figures.
+fn rates(run: &Run) {
+    if needs::provide(run, STORES) {
+        let arguments = "--test recipe_faults -- --ignored --test-threads 1 --show-output rates::";
+        run.command("rate limits", &format!("{ALL_FEATURES} {arguments}"));
     }
 }
 

@@ -52,6 +52,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full stripe",
     },
     Exception {
+        path: "tests/recipes/faults/main.rs rates::",
+        reason: "it measures for minutes, and needs an idle machine",
+        tier: "full rates",
+    },
+    Exception {
         path: "tests/partitions/main.rs long::",
         reason: "each of its scenarios takes half a minute, and needs an idle machine",
         tier: "full partitions",

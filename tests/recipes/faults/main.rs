@@ -65,6 +65,7 @@ mod keyless;
 mod stripe;
 mod transfers;
 mod stock;
+mod seats;
 mod deposits;
 mod fees;
 mod fencing;
@@ -72,6 +73,8 @@ mod leader;
 mod import;
 mod tokens;
 mod prices;
+#[cfg(feature = "recipe-rates")]
+mod rates;
 
 // The other recipes call `begin` and `begin_fenced`.
 sample!("protect-your-data-1");
@@ -84,6 +87,7 @@ fn find_scenario(name: &str) -> scenario::Scenario {
         keyless::ALL,
         transfers::ALL,
         stock::ALL,
+        seats::ALL,
         deposits::ALL,
         fees::ALL,
         fencing::ALL,

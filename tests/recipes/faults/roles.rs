@@ -1,9 +1,12 @@
 //! The holder's process. It makes one call, which a line on its standard input can cancel.
+//!
+//! The tests that need another kind of process also start here.
 
 use harness::process::{emit, role};
 use tokio::sync::mpsc;
 
 use crate::replica::Replica;
+use crate::seats::rush::replicas;
 
 #[tokio::test]
 async fn child_entry() {
@@ -21,6 +24,9 @@ async fn child_entry() {
     });
 
     let call = match name.as_str() {
+        replicas::ROLE => return replicas::serve(&urls[0], &urls[1], &urls[2]).await,
+        #[cfg(feature = "recipe-rates")]
+        crate::rates::ROLE => return crate::rates::call_ten_times(&urls[0]).await,
         crate::stripe::ROLE => crate::stripe::holder(&urls[2]),
         scenario => crate::find_scenario(scenario).holder,
     };

@@ -24,6 +24,15 @@ impl Store {
         Store::on(Server::Redis(Box::new(server)))
     }
 
+    /// Starts a Redis server that keeps all its data in a [crash](Self::crash).
+    pub(crate) async fn durable_redis() -> Store {
+        let options = harness::server::Server::options()
+            .own_clock()
+            .directive("appendonly", "yes")
+            .directive("appendfsync", "always");
+        Store::on(Server::Redis(Box::new(options.start().await)))
+    }
+
     pub(crate) async fn postgres() -> Store {
         let server = Postgres::options().own_clock().start().await;
         let session = server.session().await;
@@ -66,6 +75,18 @@ impl Store {
                     }
                 }
             }
+        }
+    }
+
+    /// Kills the server with SIGKILL, and starts it again with what it has on disk. On PostgreSQL,
+    /// [`erase`](Self::erase) doesn't work afterwards.
+    pub(crate) async fn crash(&self) {
+        match &self.server {
+            Server::Redis(server) => {
+                server.kill();
+                server.relaunch().await;
+            }
+            Server::Postgres(server, _) => server.restart().await,
         }
     }
 

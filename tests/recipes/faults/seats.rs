@@ -1,0 +1,141 @@
+//! A seat is sold exactly once, and only its buyer receives a confirmation.
+
+pub(crate) mod rush;
+
+use harness::eventually::eventually;
+
+use crate::replica::{count, locks, pool, run, with_tables};
+use crate::scenario::Scenario;
+
+sample!("hold-a-lock-across-requests-1");
+
+const SALES: &str = tables!("hold-a-lock-across-requests");
+const CONFIRMATIONS: &str = "CREATE TABLE confirmations (buyer BIGINT PRIMARY KEY)";
+const NO_PRIMARY_KEY: &str = "ALTER TABLE sales DROP CONSTRAINT sales_pkey";
+
+const SEAT: &str = "12A";
+
+/// The store keeps no record of used tickets, so this one behaves like the holder's spent ticket.
+const SPENT: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
+
+scenarios! {
+    recipe: booking(&[SALES, CONFIRMATIONS]), on redis and postgres, broken by [];
+
+    flawed_no_primary_key: booking(&[SALES, CONFIRMATIONS, NO_PRIMARY_KEY]), on redis,
+        broken by [Disconnect, Pause, LostWrites, TwoStores];
+}
+
+const fn booking(setup: &'static [&'static str]) -> Scenario {
+    Scenario {
+        setup,
+        holder: call!(book(1)),
+        rival: call!(book(2)),
+        retry: Some(call!(check_out(1, SPENT))),
+        state: "SELECT count(sales.buyer), count(confirmations.buyer), count(*)
+                FROM sales FULL JOIN confirmations USING (buyer)",
+        expected: "1 1 1",
+        finishes_on_drop: false,
+        rival_stops_after: None,
+    }
+}
+
+/// Holds the seat as soon as nobody else does, and buys it unless it is sold.
+async fn book(buyer: i64) -> anyhow::Result<()> {
+    loop {
+        match hold(&locks(), &pool(), SEAT).await {
+            Ok(ticket) => return check_out(buyer, ticket.as_ref()).await,
+            Err(error) if is_busy(&error) => until_free().await,
+            Err(error) if is_sold(&error) => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Confirms the hold, and records whether the buyer was told that the seat is theirs.
+async fn check_out(buyer: i64, ticket: &str) -> anyhow::Result<()> {
+    match confirm(&locks(), &pool(), SEAT, buyer, ticket).await {
+        Ok(()) => {
+            let insert = format!("INSERT INTO confirmations VALUES ({buyer})");
+            run(&format!("{insert} ON CONFLICT DO NOTHING")).await
+        }
+        Err(error) if is_sold(&error) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn until_free() {
+    let is_free = async || locks().status("seat:12A").await.unwrap().holders.is_empty();
+    eventually("the seat's lock to be free", is_free).await;
+}
+
+fn is_busy(error: &anyhow::Error) -> bool {
+    error.downcast_ref().is_some_and(LockError::is_busy)
+}
+
+fn is_spent(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(LockError::InvalidTicket { .. }))
+}
+
+fn is_sold(error: &anyhow::Error) -> bool {
+    error.to_string().ends_with(" is sold")
+}
+
+async fn new_ticket() -> String {
+    hold(&locks(), &pool(), SEAT).await.unwrap().to_string()
+}
+
+#[tokio::test]
+async fn a_repeated_confirmation_succeeds_only_for_the_buyer() {
+    with_tables(&[SALES], async {
+        let (locks, database, ticket) = (locks(), pool(), new_ticket().await);
+        assert!(is_busy(&hold(&locks, &database, SEAT).await.unwrap_err()));
+
+        let buy = |buyer| confirm(&locks, &database, SEAT, buyer, &ticket);
+        buy(1).await.unwrap();
+        buy(1).await.unwrap();
+        assert!(is_sold(&buy(2).await.unwrap_err()));
+        assert!(is_sold(&hold(&locks, &database, SEAT).await.unwrap_err()));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_cancelled_ticket_does_not_affect_the_next_hold() {
+    with_tables(&[SALES], async {
+        let (locks, database, first) = (locks(), pool(), new_ticket().await);
+        cancel(&locks, SEAT, &first).await.unwrap();
+        let second = new_ticket().await;
+
+        cancel(&locks, SEAT, &first).await.unwrap_err();
+        let late = confirm(&locks, &database, SEAT, 1, &first).await;
+        assert!(is_spent(&late.unwrap_err()));
+
+        confirm(&locks, &database, SEAT, 2, &second).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_extension_replaces_the_ticket() {
+    with_tables(&[SALES], async {
+        let (locks, database, old) = (locks(), pool(), new_ticket().await);
+        let new = extend(&locks, SEAT, &old).await.unwrap().to_string();
+
+        let stale = confirm(&locks, &database, SEAT, 1, &old).await;
+        assert!(is_spent(&stale.unwrap_err()));
+        assert_eq!(count("sales").await, 0);
+
+        confirm(&locks, &database, SEAT, 1, &new).await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn revoking_frees_a_seat_whose_ticket_was_lost() {
+    with_tables(&[SALES], async {
+        new_ticket().await;
+        locks().revoke("seat:12A").await.unwrap();
+        new_ticket().await;
+    })
+    .await;
+}

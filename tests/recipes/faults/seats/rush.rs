@@ -1,0 +1,245 @@
+//! Three replicas sell 100 seats to 500 buyers with the recipe's code, while they and the store crash.
+//!
+//! The sale has rounds. In each one, five buyers compete for every unsold seat. A buyer who gets a
+//! ticket abandons it, confirms it, or sends it to two replicas at the same time. After a round,
+//! every used ticket is sent again. The store's clock then jumps past the end of the remaining holds,
+//! and the abandoned tickets are sent too.
+//!
+//! Each ticket has its own order number, which the recipe receives as the buyer. A trigger records
+//! that number whenever the work starts, even if the sale is then rejected.
+
+pub(crate) mod replicas;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use futures_util::{StreamExt, stream};
+use harness::eventually::soon;
+use harness::folder::Folder;
+use harness::postgres::Database;
+use tokio::sync::Mutex;
+
+use self::replicas::{Process, Response};
+use super::{HOLD, SALES};
+use crate::store::Store;
+
+const SEATS: usize = 100;
+const BUYERS: usize = 500;
+const CONCURRENT_BUYERS: usize = 25;
+const MAX_ROUNDS: usize = 50;
+
+#[tokio::test]
+async fn redis() {
+    sell_out(Store::durable_redis().await).await;
+}
+
+#[tokio::test]
+async fn postgres() {
+    sell_out(Store::postgres().await).await;
+}
+
+struct Sale {
+    store: Store,
+    database: Database,
+    replicas: Vec<Process>,
+    /// Keeps crashes apart, because a new replica can't connect while the store is down.
+    crashing: Mutex<()>,
+    /// The tickets of the current round that were sent, and those that were abandoned.
+    used: RefCell<Vec<Order>>,
+    abandoned: RefCell<Vec<Order>>,
+    /// The numbers of the orders whose buyers were told that the seat is theirs.
+    confirmed: RefCell<BTreeSet<usize>>,
+    counts: Counts,
+}
+
+#[derive(Default)]
+struct Counts {
+    tickets: Cell<usize>,
+    double_clicks: Cell<usize>,
+    abandoned: Cell<usize>,
+    replica_kills: Cell<usize>,
+    store_kills: Cell<usize>,
+    failed_requests: Cell<usize>,
+}
+
+struct Order {
+    /// The round times [`BUYERS`], plus the buyer.
+    number: usize,
+    /// The request that confirms the order with its ticket.
+    request: String,
+}
+
+async fn sell_out(store: Store) {
+    let (begin, sockets) = (Instant::now(), Folder::new());
+    let sale = Sale::start(store, &sockets).await;
+
+    let mut rounds = 0;
+    while sale.column("SELECT seat FROM sales").await.len() < SEATS {
+        assert!(rounds < MAX_ROUNDS, "some seats can't be sold");
+        sale.round(rounds).await;
+        rounds += 1;
+    }
+
+    let starts = sale.column("SELECT buyer FROM starts").await;
+    sale.print(rounds, starts.len(), begin);
+
+    let repeated = "SELECT buyer FROM starts GROUP BY buyer HAVING count(*) > 1";
+    let repeated = sale.column(repeated).await;
+    assert!(repeated.is_empty(), "started twice: orders {repeated:?}");
+
+    let seats = sale
+        .column("SELECT seat FROM sales ORDER BY seat::int")
+        .await;
+    assert_eq!(seats, (0..SEATS).collect::<Vec<_>>());
+
+    let sold = sale.column("SELECT buyer FROM sales").await;
+    let confirmed = sale.confirmed.borrow();
+    assert!(confirmed.iter().all(|order| sold.contains(order)));
+    assert!(sold.iter().all(|order| starts.contains(order)));
+}
+
+impl Sale {
+    async fn start(store: Store, sockets: &Folder) -> Sale {
+        let database = Database::create().await;
+        database.run(SALES).await;
+        database.run(include_str!("starts.sql")).await;
+
+        let mut replicas = Vec::new();
+        for name in ["a", "b", "c"] {
+            let urls = [store.url("first"), database.url()];
+            replicas.push(Process::start(urls, sockets.root().with_file_name(name)).await);
+        }
+
+        Sale {
+            store,
+            database,
+            replicas,
+            crashing: Mutex::default(),
+            used: RefCell::default(),
+            abandoned: RefCell::default(),
+            confirmed: RefCell::default(),
+            counts: Counts::default(),
+        }
+    }
+
+    async fn round(&self, round: usize) {
+        let sold = self.column("SELECT seat FROM sales").await;
+        let owners = format!("SELECT buyer % {BUYERS} FROM sales");
+        let owners = self.column(&owners).await;
+
+        let seats = (0..SEATS).filter(|seat| !sold.contains(seat));
+        let buyers = (0..BUYERS).filter(|buyer| !owners.contains(buyer));
+        let visits = seats.flat_map(|seat| [seat; BUYERS / SEATS]).zip(buyers);
+        let visit = |(seat, buyer)| self.visit(seat, round * BUYERS + buyer);
+        let visits = stream::iter(visits).for_each_concurrent(CONCURRENT_BUYERS, visit);
+        Box::pin(visits).await;
+
+        // A ticket that the store's crash has brought back would start its work again here.
+        for order in self.used.take() {
+            self.confirm(&order, 2).await;
+        }
+
+        self.store.advance(2 * HOLD.as_secs().cast_signed());
+        for order in self.abandoned.take() {
+            self.confirm(&order, 0).await;
+            let starts = format!("SELECT buyer FROM starts WHERE buyer = {}", order.number);
+            let starts = self.column(&starts).await;
+            assert!(starts.is_empty(), "an expired ticket has worked");
+        }
+    }
+
+    /// Tries to hold a seat. The count of tickets decides what the buyer does next, and what crashes.
+    async fn visit(&self, seat: usize, number: usize) {
+        let Some(ticket) = self.send(number, &format!("hold {seat}")).await else {
+            return;
+        };
+        let request = format!("confirm {seat} {number} {ticket}");
+        let order = Order { number, request };
+
+        let count = increment(&self.counts.tickets);
+        if count.is_multiple_of(4) {
+            increment(&self.counts.abandoned);
+            self.abandoned.borrow_mut().push(order);
+            return;
+        }
+
+        let second_click = async {
+            if !count.is_multiple_of(2) {
+                increment(&self.counts.double_clicks);
+                self.confirm(&order, 1).await;
+            }
+        };
+        tokio::join!(self.confirm(&order, 0), second_click, self.crash(count));
+        self.used.borrow_mut().push(order);
+    }
+
+    /// Every sale needs at least 100 tickets, so all these crashes happen.
+    async fn crash(&self, tickets: usize) {
+        match tickets {
+            15 | 43 | 71 => {
+                let _alone = self.crashing.lock().await;
+                let victim = increment(&self.counts.replica_kills) % self.replicas.len();
+                self.replicas[victim].restart().await;
+            }
+            29 | 85 => {
+                let _alone = self.crashing.lock().await;
+                increment(&self.counts.store_kills);
+                self.store.crash().await;
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends an order's ticket to the replica that is `offset` places after the one that issued it.
+    async fn confirm(&self, order: &Order, offset: usize) {
+        let response = self.send(order.number + offset, &order.request).await;
+        if response.is_some() {
+            self.confirmed.borrow_mut().insert(order.number);
+        }
+    }
+
+    /// Sends a request to one replica after another, until it succeeds or is rejected.
+    async fn send(&self, first: usize, request: &str) -> Option<String> {
+        let mut next = first;
+        let retries = async {
+            loop {
+                let replica = &self.replicas[next % self.replicas.len()];
+                match replica.send(request).await {
+                    Response::Done(ticket) => return Some(ticket),
+                    Response::Rejected => return None,
+                    Response::Failed => increment(&self.counts.failed_requests),
+                };
+                next += 1;
+            }
+        };
+        soon(request, retries).await
+    }
+
+    async fn column(&self, sql: &str) -> Vec<usize> {
+        let values = self.database.query(sql).await.into_iter().flatten();
+        values.flatten().map(|it| it.parse().unwrap()).collect()
+    }
+
+    fn print(&self, rounds: usize, starts: usize, begin: Instant) {
+        let counts = &self.counts;
+        println!("sold out in {rounds} rounds and {:.1?}", begin.elapsed());
+        for (name, count) in [
+            ("tickets", counts.tickets.get()),
+            ("abandoned holds", counts.abandoned.get()),
+            ("double clicks", counts.double_clicks.get()),
+            ("kills of a replica", counts.replica_kills.get()),
+            ("kills of the store", counts.store_kills.get()),
+            ("failed requests", counts.failed_requests.get()),
+            ("starts of the work", starts),
+            ("confirmed orders", self.confirmed.borrow().len()),
+        ] {
+            println!("{count:>5} {name}");
+        }
+    }
+}
+
+fn increment(count: &Cell<usize>) -> usize {
+    count.update(|count| count + 1);
+    count.get()
+}

@@ -1,0 +1,122 @@
+//! A replica process that serves `hold` and `confirm` on a Unix socket, and the test's client for it.
+//!
+//! Each connection carries one request and its response, as words.
+
+use std::cell::RefCell;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use harness::eventually::soon;
+use harness::process::{Child, emit};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+
+use crate::replica::{Replica, locks, pool};
+use crate::seats::{confirm, hold, is_busy, is_sold, is_spent};
+
+pub(crate) const ROLE: &str = "box office";
+
+pub(super) struct Process {
+    /// The URLs of the store and the database.
+    urls: [String; 2],
+    socket: PathBuf,
+    child: RefCell<Option<Child>>,
+}
+
+pub(super) enum Response {
+    /// The request succeeded. For `hold`, the string is the ticket.
+    Done(String),
+    /// The seat is held or sold, or the ticket is spent.
+    Rejected,
+    /// The replica or the store is down, so the outcome is unknown.
+    Failed,
+}
+
+impl Process {
+    pub(super) async fn start(urls: [String; 2], socket: PathBuf) -> Process {
+        let process = Process {
+            urls,
+            socket,
+            child: RefCell::default(),
+        };
+        process.restart().await;
+        process
+    }
+
+    /// Kills the process with SIGKILL, and starts a new one.
+    pub(super) async fn restart(&self) {
+        self.child.take();
+
+        let [store, database] = &self.urls;
+        let child = Child::spawn(ROLE, &[store, database, self.socket.to_str().unwrap()]).await;
+        child.event("listening").await;
+        self.child.replace(Some(child));
+    }
+
+    pub(super) async fn send(&self, request: &str) -> Response {
+        let response = soon(request, self.exchange(request)).await;
+        match response.unwrap_or_default().split_once(' ') {
+            Some(("done", ticket)) => Response::Done(ticket.to_owned()),
+            Some(("rejected", _)) => Response::Rejected,
+            _ => {
+                // A client backs off before it retries.
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                Response::Failed
+            }
+        }
+    }
+
+    async fn exchange(&self, request: &str) -> io::Result<String> {
+        let mut stream = UnixStream::connect(&self.socket).await?;
+        stream.write_all(request.as_bytes()).await?;
+        stream.shutdown().await?;
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
+    }
+}
+
+/// Runs in the child process, until the test kills it.
+pub(crate) async fn serve(store: &str, database: &str, socket: &str) {
+    let _replica = Replica::connect(store, database, "replica").await;
+
+    // A killed replica leaves its socket file behind.
+    let _ = std::fs::remove_file(socket);
+    let listener = UnixListener::bind(socket).unwrap();
+    emit("listening", "");
+
+    while let Ok((stream, _)) = listener.accept().await {
+        tokio::spawn(respond(stream));
+    }
+}
+
+async fn respond(mut stream: UnixStream) -> io::Result<()> {
+    let mut request = String::new();
+    stream.read_to_string(&mut request).await?;
+
+    let response = match handle(&request).await {
+        Ok(ticket) => format!("done {ticket}"),
+        Err(error) if is_busy(&error) || is_sold(&error) || is_spent(&error) => {
+            format!("rejected {error}")
+        }
+        Err(error) => {
+            eprintln!("{error:#}");
+            "failed".to_owned()
+        }
+    };
+    stream.write_all(response.as_bytes()).await
+}
+
+async fn handle(request: &str) -> anyhow::Result<String> {
+    let words: Vec<_> = request.split(' ').collect();
+    match words[..] {
+        ["hold", seat] => Ok(hold(&locks(), &pool(), seat).await?.to_string()),
+        ["confirm", seat, buyer, ticket] => {
+            confirm(&locks(), &pool(), seat, buyer.parse()?, ticket).await?;
+            Ok(String::new())
+        }
+        _ => anyhow::bail!("unknown request `{request}`"),
+    }
+}
