@@ -66,11 +66,13 @@ Examples:
 
 const HELP_OF_STATUS: &str = "Examples:
   distlock status --watch
+  distlock status --held-over 1m
   distlock status --json | jq .problems
 
 Exit codes (when no key is given):
   0    no problems were found
-  1    a key is in doubt, or a job has failed or is hanging, overdue or unreadable
+  1    a key is in doubt, or a job has failed or is hanging, overdue or unreadable, or a lock
+       has been held for longer than --held-over
   125  the store is unreachable or rejected the request";
 
 const HELP_OF_TRIGGER: &str =
@@ -115,7 +117,7 @@ pub(crate) enum Command {
     /// Run a command on a schedule, with one of your machines handling each run (Unix only)
     #[command(after_help = HELP_OF_SCHEDULE)]
     Schedule(Schedule),
-    /// Show a summary of the longest-held locks, in-doubt keys and scheduled jobs
+    /// Show a summary of the longest-held and busiest locks, in-doubt keys and scheduled jobs
     #[command(after_help = HELP_OF_STATUS)]
     Status {
         /// Show only this key, as `distlock show` does
@@ -127,6 +129,10 @@ pub(crate) enum Command {
         /// Also print the saved result (requires a key)
         #[arg(long, requires = "key")]
         result: bool,
+        /// Treat any lock that has been held for longer than this as a problem, unless it is
+        /// suspended. Leaders, long jobs and locks with a long `min_hold` can match too
+        #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with = "key")]
+        held_over: Option<Duration>,
     },
     /// List held locks, in-doubt keys or scheduled jobs
     #[command(after_help = "Examples:
@@ -201,23 +207,17 @@ pub(crate) enum Command {
         key: String,
     },
     /// Revoke a lock from its current holders. The next caller can acquire the lock once they have
-    /// stopped
+    /// stopped. A suspended lock is freed immediately
     #[command(
         after_help = "If you revoke a running job's lock, the run is repeated, unless it was \
                       triggered manually or the next run is already due. To prevent the repeat, \
                       pause the job first.
 
-Example:
-  distlock revoke order:42 --wait"
+Examples:
+  distlock revoke order:42 --wait
+  distlock revoke exports --token 0f8fad5b-d9cb-469f-a165-70867728950e"
     )]
-    Revoke {
-        /// The key, without the store's prefix
-        #[arg(value_parser = any_key())]
-        key: String,
-        /// Wait until the revoked holders have released the lock or their leases have expired
-        #[arg(long, short)]
-        wait: bool,
-    },
+    Revoke(Revoke),
     /// Save a result for an in-doubt key whose work you know was done. Later calls return this
     /// result
     #[command(after_help = "Example:
@@ -248,6 +248,19 @@ A deleted result can reappear if a process is still trying to save it.")]
     Doctor,
     /// Print a shell completion script
     Completions { shell: Shell },
+}
+
+#[derive(Args)]
+pub(crate) struct Revoke {
+    /// The key, without the store's prefix
+    #[arg(value_parser = any_key())]
+    pub(crate) key: String,
+    /// Revoke only the holder that has this token, which `distlock show` prints
+    #[arg(long, value_parser = token)]
+    pub(crate) token: Option<String>,
+    /// Wait until the revoked holders have released the lock or their leases have expired
+    #[arg(long, short)]
+    pub(crate) wait: bool,
 }
 
 #[derive(Args)]
@@ -554,6 +567,11 @@ fn name(text: &str) -> Result<String, &'static str> {
     } else {
         Ok(text.to_owned())
     }
+}
+
+/// Parses a holder's token, which may have been copied from JSON along with its quotes.
+fn token(text: &str) -> Result<String, &'static str> {
+    name(unquoted(text))
 }
 
 /// Strips a byte order mark, white space and surrounding quotes, as the library does for a URL.

@@ -3,25 +3,24 @@
 mod forget;
 pub(crate) mod json;
 mod restore;
+mod revoke;
 mod text;
 
 use std::time::Duration;
 
 use distlock::LockManager;
-use distlock::store::{Holder, Lock, LockStatus};
+use distlock::store::{Lock, LockStatus};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 pub(crate) use self::forget::forget;
 pub(crate) use self::restore::restore;
+pub(crate) use self::revoke::revoke;
 use crate::escape::printable;
 use crate::failure::{NEGATIVE, Outcome, note};
 use crate::jobs;
 use crate::quoting::quoted;
 use crate::target::Target;
-
-/// The interval at which `revoke --wait` polls the lock's status.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn list(target: &Target, prefix: &str) -> Outcome {
     let mut locks = target.locks.list(prefix).into_vec().await?;
@@ -134,28 +133,6 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     )?;
 
     Ok(if resolved { 0 } else { NEGATIVE })
-}
-
-/// Revokes a lock. If `wait` is true, also waits until the revoked holders no longer hold it.
-pub(crate) async fn revoke(target: &Target, key: &str, wait: bool) -> Outcome {
-    let locks = &target.locks;
-    let holders = locks.revoke(key).await?;
-
-    let json =
-        || json!({ "key": key, "revoked": holders.iter().map(json::holder).collect::<Value>() });
-    let text = || match holders.as_slice() {
-        [] => format!("nobody holds `{}` in {target}\n", quoted(key)),
-        holders => text::revoked(key, holders),
-    };
-    target.output.print(json, text)?;
-
-    // A revoked lease isn't renewed, so this takes at most one ttl.
-    let is_revoked = |holder: &Holder| holders.iter().any(|revoked| revoked.token == holder.token);
-    while wait && locks.status(key).await?.holders.iter().any(is_revoked) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-
-    Ok(if holders.is_empty() { NEGATIVE } else { 0 })
 }
 
 pub(crate) async fn migrate(Target { locks, output, .. }: &Target) -> Outcome {

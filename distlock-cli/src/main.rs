@@ -117,7 +117,11 @@ async fn execute(
 /// Runs a subcommand that needs a connected lock manager.
 async fn operate(target: &Target, command: &Command) -> Outcome {
     match command {
-        Command::Status { key: None, .. } => status::status(target).await,
+        Command::Status {
+            key: None,
+            held_over,
+            ..
+        } => status::status(target, *held_over).await,
         Command::List {
             prefix,
             in_doubt: true,
@@ -136,7 +140,7 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
         Command::Trigger { key, due, wait } => jobs::trigger(target, key, *due, *wait).await,
         Command::Pause { key, time } => jobs::pause(target, key, *time).await,
         Command::Resume { key } => jobs::resume(target, key).await,
-        Command::Revoke { key, wait } => locks::revoke(target, key, *wait).await,
+        Command::Revoke(what) => locks::revoke(target, what).await,
         Command::Resolve { key, result } => locks::resolve(target, key, result).await,
         Command::Forget(what) => locks::forget(target, what).await,
         Command::Restore(what) => locks::restore(target, what).await,

@@ -2,29 +2,26 @@
 //!
 //! This subcommand only reads from the store.
 
+mod holds;
 mod text;
 
-use std::time::SystemTime;
+use std::time::Duration;
 
 use distlock::{Doubt, JobStatus, LockError, LockManager, LockStatus};
 use serde_json::{Value, json};
 
+use self::holds::Holds;
 use crate::failure::{Failure, NEGATIVE, Outcome};
 use crate::target::Target;
 use crate::{jobs, locks};
 
-/// How many of the longest-held locks the overview shows.
-const LONGEST_HOLDS: usize = 5;
+/// The kind of problem for a lock that is older than `--held-over`.
+const LONG_HOLD: &str = "long hold";
 
 /// A snapshot of the store's locks, in-doubt keys and jobs.
 #[derive(Default)]
 struct Overview {
-    /// The number of held locks.
-    held: usize,
-    /// The number of held locks that have a waiter.
-    contended: usize,
-    /// The longest-held locks, oldest first.
-    longest: Vec<LockStatus>,
+    holds: Holds,
     /// The in-doubt keys, oldest first.
     doubts: Vec<Doubt>,
     /// Sorted by key.
@@ -32,8 +29,10 @@ struct Overview {
 }
 
 /// Prints the overview. The exit code is [`NEGATIVE`] if something needs an operator's attention.
-pub(crate) async fn status(target: &Target) -> Outcome {
-    let overview = Overview::read(&target.locks).await?;
+///
+/// A lock needs attention only if it has been held for longer than `held_over`.
+pub(crate) async fn status(target: &Target, held_over: Option<Duration>) -> Outcome {
+    let overview = Overview::read(&target.locks, held_over).await?;
     let text = || text::overview(target, &overview);
     target.output.print(|| overview.to_json(target), text)?;
 
@@ -45,8 +44,10 @@ pub(crate) async fn status(target: &Target) -> Outcome {
 }
 
 impl Overview {
-    async fn read(locks: &LockManager) -> Result<Overview, Failure> {
+    async fn read(locks: &LockManager, held_over: Option<Duration>) -> Result<Overview, Failure> {
         let mut overview = Overview::default();
+        overview.holds.limit = held_over;
+
         let records = async {
             if locks::saves_results(locks) {
                 tokio::join!(locks.doubts(""), locks.jobs(""))
@@ -62,9 +63,10 @@ impl Overview {
 
         for lock in possible_runs? {
             if !overview.is_lock_of_run(&lock.key) {
-                overview.count(lock);
+                overview.holds.add(&lock);
             }
         }
+        overview.holds.keys_over_limit.sort_unstable();
         Ok(overview)
     }
 
@@ -77,24 +79,10 @@ impl Overview {
             if job_of_run(&lock.key).is_some() {
                 possible_runs.push(lock);
             } else {
-                self.count(lock);
+                self.holds.add(&lock);
             }
         }
         Ok(possible_runs)
-    }
-
-    /// Counts a lock. The list may be huge, so only the longest-held locks are kept.
-    fn count(&mut self, lock: LockStatus) {
-        self.held += 1;
-        self.contended += usize::from(!lock.waiters.is_empty());
-
-        // Sort a lock last if its holder didn't store the acquisition time.
-        let order = |lock: &LockStatus| (held_since(lock).is_none(), held_since(lock));
-        let place = self
-            .longest
-            .partition_point(|longer| order(longer) <= order(&lock));
-        self.longest.insert(place, lock);
-        self.longest.truncate(LONGEST_HOLDS);
     }
 
     /// Returns whether `key` is `<job>@<due time>` for a known job. A running job locks such a key
@@ -113,7 +101,10 @@ impl Overview {
             .jobs
             .iter()
             .filter_map(|job| Some((&*job.key, jobs::text::problem(job)?)));
-        doubts.chain(jobs)
+        let holds = self.holds.keys_over_limit.iter();
+        doubts
+            .chain(jobs)
+            .chain(holds.map(|key| (&**key, LONG_HOLD)))
     }
 
     fn to_json(&self, target: &Target) -> Value {
@@ -125,9 +116,9 @@ impl Overview {
             "ok": self.problems().count() == 0,
             "problems": problems.collect::<Value>(),
             "locks": {
-                "held": self.held,
-                "with_waiters": self.contended,
-                "longest": self.longest.iter().map(locks::json::status).collect::<Value>(),
+                "held": self.holds.longest.count,
+                "with_waiters": self.holds.contended.count,
+                "longest": self.holds.longest.top.iter().map(locks::json::status).collect::<Value>(),
             },
             "doubts": self.doubts.iter().map(locks::json::doubt).collect::<Value>(),
             "jobs": self.jobs.iter().map(jobs::json::job).collect::<Value>(),
@@ -142,9 +133,4 @@ fn job_of_run(key: &str) -> Option<&str> {
         .bytes()
         .all(|byte| byte.is_ascii_digit() || byte == b'/');
     is_time.then_some(job)
-}
-
-/// Returns when the oldest holder of a lock acquired it.
-fn held_since(lock: &LockStatus) -> Option<SystemTime> {
-    lock.holders.iter().filter_map(|holder| holder.since).min()
 }

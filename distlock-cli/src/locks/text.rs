@@ -84,7 +84,11 @@ pub(super) fn attempt(doubt: &Doubt) -> String {
 /// Formats the main section of the output of `show`. `record` is the saved result, if the user
 /// asked to see it. `suffix` is appended to the first line.
 pub(super) fn status(status: &LockStatus, record: Option<&str>, suffix: &str) -> String {
-    let state = if status.is_held() { "held" } else { "free" };
+    let state = match status.holders.as_slice() {
+        [] => "free",
+        [holder] if holder.is_suspended() => "suspended",
+        _ => "held",
+    };
     let mut parts = vec![format!(
         "`{}` is {state}, and has {}{suffix}\n",
         quoted(&status.key),
@@ -108,14 +112,7 @@ pub(super) fn status(status: &LockStatus, record: Option<&str>, suffix: &str) ->
     parts.join("\n")
 }
 
-pub(super) fn revoked(key: &str, revoked: &[Holder]) -> String {
-    let key = quoted(key);
-    let when = "Each holder will stop the next time it tries to renew its lease. The lock will be \
-                free once the holders release it or their leases expire";
-    format!("`{key}` was revoked. {when}.\n\n{}", holders(revoked))
-}
-
-fn holders(holders: &[Holder]) -> String {
+pub(super) fn holders(holders: &[Holder]) -> String {
     let row = |holder: &Holder| {
         [
             holder.owner.clone(),
@@ -154,6 +151,8 @@ fn lease(holder: &Holder) -> String {
         "ended, transaction open".to_owned()
     } else if holder.is_revoked {
         format!("{remaining}, revoked")
+    } else if holder.is_suspended() {
+        format!("{remaining}, suspended")
     } else {
         remaining
     }

@@ -3,18 +3,21 @@
 //! Each section and each cell has a size limit, so that the overview fits on one screen no matter
 //! how much the store contains.
 
-use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus, LockStatus};
+mod locks;
 
-use super::{Overview, held_since};
+use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus};
+
+use super::Overview;
 use crate::escape::printable;
 use crate::jobs::text::{problem, state};
-use crate::output::{age, screen_width, with_heading};
+use crate::output::{age, brief, screen_width, with_heading};
 use crate::quoting::{is_plain, quoted};
 use crate::target::Target;
 
 const MAX_DOUBTS: usize = 3;
 
-/// The total number of rows for locks, in-doubt keys and jobs. Jobs use whatever rows are left.
+/// The total number of rows for locks, notes, in-doubt keys and jobs. Jobs use whatever rows are
+/// left.
 const MAX_ROWS: usize = 18;
 
 const MAX_NAME_CHARS: usize = 28;
@@ -29,10 +32,13 @@ const OVERDUE_ADVICE: &str =
     "To run an overdue job, start a replica. To remove the job, run `distlock forget KEY`.\n";
 
 pub(super) fn overview(target: &Target, overview: &Overview) -> String {
-    let used = overview.longest.len() + overview.doubts.len().min(MAX_DOUBTS);
+    let locks = locks::locks(&overview.holds);
+
+    // The first two lines about the locks are headings.
+    let used = locks.lines().skip(2).count() + overview.doubts.len().min(MAX_DOUBTS);
     let sections = [
         format!("{target}\n{}\n", verdict(overview)),
-        locks(overview),
+        locks,
         doubts(&overview.doubts),
         jobs(&overview.jobs, MAX_ROWS - used),
     ];
@@ -55,46 +61,24 @@ fn verdict(overview: &Overview) -> String {
         }
     }
 
-    if overview.held == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
+    let holds = &overview.holds;
+    let too_long = holds
+        .limit
+        .map(|limit| format!("been held for over {}", brief(limit)));
+    if let (Some(too_long), count @ 1..) = (&too_long, holds.over_limit.count) {
+        let locks = counted(count, "lock has", "locks have");
+        parts.push(format!("{locks} {too_long}"));
+    }
+
+    if holds.longest.count == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
         "Nothing was found. If this is unexpected, check the store's URL and key prefix.".to_owned()
-    } else if parts.is_empty() {
-        "Nothing needs your attention.".to_owned()
-    } else {
+    } else if !parts.is_empty() {
         format!("NEEDS ATTENTION: {}", parts.join(", "))
-    }
-}
-
-fn locks(overview: &Overview) -> String {
-    let count = counted(overview.held, "lock is held", "locks are held");
-    if overview.held == 0 {
-        return count + "\n";
-    }
-
-    let keys = Keys::new(overview.longest.iter().map(|lock| &lock.key));
-    let row = |lock: &LockStatus| {
-        let holders = lock.holders.iter().map(|holder| &holder.owner);
-        let waiters = lock.waiters.iter().map(|waiter| &waiter.owner);
-        [
-            keys.cell(&lock.key),
-            age(held_since(lock)),
-            names(holders),
-            names(waiters),
-        ]
-    };
-    let heading = ["LONGEST HOLDS", "HELD FOR", "HOLDER", "WAITING PROCESSES"];
-    let table = fitted(heading, overview.longest.iter().map(row));
-
-    let hint = keys.hint("distlock list");
-    let contended = overview.contended;
-    format!("{count}, {contended} with waiters{hint}\n{table}")
-}
-
-/// Returns the first name, followed by a count of the remaining names.
-fn names<'a>(mut all: impl ExactSizeIterator<Item = &'a String>) -> String {
-    match (all.next(), all.len()) {
-        (None, _) => "-".to_owned(),
-        (Some(first), 0) => cut(first, MAX_NAME_CHARS),
-        (Some(first), others) => format!("{} and {others} more", cut(first, MAX_NAME_CHARS)),
+    } else if let Some(too_long) = too_long {
+        format!("No key is in doubt, no job has a problem, and no active lock has {too_long}.")
+    } else {
+        "No key is in doubt, and no job has a problem. To check locks too, add `--held-over 1m`."
+            .to_owned()
     }
 }
 

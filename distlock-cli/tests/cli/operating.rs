@@ -10,11 +10,11 @@ use super::*;
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
-async fn run(server: &Server, line: &str) -> Ended {
+pub(super) async fn run(server: &Server, line: &str) -> Ended {
     output(&mut distlock(&server.url(), line)).await
 }
 
-async fn json_of(server: &Server, line: &str) -> Value {
+pub(super) async fn json_of(server: &Server, line: &str) -> Value {
     serde_json::from_str(&run(server, &format!("{line} --json")).await.stdout).unwrap()
 }
 
@@ -286,6 +286,7 @@ async fn an_unreadable_job_does_not_hide_the_others() {
         assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
         assert!(ended.stdout.contains("UNREADABLE"), "{}", ended.stdout);
         assert!(!ended.stdout.contains("Nothing"), "{}", ended.stdout);
+        assert!(!ended.stdout.contains("no job has"), "{}", ended.stdout);
         assert!(ended.stdout.contains("\nreadable "), "{}", ended.stdout);
     }
 }
