@@ -31,6 +31,8 @@ enum Flaw {
     /// Has an error for a lock that isn't held.
     CantRelease,
     MigratesOnce,
+    /// Transfers a lock without comparing its token.
+    TransfersAnybody,
 }
 
 /// Flaws, each with a part of the text that explains it.
@@ -65,6 +67,10 @@ const FLAWS: &[(Flaw, &str)] = &[
         "to report `held: false` for `locks[0]`, but got the error `no such lock`",
     ),
     (Flaw::MigratesOnce, "`migrate` must be safe to run twice"),
+    (
+        Flaw::TransfersAnybody,
+        "expected exactly one concurrent `transfer` to succeed, but 8 did",
+    ),
 ];
 
 #[tokio::test]
@@ -179,6 +185,21 @@ impl Store for Flawed {
             );
         };
         Box::pin(async move { self.memory.renew(&self.read(locks), &answer).await })
+    }
+
+    fn transfer<'a>(
+        &'a self,
+        from: &'a str,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let lock = self.read(&[lock])[0];
+            let from = match (self.flaw, self.memory.holders(lock.key).pop()) {
+                (Flaw::TransfersAnybody, Some(holder)) => holder,
+                _ => from.to_owned(),
+            };
+            self.memory.transfer(&from, lock).await
+        })
     }
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {

@@ -16,12 +16,20 @@ pub(super) struct Judge {
     /// The highest fencing token of each key, and the calls that were seen with theirs.
     tokens: BTreeMap<String, FencingToken>,
     fenced: BTreeSet<(String, FencingToken)>,
+    used_tickets: BTreeSet<String>,
 }
 
 impl Judge {
     pub(super) fn note(&mut self, event: impl Into<String>) {
         self.history
             .push((age().as_nanos(), here().name, event.into()));
+    }
+
+    /// A function is about to start under a resumed lock.
+    pub(super) fn resumed(&mut self, ticket: &str) {
+        if !self.used_tickets.insert(ticket.to_owned()) {
+            self.found(&format!("the ticket {ticket} starts work twice"));
+        }
     }
 
     /// A function is about to take a step.

@@ -47,6 +47,8 @@ pub(super) enum Flaw {
     LeavesLocksBehind,
     /// A result is saved although somebody else has the lock.
     SavesForAnybody,
+    /// A transfer acquires the lock if it is free.
+    TransfersFreeLocks,
 }
 
 pub(super) struct Server {
@@ -328,8 +330,11 @@ impl Store for Link {
         from: &'a str,
         lock: Lock<'a>,
     ) -> Boxed<'a, Result<bool, StoreError>> {
-        let from = from.to_owned();
+        let (from, flaw) = (from.to_owned(), self.flaw);
         let request = move |server: &Server, locks: Vec<Lock<'_>>| {
+            if flaw == Some(Flaw::TransfersFreeLocks) {
+                drop(server.step(|store| now(store.acquire(&locks))));
+            }
             server.step(|store| now(store.transfer(&from, locks[0])))
         };
         Box::pin(async move { self.ask_for(owned(&[lock]), request).await? })

@@ -14,6 +14,7 @@ mod marks;
 mod outages;
 mod pauses;
 mod polled_store;
+mod rate_limits;
 #[cfg(feature = "idempotent")]
 mod recoveries;
 mod retry_after;
@@ -25,6 +26,8 @@ mod slow_store;
 #[cfg(feature = "idempotent")]
 mod starts;
 #[cfg(feature = "idempotent")]
+mod tickets;
+#[cfg(feature = "idempotent")]
 mod tombstones;
 mod waiting;
 mod without_queue;
@@ -33,6 +36,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use super::{APPLICATION, Process, age, beside, run};
+use crate::request::key_only;
 use crate::test_util::TestStore;
 use crate::{LockError, LockManager, LostReason};
 
@@ -75,6 +79,12 @@ async fn work(time: Duration) -> Result<(), LockError> {
 
 async fn hang() -> Result<(), LockError> {
     pending().await
+}
+
+/// Returns when the lock `k` expires in the store, or `None` if it is free.
+async fn time_left(store: &TestStore) -> Option<Duration> {
+    let status = crate::store::Store::status(store, key_only("k", ms(0))).await;
+    status.unwrap().holders.first()?.remaining
 }
 
 /// Why and when a call lost its lock.

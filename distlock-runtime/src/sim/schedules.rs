@@ -31,6 +31,8 @@ struct Outcome {
 struct World {
     link: Link,
     judge: Arc<Mutex<Judge>>,
+    /// The key and the text of the latest ticket.
+    ticket: Arc<Mutex<Option<(&'static str, String)>>>,
     /// Closes when the last function of a process has ended.
     _working: Option<mpsc::Sender<()>>,
 }
@@ -104,6 +106,43 @@ async fn call(world: World, locks: LockManager) {
     tokio::time::sleep(Duration::from_millis(start)).await;
     let nested = (fastrand::u8(..4) == 0).then(|| any_request(&locks));
     let call = run_under(any_request(&locks), world.clone(), nested);
+    note_outcome(&world, call).await;
+}
+
+/// Suspends a lock, and then competes with the other processes for the latest tickets.
+async fn suspend_and_resume(world: World, locks: LockManager) {
+    let pause = || tokio::time::sleep(Duration::from_millis(fastrand::u64(..2_000)));
+    let request = |key: &str| {
+        let ttl = Duration::from_secs([2, 60][fastrand::usize(..2)]);
+        locks.lock(key).ttl(ttl).fencing_token(fastrand::bool())
+    };
+
+    pause().await;
+    let key = KEYS[fastrand::usize(..KEYS.len())];
+    let suspend = async {
+        let wait = Duration::from_secs(fastrand::u64(..4));
+        let guard = request(key).wait(wait).acquire().await?;
+        let duration = Duration::from_millis(fastrand::u64(100..4_000));
+        let ticket = guard.suspend(duration).await?.to_string();
+        *world.ticket.lock().unwrap() = Some((key, ticket));
+        Ok(())
+    };
+    note_outcome(&world, Box::pin(suspend)).await;
+
+    for _ in 0..2 {
+        pause().await;
+        let Some((key, ticket)) = world.ticket.lock().unwrap().clone() else {
+            continue;
+        };
+        let body = async {
+            world.judge().resumed(&ticket);
+            work(world.clone(), None).await
+        };
+        note_outcome(&world, Box::pin(request(key).resume(&ticket).run(body))).await;
+    }
+}
+
+async fn note_outcome(world: &World, call: Boxed<'_, Result<(), LockError>>) {
     // Some callers give up by themselves.
     let patience = if fastrand::u8(..4) == 0 {
         fastrand::u64(..3_000)
@@ -131,9 +170,10 @@ async fn process(world: World) {
         .build()
         .await
         .unwrap();
-    let calls: Vec<_> = (0..5)
+    let mut calls: Vec<_> = (0..5)
         .map(|_| here().spawn(call(world.clone(), locks.clone())))
         .collect();
+    calls.push(here().spawn(suspend_and_resume(world.clone(), locks.clone())));
     if fastrand::u8(..4) == 0 {
         tokio::time::sleep(Duration::from_millis(fastrand::u64(..5_000))).await;
         locks
@@ -182,6 +222,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
         let world = World {
             link,
             judge: Arc::default(),
+            ticket: Arc::default(),
             _working: None,
         };
         let processes: Vec<_> = (0..3).map(|name| Process::new(name, SKEW)).collect();
@@ -323,6 +364,7 @@ fn each_planted_flaw_is_found() {
         Flaw::IgnoresFailedRenewals,
         Flaw::LeavesLocksBehind,
         Flaw::SavesForAnybody,
+        Flaw::TransfersFreeLocks,
     ] {
         for (first, how) in [(0, "without"), (1, "with")] {
             let found = (first..6_000)

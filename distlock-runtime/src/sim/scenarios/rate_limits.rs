@@ -1,0 +1,161 @@
+//! A call that finishes before the end of its `min_hold` shortens the lease of its permit.
+
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::call::innermost;
+use crate::{LockRequest, Mode, Release};
+
+fn limited(locks: &LockManager) -> LockRequest {
+    locks.lock("k").permits(1).min_hold(ms(5_000))
+}
+
+/// Asserts that another process acquires the permit at `end`, which takes a release.
+async fn assert_released_at(store: &TestStore, end: Duration) {
+    let next = manager(store).await.lock("k").permits(1).wait(ms(60_000));
+    next.run(work(ms(0))).await.unwrap();
+    assert!((end..end + ms(100)).contains(&age()), "{:?}", age());
+}
+
+#[test]
+fn a_finished_permit_expires_a_second_after_min_hold_but_is_released_on_time() {
+    scenario(async |locks, store| {
+        limited(&locks).run(work(ms(100))).await.unwrap();
+        assert_eq!(time_left(&store).await, Some(ms(5_900)));
+        assert_released_at(&store, ms(5_000)).await;
+    });
+}
+
+#[test]
+fn a_permit_is_shortened_however_little_of_min_hold_is_left() {
+    scenario(async |locks, store| {
+        limited(&locks).run(work(ms(4_990))).await.unwrap();
+        assert_eq!(time_left(&store).await, Some(ms(1_010)));
+        assert_released_at(&store, ms(5_000)).await;
+    });
+}
+
+#[test]
+fn releasing_a_guard_shortens_its_lease() {
+    scenario(async |locks, store| {
+        let guard = limited(&locks).acquire().await.unwrap();
+        let lease = guard.lease().clone();
+        guard.release().await.unwrap();
+
+        assert!(!lease.is_held());
+        assert_eq!(time_left(&store).await, Some(ms(6_000)));
+        assert_released_at(&store, ms(5_000)).await;
+    });
+}
+
+#[test]
+fn only_the_permit_of_a_finished_call_is_shortened() {
+    for case in ["exclusive", "reader", "dropped"] {
+        scenario(async |locks, store| {
+            let lock = locks.lock("k").min_hold(ms(5_000));
+            match case {
+                "exclusive" => lock.run(work(ms(100))).await.unwrap(),
+                "reader" => lock.mode(Mode::Read).run(work(ms(100))).await.unwrap(),
+                _ => assert!(timeout(ms(100), lock.permits(1).run(hang())).await.is_err()),
+            }
+
+            sleep(ms(900)).await;
+            assert_eq!(time_left(&store).await, Some(ms(29_000)), "{case}");
+        });
+    }
+}
+
+#[test]
+fn a_retained_lease_is_not_shortened() {
+    scenario(async |locks, store| {
+        let retain = async { Ok::<_, LockError>(innermost().unwrap().retain()) };
+        let retention = limited(&locks).run(retain).await.unwrap();
+        assert_eq!(time_left(&store).await, Some(ms(30_000)));
+
+        sleep(ms(60_000)).await;
+        assert!(time_left(&store).await.is_some());
+
+        drop(retention);
+        assert_released_at(&store, ms(60_000)).await;
+    });
+}
+
+#[test]
+fn a_renewal_in_flight_does_not_delay_the_release() {
+    scenario(async |locks, store| {
+        // The first renewal is sent after 5 to 10 s, so it arrives after 11 to 16 s.
+        let body = async {
+            store.delay(ms(6_000));
+            sleep(ms(10_500)).await;
+            store.delay(ms(0));
+            Ok::<_, LockError>(innermost().unwrap())
+        };
+        let request = limited(&locks).min_hold(ms(15_000));
+        let lease = request.run(body).await.unwrap();
+        assert_eq!(time_left(&store).await, Some(ms(5_500)));
+
+        assert_released_at(&store, ms(15_000)).await;
+        assert!(lease.has_ended(), "{lease:?}");
+    });
+}
+
+#[test]
+fn a_failed_shortening_affects_neither_the_result_nor_the_release() {
+    for fault in [TestStore::fail, TestStore::drop_replies] {
+        scenario(async |locks, store| {
+            let body = async {
+                fault(&store, 1);
+                Ok::<_, LockError>(7)
+            };
+            assert_eq!(limited(&locks).run(body).await.unwrap(), 7);
+            assert_released_at(&store, ms(5_000)).await;
+        });
+    }
+}
+
+#[test]
+fn a_revoked_permit_is_still_held_until_the_end_of_min_hold() {
+    for has_finished in [false, true] {
+        scenario(async |locks, store| {
+            let guard = limited(&locks).acquire().await.unwrap();
+            if has_finished {
+                guard.release().await.unwrap();
+                assert_eq!(locks.revoke("k").await.unwrap().len(), 1);
+            } else {
+                assert_eq!(locks.revoke("k").await.unwrap().len(), 1);
+                guard.release().await.unwrap();
+            }
+            assert_released_at(&store, ms(5_000)).await;
+        });
+    }
+}
+
+#[test]
+fn a_shutdown_leaves_a_shortened_permit_until_the_end_of_min_hold() {
+    scenario(async |locks, store| {
+        limited(&locks).run(work(ms(100))).await.unwrap();
+        locks.shutdown(ms(60_000)).await;
+
+        assert_eq!(age(), ms(100));
+        assert_eq!(time_left(&store).await, Some(ms(4_900)));
+    });
+}
+
+#[test]
+fn only_a_confirmed_release_waits_for_the_shortening() {
+    for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
+        scenario(async |locks, store| {
+            let body = async {
+                store.delay(ms(1_000));
+                Ok::<_, LockError>(())
+            };
+            limited(&locks).release(release).run(body).await.unwrap();
+            assert_eq!(age(), ms(end), "{release:?}");
+
+            sleep(ms(2_000 - end)).await;
+            store.delay(ms(0));
+            assert_eq!(time_left(&store).await, Some(ms(5_000)), "{release:?}");
+            assert_released_at(&store, ms(5_000)).await;
+        });
+    }
+}
