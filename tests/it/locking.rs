@@ -9,4 +9,5 @@ mod reentrancy;
 mod lock_order;
 mod runtimes;
 mod spawn_blocking;
+mod tickets;
 pub(crate) mod process_exit;

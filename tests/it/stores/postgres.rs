@@ -16,6 +16,7 @@ mod primaries;
 mod results;
 mod shares;
 mod silence;
+mod tickets;
 mod transactions;
 mod upkeep;
 

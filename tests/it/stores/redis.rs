@@ -36,6 +36,7 @@ pub(crate) mod sentinel;
 mod sharding_proxy;
 mod shared;
 mod store;
+mod tickets;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 mod transient_faults;

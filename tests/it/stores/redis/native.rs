@@ -148,6 +148,23 @@ async fn plain_locks_work_without_lua() {
 }
 
 #[tokio::test]
+async fn tickets_are_rejected_without_lua() {
+    let server = without_lua().await;
+    let locks = connect(&server.url()).await;
+    let suspended = hold(locks.lock("k")).await.suspend(FOREVER).await;
+    let ticket = uuid::Uuid::new_v4().to_string();
+    let resumed = locks.lock("k").resume(ticket).acquire().await;
+
+    for error in [suspended.unwrap_err(), resumed.unwrap_err()] {
+        assert!(
+            matches!(error, LockError::InvalidOption { .. }) && error.to_string().contains("Lua"),
+            "{error}"
+        );
+    }
+    assert_eq!(server.dbsize().await, 0);
+}
+
+#[tokio::test]
 async fn a_late_request_is_undone_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;

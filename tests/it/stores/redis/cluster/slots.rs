@@ -148,6 +148,26 @@ async fn a_lock_is_renewed_and_released_on_either_side(
 }
 
 #[tokio::test]
+async fn a_lock_is_suspended_and_resumed_on_either_side() {
+    let halfway = Halfway::new().await;
+    let manager = connect(&halfway.cluster.url()).await;
+    let lock = || manager.lock(&halfway.key);
+    let ticket = tickets::suspend(lock()).await;
+
+    halfway.begin().await;
+    let ticket = tickets::suspend(lock().resume(ticket)).await;
+    assert!(halfway.stands(0).await && !halfway.stands_at_the_other().await);
+
+    halfway.move_keys().await;
+    let ticket = tickets::suspend(lock().resume(ticket)).await;
+    assert!(!halfway.stands(0).await && halfway.stands_at_the_other().await);
+
+    halfway.end().await;
+    release(hold(lock().resume(ticket)).await).await;
+    until_free(&halfway.cluster.nodes[1], &halfway.key).await;
+}
+
+#[tokio::test]
 async fn a_free_lock_is_set_on_the_target() {
     let halfway = Halfway::new().await;
     halfway.begin().await;

@@ -1,0 +1,134 @@
+//! Suspended locks: their stored value, their waiters, and their replication.
+
+use distlock::Ticket;
+
+use super::*;
+
+pub(super) async fn suspend(request: LockRequest) -> Ticket {
+    let guard = hold(request).await;
+    Box::pin(guard.suspend(FOREVER)).await.unwrap()
+}
+
+/// Returns the shape of a value, in which each hexadecimal digit is `x`.
+fn shape(value: &str) -> String {
+    value.replace(|it: char| it.is_ascii_hexdigit(), "x")
+}
+
+/// Older versions treat such a value like any other holder's.
+#[rstest]
+#[case::prefixed("", &redis_key("k"))]
+#[case::bare("?keys=bare&prefix=", "k")]
+#[tokio::test]
+async fn a_suspended_lock_has_the_usual_format(#[case] query: &str, #[case] name: &str) {
+    let server = Server::start().await;
+    let url = format!("{}{query}", server.url());
+    let (issuer, other) = (connect(&url).await, connect(&url).await);
+
+    let guard = hold(issuer.lock("k").ttl(FOREVER / 10)).await;
+    let held = server.get(name).await.unwrap();
+    let ticket = guard.suspend(FOREVER).await.unwrap();
+    let suspended = server.get(name).await.unwrap();
+
+    assert_ne!(suspended, held);
+    assert_eq!(shape(&suspended), shape(&held));
+    assert!(!suspended.contains(ticket.as_ref()));
+    assert!(server.pttl(name).await > 300_000);
+    assert_eq!(server.keys().await, [name]);
+
+    suspend(other.lock("k").resume(ticket)).await;
+    assert_eq!(issuer.revoke("k").await.unwrap().len(), 1);
+    assert_eq!(server.dbsize().await, 0);
+}
+
+#[tokio::test]
+async fn a_ticket_does_not_touch_another_programs_lock() {
+    let server = Server::start().await;
+    let manager = connect(&format!("{}?keys=bare&prefix=", server.url())).await;
+    let ticket = suspend(manager.lock("k")).await;
+    server.set_for("k", "theirs", FOREVER).await;
+
+    let error = manager
+        .lock("k")
+        .resume(ticket)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(matches!(error, LockError::InvalidTicket { .. }), "{error}");
+    assert_eq!(server.get("k").await.unwrap(), "theirs");
+}
+
+#[tokio::test]
+async fn a_transfer_keeps_the_waiter_flag() {
+    let server = Server::start().await;
+    let (holder, waiter) = (connect(&server.url()).await, connect(&server.url()).await);
+
+    // A release skips a waiter that a slow machine has kept silent.
+    eventually("a hand-over", async || {
+        let guard = hold(holder.lock("k")).await;
+        let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
+        waiter_flag::until_flagged(&server, "k").await;
+
+        // A heartbeat would restore a missing flag, so look at what the transfers themselves write.
+        let monitor = server.monitor().await;
+        let ticket = guard.suspend(FOREVER).await.unwrap();
+        let resumed = hold(holder.lock("k").resume(ticket)).await;
+        let unflagged = [" lua]", "\"set\"", "/\" \"px\""];
+        assert_eq!(monitor.count(&unflagged).await, 0);
+
+        resumed.release().await.unwrap();
+        waiting.await.unwrap().unwrap().release().await.unwrap();
+        monitor.count(&[" lua]", "\"publish\""]).await > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn replicas_must_confirm_a_transfer() {
+    let servers = followed(1, Server::options()).await;
+    let (primary, replica) = (&servers[0], &servers[1]);
+    let acks = || builder(primary.url()).replica_acks(1);
+    let manager = acks().build().await.unwrap();
+    let impatient = acks().command_timeout(TIMEOUT / 4).build().await.unwrap();
+
+    let ticket = suspend(manager.lock("k")).await;
+    assert!(
+        replica
+            .get(&redis_key("k"))
+            .await
+            .unwrap()
+            .contains("-8d15-")
+    );
+
+    replica.freeze();
+    let error = impatient
+        .lock("k")
+        .resume(ticket)
+        .acquire()
+        .await
+        .unwrap_err();
+    assert!(error.is_transient(), "{error}");
+}
+
+#[tokio::test]
+async fn tickets_survive_a_failover_unless_they_were_used() {
+    let guarded = Guarded::start(1).await;
+    let manager = connect(&guarded.url()).await;
+    let (open, used) = (
+        suspend(manager.lock("open")).await,
+        suspend(manager.lock("used")).await,
+    );
+    release(hold(manager.lock("used").resume(&used)).await).await;
+
+    guarded.replicated().await;
+    let successor = guarded.fall(Fall::Killed).await;
+
+    let guard = hold(manager.lock("open").resume(open)).await;
+    let value = successor.get(&redis_key("open")).await.unwrap();
+    assert!(value.starts_with(guard.lease().token()), "{value}");
+
+    let again = manager.lock("used").resume(used).retry(100).acquire().await;
+    assert!(
+        matches!(again, Err(LockError::InvalidTicket { .. })),
+        "{again:?}"
+    );
+}
