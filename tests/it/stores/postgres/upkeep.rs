@@ -190,6 +190,22 @@ async fn a_failed_cleaning_is_a_warning() {
 }
 
 #[tokio::test]
+async fn missing_tables_are_reported_once_unless_the_builder_migrates() {
+    capture_logs();
+    let database = Database::create().await;
+    for (schema, migrates, warnings) in [("migrated_late", false, 1), ("migrated_early", true, 0)] {
+        let builder = builder(database.url()).schema(schema).migrate(migrates);
+        builder.build().await.unwrap().migrate().await.unwrap();
+
+        let seen = logs_containing(Level::WARN, schema);
+        assert!(
+            seen.len() == warnings && seen.iter().all(|line| line.contains(".migrate(true)")),
+            "{seen:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_search_path_is_reported_and_moves_nothing() {
     capture_logs();
     let database = Database::create().await;
@@ -214,14 +230,8 @@ async fn results_that_public_roles_can_read_are_reported() {
         .run("CREATE SCHEMA served_api; GRANT USAGE ON SCHEMA served_api TO anon")
         .await;
     for (schema, warnings) in [("served_api", 1), ("not_served", 0)] {
-        builder(database.url())
-            .schema(schema)
-            .build()
-            .await
-            .unwrap()
-            .migrate()
-            .await
-            .unwrap();
+        let builder = builder(database.url()).schema(schema).migrate(true);
+        builder.build().await.unwrap();
         let seen = logs_containing(Level::WARN, schema);
         assert!(
             seen.len() == warnings
@@ -239,10 +249,10 @@ async fn an_unlogged_table_is_reported() {
     let database = Database::create().await;
     let locks = builder(database.url())
         .schema("volatile")
+        .migrate(true)
         .build()
         .await
         .unwrap();
-    locks.migrate().await.unwrap();
     assert!(logs_containing(Level::WARN, "volatile").is_empty());
     database
         .run("ALTER TABLE volatile.distlock_results SET UNLOGGED")
