@@ -1,6 +1,8 @@
 //! What is told beside the log: to a listener, to meters, and in the spans of traces.
 
 #[cfg(feature = "metrics")]
+mod alert_inputs;
+#[cfg(feature = "metrics")]
 pub(crate) mod broken;
 #[cfg(feature = "traces")]
 mod exported;

@@ -110,12 +110,13 @@ groups:
             through their TTL, so a lock is lost if the delay exceeds the remaining two thirds. Run `distlock doctor` to
             check the store's latency.
 
+      # `invalid_ticket` is left out, because any client can send a ticket that is spent or malformed.
       - alert: DistlockAcquiresFailing
         expr: |
           sum by (job, function) (
-              (increase(distlock_acquires_total{result!~"acquired|nested|replayed|busy|cancelled|shutting_down"}[2m]) > 0)
+              (increase(distlock_acquires_total{result!~"acquired|nested|replayed|busy|cancelled|shutting_down|invalid_ticket"}[2m]) > 0)
             or
-              (distlock_acquires_total{result!~"acquired|nested|replayed|busy|cancelled|shutting_down"} unless distlock_acquires_total offset 2m)
+              (distlock_acquires_total{result!~"acquired|nested|replayed|busy|cancelled|shutting_down|invalid_ticket"} unless distlock_acquires_total offset 2m)
           )
             / sum by (job, function) (
               (increase(distlock_acquires_total[2m]) > 0) or (distlock_acquires_total unless distlock_acquires_total offset 2m)
@@ -153,6 +154,30 @@ groups:
           description: >-
             Either a lock is being held for a long time, or many callers are competing for the same key. To find the
             holder, search the logs for the key or run `distlock list --watch`.
+
+      # This rule leaves out the waits that are intended:
+      #
+      # - Calls for permits, because a rate limit or a concurrency limit is meant to make calls wait.
+      # - `replayed` calls, such as a job's standbys, which wait for another replica to finish the run.
+      # - A standby that becomes the leader. It records one very long wait, so the rule requires at least ten calls.
+      #
+      # If one of your functions also waits on purpose, exclude it with `function!="..."` in both selectors.
+      - alert: DistlockWaitsLong
+        expr: |
+          histogram_quantile(0.9, sum by (job, function, le) (
+            rate(distlock_wait_seconds_bucket{kind!="permit", result=~"acquired|busy|cancelled"}[5m])
+          )) > 2.5
+            and sum by (job, function) (
+              increase(distlock_wait_seconds_bucket{kind!="permit", result=~"acquired|busy|cancelled", le="+Inf"}[5m])
+            ) >= 10
+        for: 10m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A tenth of calls to {{ $labels.function }} wait {{ $value | humanizeDuration }} or more for a lock"
+          description: >-
+            Many callers are competing for the same key, or a lock is being held for a long time. Run `distlock status`
+            to see the keys with the most waiters. See docs/reference/troubleshooting.md#calls-are-slow.
 
       - alert: DistlockLeftToExpire
         expr: |
@@ -233,3 +258,15 @@ groups:
           description: >-
             The current run has taken longer than the interval between runs, and is blocking later runs. If the run is
             stuck, stop it with `distlock revoke`. Pause the job first if the run must not be repeated.
+
+      # A job that was never scheduled has no due time, so `DistlockJobOverdue` can't report it.
+      - alert: DistlockJobUnscheduled
+        expr: max by (job, key, instance) (distlock_job_unscheduled) > 0
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Job {{ $labels.key }} can't be scheduled on {{ $labels.instance }}"
+          description: >-
+            An error, such as an unknown time zone, keeps this replica from running the job. Search the logs for "job
+            can't be scheduled", fix the error, and start the job again.

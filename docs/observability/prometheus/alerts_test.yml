@@ -18,6 +18,8 @@ tests:
         values: 0+1x30
       - series: distlock_reclaims_total{job="shop", function="pay", kind="exclusive", result="freed"}
         values: 0+1x30
+      - series: distlock_acquires_total{job="shop", function="confirm", kind="exclusive", result="invalid_ticket"}
+        values: 0+20x30
     alert_rule_test:
       - { eval_time: 20m, alertname: DistlockLockLost }
       - { eval_time: 20m, alertname: DistlockHeldTooLong }
@@ -177,6 +179,61 @@ tests:
                 Either a lock is being held for a long time, or many callers are competing for the same key. To find the
                 holder, search the logs for the key or run `distlock list --watch`.
 
+  - name: calls wait for a long time
+    interval: 1m
+    input_series:
+      - series: distlock_wait_seconds_bucket{job="shop", function="bill", kind="exclusive", result="acquired", le="2.5"}
+        values: 0+30x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="bill", kind="exclusive", result="acquired", le="5"}
+        values: 0+60x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="bill", kind="exclusive", result="acquired", le="+Inf"}
+        values: 0+60x30
+    alert_rule_test:
+      - { eval_time: 8m, alertname: DistlockWaitsLong }
+      - eval_time: 20m
+        alertname: DistlockWaitsLong
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: shop, function: bill }
+            exp_annotations:
+              summary: A tenth of calls to bill wait 4.5s or more for a lock
+              description: >-
+                Many callers are competing for the same key, or a lock is being held for a long time. Run `distlock
+                status` to see the keys with the most waiters. See docs/reference/troubleshooting.md#calls-are-slow.
+
+  - name: rare or intended waits don't fire an alert
+    interval: 1m
+    input_series:
+      # One call in twenty is slow.
+      - series: distlock_wait_seconds_bucket{job="shop", function="pay", kind="exclusive", result="acquired", le="2.5"}
+        values: 0+57x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="pay", kind="exclusive", result="acquired", le="5"}
+        values: 0+60x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="pay", kind="exclusive", result="acquired", le="+Inf"}
+        values: 0+60x30
+      # A rate limit.
+      - series: distlock_wait_seconds_bucket{job="shop", function="send", kind="permit", result="acquired", le="2.5"}
+        values: 0+30x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="send", kind="permit", result="acquired", le="5"}
+        values: 0+60x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="send", kind="permit", result="acquired", le="+Inf"}
+        values: 0+60x30
+      # The standbys of a job.
+      - series: distlock_wait_seconds_bucket{job="shop", function="standby", kind="exclusive", result="replayed", le="2.5"}
+        values: 0+30x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="standby", kind="exclusive", result="replayed", le="5"}
+        values: 0+60x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="standby", kind="exclusive", result="replayed", le="+Inf"}
+        values: 0+60x30
+      # A standby becomes the leader each minute during a deployment.
+      - series: distlock_wait_seconds_bucket{job="shop", function="leader", kind="exclusive", result="acquired", le="2.5"}
+        values: 0x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="leader", kind="exclusive", result="acquired", le="5"}
+        values: 0x30
+      - series: distlock_wait_seconds_bucket{job="shop", function="leader", kind="exclusive", result="acquired", le="+Inf"}
+        values: 0+1x30
+    alert_rule_test:
+      - { eval_time: 20m, alertname: DistlockWaitsLong }
+
   - name: renewals are late
     interval: 1m
     input_series:
@@ -317,6 +374,26 @@ tests:
                 The current run has taken longer than the interval between runs, and is blocking later runs. If the run
                 is stuck, stop it with `distlock revoke`. Pause the job first if the run must not be repeated.
       - { eval_time: 25m, alertname: DistlockJobHangs }
+
+  - name: a job can't be scheduled on one replica until its time zone is corrected
+    interval: 1m
+    input_series:
+      - series: distlock_job_unscheduled{job="shop", key="report", instance="a"}
+        values: 1x10 0x10
+      - series: distlock_job_unscheduled{job="shop", key="report", instance="b"}
+        values: 0x20
+    alert_rule_test:
+      - { eval_time: 4m, alertname: DistlockJobUnscheduled }
+      - eval_time: 6m
+        alertname: DistlockJobUnscheduled
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: shop, key: report, instance: a }
+            exp_annotations:
+              summary: Job report can't be scheduled on a
+              description: >-
+                An error, such as an unknown time zone, keeps this replica from running the job. Search the logs for
+                "job can't be scheduled", fix the error, and start the job again.
+      - { eval_time: 12m, alertname: DistlockJobUnscheduled }
 
   - name: job alerts keep firing after the last replica exits or stops the job
     interval: 1m

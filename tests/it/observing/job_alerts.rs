@@ -93,6 +93,7 @@ impl World {
 
     fn times(&self) -> Times {
         let mut times = self.gauges.of_job();
+        times.retain(|name, _| name.ends_with("_timestamp_seconds"));
         for time in times.values_mut() {
             // Unlike `max`, `clamp` keeps a NaN.
             *time = (*time - f64::from(START)).clamp(0.0, f64::MAX);
