@@ -3,6 +3,8 @@
 use std::future::pending;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use distlock::LockEvent;
+use distlock::LockEventKind::{Acquired, Cancelled, GaveUp};
 use redis::Commands;
 use serde_json::json;
 
@@ -191,4 +193,40 @@ async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
     };
     let Ended { code, stdout, .. } = status_when(&server, "status", is_complete).await;
     assert!(code == Some(0) && stdout.lines().count() <= 30, "{stdout}");
+}
+
+/// Follows the troubleshooting page, with the listener from the monitoring page.
+#[tokio::test]
+async fn a_listener_reports_the_waits_that_status_shows_as_one() {
+    let server = Server::start().await;
+    let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
+    let report_long_wait = move |event: &LockEvent| {
+        let (Acquired { waited, .. } | GaveUp { waited, .. } | Cancelled { waited, .. }) =
+            event.kind
+        else {
+            return;
+        };
+        if waited > Duration::from_secs(1) {
+            let _ = report.send(event.key.clone());
+        }
+    };
+    let builder = LockManager::builder().url(server.url()).owner("web-2");
+    let builder = builder.connect_timeout(SOON).command_timeout(SOON);
+    let locks = builder.listener(report_long_wait).build().await.unwrap();
+
+    let held = connect(&server).await.lock("hot").acquire().await.unwrap();
+    for _ in 0..3 {
+        let call = locks.lock("hot").wait(HOUR).acquire();
+        tokio::spawn(async { drop(call.await) });
+    }
+    let is_listed = |screen: &str| keys_under(screen, "MOST WAITERS") == ["hot"];
+    let screen = status_when(&server, "status", is_listed).await.stdout;
+    assert!(screen.contains("  web-2\n"), "{screen}");
+
+    // This makes the waits long enough for the listener to report them.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    drop(held);
+    for _ in 0..3 {
+        assert_eq!(soon("a report", reports.recv()).await.unwrap(), "hot");
+    }
 }
