@@ -6,7 +6,7 @@ use std::fmt;
 use harness::holders::Kind;
 
 use crate::client::calls::{
-    CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS,
+    CHARGING, Call, EXCLUSIVE, PAYING, PERMITS, PERMITTED, POSTING, READERS_AND_WRITERS, TICKETED,
 };
 use crate::client::job::JOB;
 use crate::history::{Event, Hold, What, leased};
@@ -19,13 +19,14 @@ pub(crate) struct Coverage(BTreeMap<String, usize>);
 
 /// The calls for each kind of lock, and the number of grants from which each of these calls must
 /// have been granted at least once.
-const KINDS: [(&[Call], usize); 6] = [
+const KINDS: [(&[Call], usize); 7] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
     (&PERMITTED, 100),
     (&PAYING, 100),
     (&CHARGING, 100),
     (&POSTING, 0),
+    (&TICKETED, 20),
 ];
 /// The cases that every run must cover.
 const ALWAYS: [&str; 3] = [
@@ -42,7 +43,7 @@ const ALWAYS_WITH_RESULTS: [&str; 3] = [
 
 /// The rare cases, each with an index into [`KINDS`], and the number of grants of that kind from
 /// which the case is required.
-const RARE: [(&str, usize, usize); 8] = [
+const RARE: [(&str, usize, usize); 9] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
     ("a writer waits beside two readers", 1, 200),
@@ -51,6 +52,7 @@ const RARE: [(&str, usize, usize); 8] = [
     ("refused in doubt", 4, 200),
     ("an effect recovered", 4, 400),
     ("run again after `settle`", 4, 600),
+    ("refused a spent ticket", 6, 20),
 ];
 
 /// A worker's call in progress.
@@ -67,6 +69,8 @@ impl Coverage {
         let is_called = |calls: &[Call]| {
             if calls == READERS_AND_WRITERS || calls == PERMITTED {
                 !only_exclusive
+            } else if calls == TICKETED {
+                topology.has_tickets()
             } else {
                 calls == EXCLUSIVE || topology.has_results()
             }
@@ -201,6 +205,7 @@ impl Coverage {
         match how {
             "lost HeldTooLong" => self.count("stopped after `max_hold`"),
             "doubt" => self.count("refused in doubt"),
+            "spent" => self.count("refused a spent ticket"),
             "dropped" if call.grants == 0 => self.count("dropped before a grant"),
             "busy" if call.name.starts_with("Permit") => {
                 let given = held(

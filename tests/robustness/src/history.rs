@@ -39,8 +39,8 @@ pub(crate) struct Event {
 pub(crate) enum What {
     /// `call <function> <number>`: a worker starts a call. The number is that of its first key.
     Call(String),
-    /// `acquired <key>`: a client has received the store's grant of a lock. A hand-over within the
-    /// process has no such line.
+    /// `acquired <key>`: a client has received the store's grant or transfer of a lock. A hand-over
+    /// within the process has no such line.
     Acquired(String),
     /// `grant <holder> <fence>`: a body starts, with one line for each of its keys. `fence` is its
     /// fencing token, or `-`.
@@ -139,6 +139,20 @@ pub(crate) enum What {
         effect: Timestamp,
         settled: Timestamp,
     },
+    /// `suspended <key> <token> <sent>`: a worker has received a ticket, whose lock has this token.
+    /// It called `suspend` at `sent`, with a duration of one ttl.
+    Suspended {
+        key: String,
+        token: String,
+        sent: Timestamp,
+    },
+    /// `resumes <token>`: a worker is about to use the ticket whose lock has this token.
+    Resumes(String),
+    /// `resumed <key> <token>`: that ticket has worked, and the worker is about to start its body.
+    Resumed {
+        key: String,
+        token: String,
+    },
     /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and has found one or not.
     Asked(bool),
     /// `replayed`: the HTTP layer has replayed a saved response.
@@ -208,6 +222,7 @@ fn event(line: &str) -> Event {
 fn what(text: &str) -> Option<What> {
     let (word, rest) = text.split_once(' ').unwrap_or((text, ""));
     of_call(word, rest)
+        .or_else(|| of_ticket(word, rest))
         .or_else(|| of_store(word, rest))
         .or_else(|| of_main_process(word, rest))
 }
@@ -261,6 +276,24 @@ fn of_call(word: &str, rest: &str) -> Option<What> {
             counter: words.next()?.to_owned(),
         },
         "counted" => What::Counted(rest.parse().ok()?),
+        _ => return None,
+    })
+}
+
+/// Parses the lines of calls that suspend or resume a lock.
+fn of_ticket(word: &str, rest: &str) -> Option<What> {
+    let mut words = rest.split(' ');
+    Some(match word {
+        "suspended" => What::Suspended {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+            sent: words.next()?.parse().ok()?,
+        },
+        "resumes" => What::Resumes(rest.to_owned()),
+        "resumed" => What::Resumed {
+            key: words.next()?.to_owned(),
+            token: words.next()?.to_owned(),
+        },
         _ => return None,
     })
 }

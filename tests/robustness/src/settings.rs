@@ -22,7 +22,7 @@ pub(crate) struct Settings {
     /// zookeeper, kubernetes or file. `all` divides the time among those of this build.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
-    /// How many client processes there are, with up to ten tasks each.
+    /// How many client processes there are, with up to twelve tasks each.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
     /// The factor by which the lease of 800 ms and all other times are stretched at first. Each
@@ -110,6 +110,8 @@ pub(crate) enum Plant {
     SaveWithoutCheck,
     /// A compare-and-swap of a mark reports success, whatever mark the key has.
     MarkNotRead,
+    /// A transfer reports success, whoever holds the lock by now.
+    TransferWithoutCheck,
     /// Every second client has another prefix, so it misses the locks and results of the others.
     OtherPrefix,
 }
@@ -122,6 +124,7 @@ impl Plant {
             Plant::RenewalErrorIgnored => "renewal-error-ignored",
             Plant::SaveWithoutCheck => "save-without-check",
             Plant::MarkNotRead => "mark-not-read",
+            Plant::TransferWithoutCheck => "transfer-without-check",
             Plant::OtherPrefix => "other-prefix",
         }
     }
@@ -136,6 +139,7 @@ impl Plant {
             }
             Plant::SaveWithoutCheck => &[Promise::Results],
             Plant::MarkNotRead => &[Promise::Effects],
+            Plant::TransferWithoutCheck => &[Promise::Tickets],
             Plant::OtherPrefix => &[Promise::Jobs],
         }
     }
@@ -190,6 +194,11 @@ impl Topology {
     /// scheduled jobs need.
     pub(crate) fn has_results(self) -> bool {
         self != Topology::Redlock
+    }
+
+    /// Whether the store can suspend and resume locks.
+    pub(crate) fn has_tickets(self) -> bool {
+        self != Topology::Redlock && !self.has_consensus()
     }
 
     /// Whether a quorum has each write, so that no fault excuses a forgotten lock.

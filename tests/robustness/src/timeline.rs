@@ -39,6 +39,8 @@ impl<'a> Window<'a> {
             | What::Effect { key, .. }
             | What::Unsettled { key, .. }
             | What::Unreleased { key, .. }
+            | What::Suspended { key, .. }
+            | What::Resumed { key, .. }
             | What::Began(key)
             | What::Finished(key) => *key == violation.key,
             What::Grant { holder, .. } => holds.iter().any(|hold| hold.token == *holder),
@@ -122,6 +124,8 @@ fn line(event: &Event) -> Option<String> {
             format!("client {} has saved the result of {token}", event.who)
         }
         What::Effect { .. } => format!("{} has its effect", event.who),
+        What::Suspended { token, .. } => format!("{} has suspended its lock as {token}", event.who),
+        What::Resumed { token, .. } => format!("{} has resumed {token}", event.who),
         What::Began(_) => format!("{} begins its run", event.who),
         What::Finished(_) => format!("{} finishes its run", event.who),
         What::Got { token, .. } => format!("{} gets the result of {token}", event.who),

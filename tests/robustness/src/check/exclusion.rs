@@ -7,7 +7,8 @@
 //! # Rule
 //!
 //! When a hold starts, it must be compatible with all holds of its key that haven't made their last
-//! step yet.
+//! step yet. A suspended lock counts as an exclusive hold without renewals, for as long as
+//! `tickets::suspensions` says that it must last.
 //!
 //! # Excuse
 //!
@@ -33,8 +34,8 @@ use std::time::Duration;
 
 use harness::holders::Kind;
 
-use super::{Promise, Violation, client};
-use crate::history::{Event, Hold, Leased, What};
+use super::{Promise, Violation, client, tickets};
+use crate::history::{Event, Hold, Leased, What, leased};
 use crate::loss::{Failed, Loss};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
@@ -61,9 +62,26 @@ const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 /// and the command timeout for its reply.
 const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
+/// Like [`check`], but adds a hold for each suspended lock.
+pub(super) fn check_with_tickets(
+    holds: &[Hold],
+    events: &[Event],
+    failed: &Failed,
+) -> (Vec<Violation>, usize) {
+    let suspensions = tickets::suspensions(events);
+    let (mut holds, mut leased) = (holds.to_vec(), leased(events));
+    for (hold, lease) in &suspensions {
+        holds.push(hold.clone());
+        leased.insert(&hold.token, lease.clone());
+    }
+
+    holds.sort_by_key(|hold| hold.from);
+    check(&holds, events, &leased, failed)
+}
+
 /// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
 /// Returns the violations, and the number of excused overlaps.
-pub(super) fn check(
+fn check(
     holds: &[Hold],
     events: &[Event],
     leased: &BTreeMap<&str, Leased>,

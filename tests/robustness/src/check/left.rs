@@ -1,8 +1,8 @@
 //! Checks that nothing is left behind in the store: each entry expires, and a lock is released soon
 //! after its call, however that call ends.
 //!
-//! Reads the `call`, `done`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost`, `broken` and
-//! `stall` lines. Any line of a client also shows that the client is running.
+//! Reads the `call`, `done`, `suspended`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost`,
+//! `broken` and `stall` lines. Any line of a client also shows that the client is running.
 //!
 //! # Rules
 //!
@@ -10,7 +10,8 @@
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key, and that is in progress or ended at most
 //!    [`RELEASE_GRACE`] before the watcher's request. The lock of a mark may also stay for
-//!    `RELEASE_GRACE` after the watcher first saw it. The time in which the machine has stalled
+//!    `RELEASE_GRACE` after the watcher first saw it. A suspended lock may stay that long after
+//!    its duration, but only if its ticket was returned. The time in which the machine has stalled
 //!    doesn't count.
 //!
 //! # Excuses
@@ -38,7 +39,7 @@ use std::time::Duration;
 
 use super::{Excuses, Promise, Violation};
 use crate::client::calls::{
-    CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, POSTING, READERS_AND_WRITERS,
+    CHARGING, Call, EXCLUSIVE, PAYING, PERMITTED, POSTING, READERS_AND_WRITERS, TICKETED,
 };
 use crate::client::posting::lock_key;
 use crate::client::{MARK, owner, ttl};
@@ -129,6 +130,8 @@ struct Check<'a> {
     by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
     /// For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
     first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
+    /// The latest expiry of each suspended lock, by its token.
+    suspended: BTreeMap<&'a str, Timestamp>,
     /// When the watcher sent its latest request.
     requested: Timestamp,
     /// The `Leftover::first` of each lock that first appears in the reply to that request.
@@ -148,6 +151,7 @@ impl<'a> Check<'a> {
                 let ended = calls.open.remove(&*event.who);
                 calls.done.extend(ended.map(|what| (event.at, what)));
             }
+            What::Suspended { token, .. } => _ = self.suspended.insert(token, event.at + ttl()),
             What::Snapshot(sent) => (self.new_since, self.requested) = (*sent, *sent),
             // Lists may fail for some time after a fault, so a lock that the fault left behind is
             // first seen much later. So a new lock counts from the previous list.
@@ -183,7 +187,9 @@ impl<'a> Check<'a> {
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
         let calls = self.clients.get(owner);
         let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
-        (!is_needed).then_some(Leftover {
+        let expiry = self.suspended.get(&**token);
+        let is_suspended = expiry.is_some_and(|expiry| recently <= *expiry);
+        (!is_needed && !is_suspended).then_some(Leftover {
             key,
             token,
             owner,
@@ -316,7 +322,7 @@ fn may_need(call: &str, key: &str) -> bool {
     };
     let is_any = |names: &[Call]| names.iter().any(|name| format!("{name:?}") == function);
     let is_kind = match kind {
-        "x" => is_any(&EXCLUSIVE),
+        "x" => is_any(&EXCLUSIVE) || is_any(&TICKETED),
         "rw" => is_any(&READERS_AND_WRITERS),
         // The scheduler is one call that lasts as long as its client. So only the end of a run
         // shows a leftover lock of a job.

@@ -12,6 +12,7 @@
 //! - `ends`: no call reports a lost lock before its lease's deadline.
 //! - `results`: once a result is saved, the function doesn't run again, and all callers get it.
 //! - `effects`: an at-most-once call has no second effect.
+//! - `tickets`: a ticket starts work at most once.
 //! - `jobs`: a due time doesn't run again once it has finished.
 //! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and no due
 //!   time begins after a later one.
@@ -44,6 +45,7 @@ mod left;
 mod ends;
 mod results;
 mod effects;
+mod tickets;
 mod jobs;
 mod takeovers;
 mod due_times;
@@ -69,6 +71,7 @@ pub(crate) enum Promise {
     Ends,
     Results,
     Effects,
+    Tickets,
     Jobs,
     Deadlines,
 }
@@ -150,7 +153,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     let (events, holds) = (read(journal), holds(holders));
     let (failed, leased) = (Failed::of(&events), leased(&events));
     let mut excuses = Excuses::default();
-    let (mut violations, overlaps) = exclusion::check(&holds, &events, &leased, &failed);
+    let (mut violations, overlaps) = exclusion::check_with_tickets(&holds, &events, &failed);
     excuses.add("overlaps after the store forgot a lock", overlaps);
     let fences = fences::check(&holds, &events, &failed);
     violations.extend(fences.violations);
@@ -184,6 +187,7 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
         "repeated effects of at-most-once calls",
         effects.excused.values().map(BTreeSet::len).sum(),
     );
+    violations.extend(tickets::check(&events, &failed, &mut excuses));
     violations.extend(jobs::check(&events, &failed, &mut excuses));
     violations.extend(takeovers::check(&events, &failed, &mut excuses));
     let (due_times, silent) = due_times::check(&events, &failed, &mut excuses);

@@ -70,6 +70,8 @@ pub(crate) enum Call {
     Paid,
     Charged,
     Posted,
+    Suspended,
+    Resumed,
 }
 
 /// The calls of the long-running task.
@@ -117,6 +119,8 @@ pub(crate) const PAYING: [Call; 1] = [Call::Paid];
 pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
 /// The HTTP requests. They have the numbers of orders, too.
 pub(crate) const POSTING: [Call; 1] = [Call::Posted];
+/// The calls that pass an exclusive lock on with a ticket. `tickets.rs` has their tasks.
+pub(crate) const TICKETED: [Call; 2] = [Call::Suspended, Call::Resumed];
 
 impl Call {
     /// Whether dropping the call stops its body. The history has no place for a body that outlasts
@@ -126,7 +130,7 @@ impl Call {
     }
 
     fn is_shared(self) -> bool {
-        !EXCLUSIVE.contains(&self)
+        !EXCLUSIVE.contains(&self) && !TICKETED.contains(&self)
     }
 
     /// Whether a long body must be cancelled even without a fault.
@@ -177,24 +181,8 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, is_long_runnin
         writes: random.bool(),
         checks_lease: false,
     };
-    worker
-        .journal
-        .note(&worker.name, &format!("call {call:?} {}", keys[0]));
-    let future = NotingPolls::of(make(worker, call, keys, work, random.fork()));
-    // Cancel some calls, because a dropped call must leave nothing behind.
-    let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
-        tokio::time::timeout(scaled_millis(random.u64(1..300)), future)
-            .await
-            .ok()
-    } else {
-        Some(future.await)
-    };
-    let how = match &outcome {
-        None => "dropped".to_owned(),
-        Some(Ok(())) => "ok".to_owned(),
-        Some(Err(error)) => outcome_of(error),
-    };
-    worker.journal.note(&worker.name, &format!("done {how}"));
+    let future = Box::pin(make(worker, call, keys, work, random.fork()));
+    let outcome = journaled(worker, random, call, keys[0], future).await;
     if call.is_bounded() && work.steps >= OVERLONG_STEPS && matches!(outcome, Some(Ok(()))) {
         worker.complain(&format!(
             "seen a body of {call:?} come to its end after {} steps",
@@ -206,10 +194,44 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, is_long_runnin
     }
 }
 
+/// Runs a call between its `call` and `done` lines. Returns `None` if it has dropped the call.
+pub(super) async fn journaled<T>(
+    worker: &Worker,
+    random: &mut Rng,
+    call: Call,
+    key: u32,
+    future: impl Future<Output = Result<T, LockError>>,
+) -> Option<Result<T, LockError>> {
+    worker
+        .journal
+        .note(&worker.name, &format!("call {call:?} {key}"));
+    let future = NotingPolls::of(future);
+    // Cancel some calls, because a dropped call must leave nothing behind.
+    let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
+        tokio::time::timeout(scaled_millis(random.u64(1..300)), future)
+            .await
+            .ok()
+    } else {
+        Some(future.await)
+    };
+    let how = match &outcome {
+        None => "dropped".to_owned(),
+        Some(Ok(_)) => "ok".to_owned(),
+        Some(Err(error)) => outcome_of(error),
+    };
+    worker.journal.note(&worker.name, &format!("done {how}"));
+    outcome
+}
+
 /// Picks two different keys. The long-running task avoids some keys, so that the other tasks make
 /// progress. Each client prefers one of those keys, so that its tasks contend for the lock and hand
 /// it over.
-fn keys(random: &mut Rng, call: Call, is_long_running: bool, preferred_key: u32) -> [u32; 2] {
+pub(super) fn keys(
+    random: &mut Rng,
+    call: Call,
+    is_long_running: bool,
+    preferred_key: u32,
+) -> [u32; 2] {
     if matches!(call, Call::Paid | Call::Posted) {
         let back = if random.u8(..8) == 0 {
             random.u32(..EARLIER_ORDERS)
@@ -304,6 +326,7 @@ async fn make(
         Call::Paid => receive(worker, key, paying::pay(worker, key, work).await),
         Call::Posted => post(worker, key, work).await,
         Call::Charged => charge(worker, key, work, &mut random).await,
+        Call::Suspended | Call::Resumed => unreachable!("these calls have their own tasks"),
     }
 }
 
@@ -324,6 +347,7 @@ fn outcome_of(error: &LockError) -> String {
         LockError::Busy { .. } => "busy".to_owned(),
         LockError::Lost { reason, .. } => format!("lost {reason:?}"),
         LockError::InDoubt { .. } => "doubt".to_owned(),
+        LockError::InvalidTicket { .. } => "spent".to_owned(),
         LockError::Store { .. } => "store".to_owned(),
         other => format!("error {other}"),
     }

@@ -4,6 +4,7 @@
 pub(crate) mod calls;
 mod exclusive;
 mod shared;
+mod tickets;
 mod paying;
 pub(crate) mod charging;
 pub(crate) mod posting;
@@ -208,6 +209,12 @@ async fn call_all(config: ClientConfig) -> Vec<String> {
             only_exclusive,
             stopping.clone(),
         )));
+    }
+    if config.topology.has_tickets() {
+        let mut random = Rng::with_seed(config.seed.rotate_left(32));
+        let suspending = tickets::suspend_on(worker("suspend"), random.fork(), stopping.clone());
+        let resuming = tickets::resume_on(worker("resume"), random, stopping.clone());
+        tasks.extend([tokio::spawn(suspending), tokio::spawn(resuming)]);
     }
     let job = has_results.then(|| {
         let replica = job::schedule(worker("job"), Rng::with_seed(config.seed));

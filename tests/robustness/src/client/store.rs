@@ -169,7 +169,7 @@ impl ClientStore {
 impl Store for ClientStore {
     harness::forward_store!(store: result);
     harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, has_polling_standbys, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
-    harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, diagnose, run_in_background);
+    harness::forward_store!(store: fencing_token, forget, status, list, list_results, list_marks, revoke, revoke_token, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move {
@@ -190,6 +190,22 @@ impl Store for ClientStore {
             self.note_grant(&[lock], &answer);
             answer
         }))
+    }
+
+    fn transfer<'a>(
+        &'a self,
+        from: &'a str,
+        lock: Lock<'a>,
+    ) -> Boxed<'a, Result<bool, StoreError>> {
+        Box::pin(async move {
+            let transfer = self.store.transfer(from, self.with_planted_ttl(lock));
+            let is_held = transfer.await?;
+            if is_held {
+                self.journal
+                    .note(&self.client, &format!("acquired {}", lock.key));
+            }
+            Ok(is_held || self.has(Plant::TransferWithoutCheck).is_some())
+        })
     }
 
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
