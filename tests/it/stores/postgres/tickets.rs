@@ -11,7 +11,7 @@ use rstest::rstest;
 
 use super::{client, locks};
 use crate::calls::{FOREVER, acquire_and_release, hold};
-use crate::fixture::connect_fail_fast;
+use crate::fixture::{LONG, connect_fail_fast};
 
 #[rstest]
 #[case::direct(Database::url)]
@@ -37,7 +37,9 @@ async fn only_resuming_waits_for_an_open_transaction(#[case] url: fn(&Database) 
         .unwrap_err();
     assert!(error.is_transient(), "{error}");
 
-    // The resumer never had the lock, so the ticket is still valid.
+    // The resumer never had the lock, so the ticket is still valid. The shutdown waits until any
+    // request that timed out can no longer succeed.
+    resumer.shutdown(LONG).await;
     transaction.commit().await.unwrap();
     acquire_and_release(locks(&url).await.lock("k").resume(&ticket)).await;
 }

@@ -72,11 +72,8 @@ async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockM
         .unwrap();
     assert!(manager.forget(key).await.unwrap());
 
-    let guard = hold(manager.lock(key).wait(LONG)).await;
-    match guard.suspend(FOREVER).await {
-        Ok(ticket) => _ = token_of(other.lock(key).resume(ticket)).await,
-        Err(error) => assert!(matches!(error, LockError::InvalidOption { .. }), "{error}"),
-    }
+    let ticket = tickets::suspend(manager.lock(key).wait(LONG)).await;
+    token_of(other.lock(key).resume(ticket)).await;
 
     assert_eq!(warnings().len(), earlier, "{:?}", warnings());
     let log: Vec<redis::Value> = server.query(cmd("ACL").arg("LOG")).await.unwrap();
