@@ -14,8 +14,15 @@ use crate::quoting::quoted;
 use crate::target::Target;
 
 impl Store {
-    pub(crate) async fn connect(&self, output: Output) -> Result<Target, Failure> {
-        let locks = self.builder()?.build().await?;
+    /// Connects to the store. With `migrate`, creates its tables first, so that connecting doesn't
+    /// warn that they are missing.
+    pub(crate) async fn connect(&self, output: Output, migrate: bool) -> Result<Target, Failure> {
+        let mut builder = self.builder()?;
+        if migrate {
+            builder = builder.migrate(true);
+        }
+
+        let locks = builder.build().await?;
         let setting = self
             .prefix
             .clone()

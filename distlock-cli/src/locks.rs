@@ -135,9 +135,8 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
     Ok(if resolved { 0 } else { NEGATIVE })
 }
 
-pub(crate) async fn migrate(Target { locks, output, .. }: &Target) -> Outcome {
-    locks.migrate().await?;
-
+/// Reports the migration, which ran when the command connected.
+pub(crate) fn migrated(Target { locks, output, .. }: &Target) -> Outcome {
     let schema = locks.store().schema();
     let text = || match &schema {
         Some(schema) => format!(

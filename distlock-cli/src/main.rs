@@ -101,7 +101,8 @@ async fn execute(
             output::print(&String::from_utf8_lossy(&script)).map(|()| 0)
         }
         command => {
-            let target = store.connect(output).await?;
+            let migrate = matches!(command, Command::Migrate);
+            let target = store.connect(output, migrate).await?;
             let outcome = if is_watch {
                 output::watch(async || operate(&target, &command).await).await
             } else {
@@ -144,7 +145,7 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
         Command::Resolve { key, result } => locks::resolve(target, key, result).await,
         Command::Forget(what) => locks::forget(target, what).await,
         Command::Restore(what) => locks::restore(target, what).await,
-        Command::Migrate => locks::migrate(target).await,
+        Command::Migrate => locks::migrated(target),
         // `execute` handles these.
         Command::Run(_) | Command::Schedule(_) | Command::Doctor | Command::Completions { .. } => {
             Ok(0)

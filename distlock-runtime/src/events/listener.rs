@@ -32,7 +32,8 @@ pub struct LockEvent {
     /// The number of calls that may hold the lock at the same time, or `None` if the lock isn't a
     /// semaphore.
     pub permits: Option<u32>,
-    /// The lock token that identifies this acquisition. The same token appears in the log.
+    /// The lock token, which identifies the lock's holder in the store and the logs. It isn't a
+    /// call ID, because calls that hand the lock over within one process share a token.
     pub token: String,
     /// The number of attempts so far, including the current one.
     pub attempt: u64,

@@ -3,8 +3,9 @@
 //! Both replace the lock's token with `Store::transfer`. A call that resumes a lock takes the same
 //! steps as any call without `wait`, except that it sends [`resume`] in place of `Store::acquire`.
 //!
-//! A ticket works only once, because a transfer removes the ticket's token from the store, and the
-//! only request that stores this token needs the lock of the guard that was suspended.
+//! A ticket works only once, because resuming removes the ticket's token from the store. The only
+//! request that stores this token is the suspension, which needs the guard's old token to hold the
+//! lock.
 
 use crate::LockError;
 use crate::call::engine::Engine;

@@ -191,7 +191,7 @@ impl Options {
     fn choose_port(&self) -> u16 {
         loop {
             let port = free_port();
-            let bus = || std::net::TcpListener::bind(("127.0.0.1", port + 10_000));
+            let bus = || TcpListener::bind(("127.0.0.1", port + 10_000));
             if !self.is_redis_6() || bus().is_ok() {
                 return port;
             }

@@ -271,7 +271,7 @@ mod tests {
 
     use super::{AcquireVotes, Tally, Verdict, Votes};
     use crate::builtin::wait::waiters::AcquireReply;
-    use crate::store::{Acquired, Cause, Refusal, StoreError};
+    use crate::store::{Acquired, Refusal, StoreError};
 
     fn count(nodes: usize, answers: &str) -> Votes {
         let mut count = Votes::new(nodes);
