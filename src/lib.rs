@@ -1,45 +1,82 @@
-//! Distributed locks for async functions, across all your processes and machines.
+//! distlock is a distributed lock for async Rust.
 //!
-//! You add an attribute to a function, and distlock manages the function's locks and results in a
-//! store such as Redis, PostgreSQL or etcd.
+//! Add one attribute to a function, and only one call per key runs at a time, across all your
+//! machines. distlock can also make work run once, limit concurrency and schedule jobs. The locks
+//! live in a store, which can be Redis, PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes Leases or a
+//! local directory.
 //!
-//! - [`#[distributed_lock]`](macro@distributed_lock) runs one call at a time for each key.
-//! - [`#[once]`](macro@once) also saves the first result and returns it to retries. After a crash,
-//!   it doesn't repeat the work until you, or your `recover` function, have checked what happened.
-//! - [`#[scheduled]`](macro@scheduled) runs a job on a schedule, on one of your replicas at a time.
+//! ```
+//! # use distlock::distributed_lock;
+//! # type OrderError = Box<dyn std::error::Error + Send + Sync>;
+//! #[distributed_lock(key = "order:<id>", ttl = "30s", retry = 3)]
+//! async fn ship(id: u64) -> Result<(), OrderError> {
+//!     Ok(()) // your work
+//! }
+//! ```
 //!
-//! Most programs need only these attributes, a [`LockManager`] and [`LockError`].
+//! If the order is already locked, the call retries three times, then returns an error. distlock
+//! renews the lock while `ship` runs. If the lock is lost, distlock cancels `ship`, even if the
+//! work is only partly done.
+//!
+//! # A complete program
+//!
+//! Most programs need only the attributes, a [`LockManager`] and [`LockError`].
 //!
 //! ```no_run
 //! use distlock::{LockError, LockManager, distributed_lock};
+//!
+//! #[distributed_lock(key = "parcel:<id>", ttl = "10s", wait = "15s")]
+//! async fn ship(id: u64) -> Result<(), LockError> {
+//!     println!("shipping parcel {id}");
+//!     Ok(())
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), LockError> {
+//!     let locks = LockManager::from_env().await?;
+//!     locks.install()?; // used by every annotated function
+//!     ship(7).await
+//! }
+//! ```
+//!
+//! To run it on one machine without a server, use `DISTLOCK_URL="file://$PWD/locks" cargo run`. To
+//! lock across machines, use another store's URL, such as `redis://127.0.0.1?prefix=shop:dev:`.
+//! Give each service and environment its own prefix.
+//!
+//! # Why distlock?
+//!
+//! You can write a Redis lock in forty lines, and for short work that may be enough. distlock
+//! solves the problems that come next:
+//!
+//! - **Slow work.** Locks are renewed automatically, even if your function blocks the runtime.
+//! - **Busy locks.** On most stores, waiting calls form a queue instead of polling.
+//!   [`#[distributed_lock]`](macro@distributed_lock) can also be a semaphore, a read-write lock or
+//!   a rate limit.
+//! - **Late writes.** A [`FencingToken`] lets your database reject a former holder's writes.
+//! - **Work that spans requests.** On Redis, PostgreSQL and MySQL, a [`Ticket`] lets you hold a
+//!   lock in one request and resume it on any replica.
+//! - **Background work.** [`#[scheduled]`](macro@scheduled) runs a job on one replica at a time.
+//! - **Testing.** Your tests can use in-memory locks, and crash your function at each `.await`.
+//! - **Retries.** [`#[once]`](macro@once) saves a function's result, and returns it to retries for
+//!   24 hours. After a crash, it doesn't repeat the work until you, or your `recover` function,
+//!   have checked what happened:
+//!
+//! ```no_run
 //! # type MailError = Box<dyn std::error::Error + Send + Sync>;
 //! # mod shop {
 //! #     pub(super) async fn email_invoice(_: u64) -> Result<(), super::MailError> { Ok(()) }
 //! # }
-//!
-//! #[distributed_lock(key = "parcel:<id>", ttl = "10s", wait = "15s")]
-//! async fn ship(id: u64) -> Result<(), LockError> {
-//!     Ok(()) // only one call for each `id` runs this at a time
-//! }
-//!
-//! // For 24 hours, retries return `Ok` without sending another email.
 //! #[distlock::once(key = "invoice:<order>")]
 //! async fn send_invoice(order: u64) -> Result<(), MailError> {
 //!     shop::email_invoice(order).await
 //! }
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-//!     let locks = LockManager::connect("redis://127.0.0.1?prefix=shop:dev:").await?;
-//!     locks.install()?; // all annotated functions of this process use it from now on
-//!     ship(42).await?;
-//!     send_invoice(42).await
-//! }
+//! # fn main() {}
 //! ```
 //!
-//! Every lock is a lease, so a paused process or a failover can briefly break mutual exclusion.
-//! Your database or payment provider must therefore reject late and repeated writes, as
-//! `docs/start/protect-your-data.md` explains. `docs/guarantees.md` says what you can rely on.
+//! Every lock is a lease, so a process pause, a failover or a network partition can leave a lock
+//! with two holders. Your database or provider must therefore reject late and repeated writes, as
+//! `docs/start/protect-your-data.md` explains. `docs/guarantees.md` says what you can rely on. If
+//! your work fits in one database transaction, `SELECT .. FOR UPDATE` is simpler and faster.
 //!
 //! # Which item to use
 //!
