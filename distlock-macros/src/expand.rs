@@ -449,6 +449,8 @@ fn block(function: &Function, params: &[Param], used: &Mentions, spec: &Spec) ->
 }
 
 /// Wraps a synchronous block in a future that completes in its first poll.
+///
+/// The block becomes a closure, so `#[track_caller]` has no effect on a `blocking` function.
 fn synchronous(block: &TokenStream, krate: &Path) -> TokenStream {
     quote_mixed!(#krate::__private::synchronous(move || #block))
 }

@@ -15,6 +15,10 @@
     )
 )]
 
+// distlock is added to programs that already exist, so it must not install a signal handler, panic
+// hook, log subscriber or metrics recorder. It also must not change environment variables, the
+// umask or resource limits.
+
 // The layers, from the bottom up. Each layer imports only the layers listed before it.
 //
 // Rustdoc lists a type's `impl` blocks in the order of the `mod` lines. With this order, each API

@@ -148,6 +148,9 @@ fn mode(mode: LockMode) -> String {
 }
 
 /// Returns the remaining time and the state of the holder's lease.
+///
+/// If this time keeps falling from one `show` to the next, the holder has stopped renewing and the
+/// lock will expire.
 fn lease(holder: &Holder) -> String {
     let remaining = or_unknown(holder.remaining.map(brief));
     if holder.is_kept_by_transaction {

@@ -77,6 +77,9 @@ impl Gated<'_> {
     //
     /// Wraps the future `body` in the gates of all attributes. The parameters move into the body
     /// only after the gates, so `recover` can borrow them.
+    ///
+    /// As a result, this future captures the arguments that the body uses. If one of them contains
+    /// a reference, such as a `&str`, a function that returns `impl Future` can't be `'static`.
     pub(crate) fn around(&self, body: &TokenStream, top: &Spec) -> TokenStream {
         let gates: Vec<_> = top
             .all()

@@ -12,7 +12,11 @@
 //!
 //! - If a pattern stays in place, the part that it ignores, such as the `Guard` in
 //!   `(id, _): (u64, Guard)`, is dropped only after the lock is released.
-//! - If `#[instrument]` is expanded first, its span starts only after the lock is acquired.
+//! - If `#[instrument]` is expanded first, its span starts only after the lock is acquired. In an
+//!   `#[async_trait]` or a function that returns a future, this happens regardless of the order of
+//!   the attributes.
+//! - Coverage reports omit a function's body if `#[instrument]` is above `#[distributed_lock]` or
+//!   on a scheduled job.
 //! - On a scheduled job, `#[instrument]` creates one span for each run. However, all runs share one
 //!   span if the job takes `self` by value, rather than as `&self` or `Arc<Self>`.
 

@@ -35,6 +35,8 @@ pub(crate) fn erase_impl_traits(ty: &mut Type) {
 //
 /// Returns the name of a type or trait in `ty` whose work may continue after the function has
 /// returned.
+///
+/// An HTTP `Body` isn't on the lists below, so the attribute accepts it even though it may stream.
 pub(crate) fn unfinished_work(ty: &Type) -> Option<Ident> {
     const TYPES: &[&str] = &[
         "JoinHandle",

@@ -249,6 +249,8 @@ impl Engine {
 
     /// Logs a warning if the function's key template had to escape a value in one of `keys`. The
     /// warning only applies to a store that shares its keys with other programs.
+    ///
+    /// Only the attributes log this warning. The `key!` macro doesn't.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
         if let Some(key) = &keys.escaped
             && self.store.has_bare_keys()

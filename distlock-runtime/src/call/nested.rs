@@ -11,6 +11,10 @@
 //! 4. [`NestedCall::enter`] combines all the leases into one. No acquisition is sent to the store
 //!    for the held keys, so this step has to look up the saved result and request the fencing token
 //!    itself.
+//!
+//! A nested idempotent call saves its own result without waiting for the outer call to finish. The
+//! result is saved under the call's first key. If an idempotent outer call locks `order:1`, an
+//! idempotent nested call can therefore lock `label:1` and `order:1`, in that order.
 
 pub(super) mod frames;
 pub(super) mod order;

@@ -95,6 +95,9 @@ const DESCRIPTIONS: [(&str, &str); 20] = [
 ];
 
 /// Describes all metrics to the recorders that are installed now.
+///
+/// This is called when a lock manager is built. If the exporter is installed later, the metrics
+/// have no `HELP` text, and `distlock_held` misses any locks that were acquired earlier.
 pub(crate) fn describe() {
     for (name, text) in DESCRIPTIONS {
         recorders::describe(name, text);
@@ -127,6 +130,7 @@ pub(super) fn count(reporter: Reporter<'_>, event: &LockEventKind) {
         LockEventKind::InDoubt { outcome } => count_call("distlock_doubts_total", &result(outcome)),
         LockEventKind::NotSaved { .. } => count_call("distlock_results_unsaved_total", common),
 
+        // If this gauge keeps growing, some functions are hanging and need `max_hold`.
         LockEventKind::Acquired { .. } => increment_gauge("distlock_held", common, locks),
         LockEventKind::Refused { .. } => {
             count_locks("distlock_attempts_failed_total", &result("busy"));

@@ -16,6 +16,9 @@ use crate::call::Started;
 /// `future` is polled in the caller's task. If it is dropped after the work has started, it runs to
 /// completion in a new task. Otherwise, nothing is spawned.
 ///
+/// Because the caller keeps running, this protects even a function that has `on_drop = cancel`. The
+/// same is true of `http::FinishLayer`.
+///
 /// The work has *started* once a call with `at_most_once` inside `future` begins running its body
 /// or its `recover`. Replaying a saved result or waiting for a lock doesn't count, and neither does
 /// a call in a spawned task.

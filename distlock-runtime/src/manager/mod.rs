@@ -61,6 +61,9 @@ use crate::call::Engine;
 /// Cloning is cheap, and all clones share the same state. A forked child process must create its
 /// own lock manager.
 ///
+/// If you create several lock managers for the same store, they compete for locks like separate
+/// processes, and each opens its own connections.
+///
 /// # Examples
 ///
 /// ```

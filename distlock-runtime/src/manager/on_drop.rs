@@ -41,6 +41,9 @@ pub enum OnDrop {
     /// An idempotent call saves its result. If `recover` is running when the call is dropped, it
     /// also finishes, but the function doesn't start afterwards. A call that is still waiting for
     /// its lock is cancelled.
+    ///
+    /// In the new task, the function is still cancelled if it loses its own lock, unless you have
+    /// also set `on_lost = finish`.
     Finish,
 }
 

@@ -131,6 +131,8 @@ impl IdempotentRequest {
     ///
     /// See [`LockRequest::run_or_else`] for details. The value that `or_else` returns isn't saved.
     ///
+    /// `or_else` also receives [`LockError::DifferentRequest`] and [`LockError::UnreadableResult`].
+    ///
     /// # Errors
     ///
     /// Returns any error from `future` or `or_else`.

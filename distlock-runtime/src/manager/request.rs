@@ -323,6 +323,10 @@ impl LockRequest {
     /// The lock stays in the store, and expires when the time is up. On etcd, ZooKeeper and
     /// Kubernetes, it can take longer to expire, as it does after a crash.
     ///
+    /// If the program exits without calling `shutdown`, the lock stays held until its lease
+    /// expires, rather than until `min_hold` has passed. That can take a whole `ttl`, although
+    /// distlock normally shortens the lease of a permit whose call has finished.
+    ///
     /// # Examples
     ///
     /// ```

@@ -25,7 +25,8 @@ pub use crate::manager::migration;
 ///
 /// # Errors
 ///
-/// - [`LockError::Lost`] if the lock is no longer held.
+/// - [`LockError::Lost`] if the lock is no longer held. A revoked lock fails immediately, without
+///   waiting for its next renewal.
 /// - [`LockError::InvalidOption`] if the lease comes from a store other than PostgreSQL.
 /// - [`LockError::Store`] if the database doesn't respond, or isn't the one that stores the locks.
 ///   At isolation levels stricter than `READ COMMITTED`, this error is also returned if the

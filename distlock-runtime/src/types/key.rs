@@ -215,6 +215,10 @@ impl KeyBuilder {
 }
 
 /// Percent-encodes one value while it is formatted.
+///
+/// To ensure that different arguments produce different keys, it encodes `%`, control characters,
+/// and the character that follows the placeholder. For example, in `"<shop>:<id>"`, a `shop` of
+/// `a:b` becomes `a%3Ab`. The limit on a key's length applies to the whole key after this encoding.
 struct Encoder<'a> {
     text: &'a mut String,
     /// The character that follows the placeholder in the template. It must be encoded wherever it

@@ -27,6 +27,8 @@ const PAUSE: Duration = Duration::from_millis(500);
 const LONG_PAUSE: Duration = Duration::from_secs(10);
 
 /// A subscription ends once no caller has waited for a whole interval of this length.
+///
+/// Its connection therefore stays open for up to 8 s after the last call stops waiting.
 const IDLE_CHECK: Duration = Duration::from_secs(4);
 
 /// The waiters of a store, and the state of its subscription.

@@ -1,4 +1,7 @@
 //! Prepares each run of a call's `recover`, and paces those runs until `settle` has passed.
+//!
+//! `settle` is measured from the end of the interrupted attempt. A crashed attempt can't record its
+//! end, so we use its mark's horizon, which is the deadline by which it must have stopped.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -7,6 +7,9 @@
 //! A locked function may also run its own runtime, which polls other tasks while the function's
 //! frame is still on the stack. Each frame therefore records a task ID and applies only to that
 //! task.
+//!
+//! Synchronous code has no task of its own. If a `blocking` call needs a lock that another
+//! `blocking` call holds on the same thread, we therefore assume that the new call is nested.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

@@ -375,6 +375,8 @@ impl Drop for Running {
 }
 
 /// Reports that a call was dropped while its function was running, unless that is expected.
+///
+/// An explicit `on_drop = cancel` silences the warning, unless the function is idempotent.
 fn report_drop(guard: &LockGuard, is_in_background: bool) {
     let lease = guard.lease();
     let settings = lease.settings();

@@ -4,6 +4,9 @@
 //! are compared, including type arguments. A name can also stand in for a path, so a call named
 //! `shop::pay` matches an unnamed record with that path, and vice versa.
 //!
+//! A function can also be given a `name` other than its path, even during a rolling deployment. It
+//! must not move until the results that it saved without a name have expired.
+//!
 //! Paths match across compiler versions. In type arguments, `T` equals `&T`, and `String` equals
 //! `&str`. Calls made through `locks.lock(..)` all have the same, empty path.
 

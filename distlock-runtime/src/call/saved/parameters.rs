@@ -11,6 +11,9 @@
 //! single hash, under a name such as `card+cvc`, so that an attacker has to guess all of them
 //! together.
 //!
+//! If only one of those parameters moves into `skip`, retries of earlier calls must still pass the
+//! same values for all of them.
+//!
 //! # Comparison
 //!
 //! 1. If a parameter has different values in the record and in the call, the requests differ. A

@@ -72,6 +72,9 @@ impl LockManagerBuilder {
     /// Sets how long to wait for each response while connecting.
     ///
     /// The default is 3 s, unless a PostgreSQL URL specifies a `connect_timeout`.
+    ///
+    /// A call that has to connect first can exceed its `wait` by up to this timeout if the server
+    /// doesn't respond, and by up to eight times this timeout if the server responds slowly.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.given.connect_timeout = Some(timeout);
         self

@@ -43,6 +43,7 @@ pub enum Release {
     ///   expires.
     ///
     /// A call that saves a result (`idempotent`) still waits for the confirmation, as do
-    /// [`LockGuard::release`](crate::LockGuard::release) and calls made outside a Tokio runtime.
+    /// [`LockGuard::release`](crate::LockGuard::release), `blocking` functions, and calls made
+    /// outside a Tokio runtime.
     Background,
 }

@@ -1,4 +1,7 @@
 //! Hands a lock over to the next caller in this process, without contacting the store.
+//!
+//! A release normally confirms that the lock was still held. A hand-over skips that request, so the
+//! call may not notice that the store has lost its lock.
 
 use std::time::Duration;
 
