@@ -1,4 +1,5 @@
-//! The other end of a [party](crate::party): its process, and the servers that it alone uses.
+//! The parent's side of a [party](crate::party). It controls the contender's process and its
+//! dedicated servers.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{self, ChildStdin, Stdio};
@@ -15,14 +16,14 @@ use crate::database::Database;
 use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
 
-/// The longest that an answer may take. A round takes seconds at most, and so does taking all
-/// locks.
+/// How long to wait for a reply. Running a round or acquiring all locks takes a few seconds at
+/// most.
 const PATIENCE: Duration = Duration::from_mins(1);
 
-/// A server that ends with this program.
+/// A Redis server that is stopped when this program exits.
 pub(crate) struct Server {
     pub(crate) url: String,
-    /// Set if it also listens for TLS.
+    /// The TLS URL, if the server also listens for TLS.
     tls_url: Option<String>,
     process: process::Child,
 }
@@ -66,7 +67,7 @@ impl Server {
             if begin.elapsed() > Duration::from_secs(10) {
                 return Err(format!("no answer from the redis-server on port {port}").into());
             }
-            // The pause between two looks.
+            // Pause before polling again.
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(server)
@@ -76,7 +77,7 @@ impl Server {
         Client::open(self.url.as_str())?.get_connection()
     }
 
-    /// The microseconds of processor time so far, of the thread that runs commands.
+    /// Returns the CPU time, in microseconds, that the server's command thread has used so far.
     fn cpu(&self) -> Result<f64, Failure> {
         cpu::of_process(self.process.id())
     }
@@ -88,28 +89,28 @@ impl Drop for Server {
     }
 }
 
-/// How a contender is met.
+/// The environment in which a contender is measured.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Setting {
-    /// How many servers of Redis it uses.
+    /// The number of Redis servers.
     pub(crate) servers: usize,
     pub(crate) tls: bool,
-    /// Whether it uses a Postgres.
+    /// Whether the contender uses PostgreSQL.
     pub(crate) database: bool,
-    /// What each packet takes, each way.
+    /// The one-way delay of each packet.
     pub(crate) delay: Option<Duration>,
-    /// More processes of the same contender.
+    /// The number of additional processes that run the same contender.
     pub(crate) fellows: usize,
 }
 
-/// A contender's process, with fresh servers for it alone.
+/// A contender's process, with its own fresh servers.
 pub(crate) struct Child {
-    /// The first field, so that they end before their servers.
+    /// This field comes first, so that the processes are dropped before their servers.
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
     pub(crate) database: Option<Database>,
     _certificates: Option<Certificates>,
-    /// How many calls of each task fill a round.
+    /// How many calls each task makes in a round.
     pub(crate) calls: usize,
 }
 
@@ -144,13 +145,14 @@ impl Child {
         })
     }
 
-    /// Has it do something, and returns its answer.
+    /// Sends a command to the first process, and returns its reply.
     pub(crate) fn ask(&mut self, line: &str) -> Result<String, Failure> {
         self.processes[0].say(line);
         self.processes[0].answer()
     }
 
-    /// Has it and its fellows do something at the same time.
+    /// Sends a command to all of the contender's processes at the same time, and returns their
+    /// replies.
     pub(crate) fn ask_all(&mut self, line: &str) -> Result<Vec<String>, Failure> {
         self.processes
             .iter_mut()
@@ -158,7 +160,7 @@ impl Child {
         self.processes.iter().map(Process::answer).collect()
     }
 
-    /// The peak of its process's resident memory.
+    /// Returns the first process's peak resident memory, in megabytes.
     pub(crate) fn megabytes(&self) -> Result<f64, Failure> {
         let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.processes[0].handle.id()))?;
@@ -168,7 +170,7 @@ impl Child {
         Ok(peak.ok_or("the process has no `VmHWM`")?.parse::<f64>()? * 1024.0 / 1e6)
     }
 
-    /// The microseconds of processor time of all its servers so far.
+    /// Returns the CPU time, in microseconds, that all of the contender's servers have used so far.
     pub(crate) fn server_cpu(&self) -> Result<f64, Failure> {
         self.servers
             .iter()
@@ -199,7 +201,7 @@ impl Process {
         let mut handle = command.spawn()?;
         let input = handle.stdin.take().expect("it is piped");
         let output = BufReader::new(handle.stdout.take().expect("it is piped"));
-        // Read on a thread of its own, so that one can wait for a line no longer than one wants to.
+        // Read on a separate thread, so that we can wait for a line with a timeout.
         let (sender, answers) = channel();
         std::thread::spawn(move || {
             output
@@ -217,7 +219,7 @@ impl Process {
     }
 
     fn say(&mut self, line: &str) {
-        // One that has ended has no answer.
+        // Ignore write errors. If the process has exited, `answer` reports that.
         let _ = writeln!(self.input, "{line}");
     }
 

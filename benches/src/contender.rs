@@ -15,9 +15,9 @@ const OTHER_BUILD: &str = " (other build)";
 pub(crate) struct Contender {
     pub(crate) name: &'static str,
     pub(crate) workloads: &'static [Workload],
-    /// The entry point of the contender's process. It gets the URLs of the servers.
+    /// The entry point of the contender's process. It receives the servers' URLs.
     pub(crate) serve: fn(&[String]),
-    /// Whether the process has a log subscriber, as every service has.
+    /// Whether the process has a log subscriber, as a real service would.
     pub(crate) has_subscriber: bool,
     /// The path of the executable that runs the contender, or `None` for the current executable.
     pub(crate) program: Option<&'static str>,

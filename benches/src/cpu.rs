@@ -1,19 +1,20 @@
-//! The processor time of servers, in microseconds.
+//! Measures the CPU time of servers, in microseconds.
 
 use rustix::param::clock_ticks_per_second;
 
 use crate::Failure;
 
-/// Of the main thread of a process so far.
+/// Returns the CPU time that a process's main thread has used so far.
 pub(crate) fn of_process(id: u32) -> Result<f64, Failure> {
     let times = std::fs::read_to_string(format!("/proc/{id}/schedstat"))?;
     Ok(times.split(' ').next().unwrap_or_default().parse::<f64>()? / 1e3)
 }
 
-/// Of a process and its children so far, also of those that have ended.
+/// Returns the CPU time that a process and its children have used so far, including children that
+/// have exited.
 pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
     let running = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
-    // The time of a child that has ended since then counts, too.
+    // If a child has exited since we listed it, its time is included in `ended` instead.
     let running = running
         .split_whitespace()
         .filter_map(|child| of_process(child.parse().ok()?).ok())
@@ -22,8 +23,8 @@ pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
     Ok(of_process(id)? + running + ended as f64 * 1e6 / clock_ticks_per_second() as f64)
 }
 
-/// `cutime` and `cstime` in `/proc/<id>/stat`. The name of the program comes before them, and may
-/// contain spaces.
+/// Returns the sum of `cutime` and `cstime` from `/proc/<id>/stat`. The program name comes before
+/// them, and may contain spaces.
 fn ticks_of_ended_children(stat: &str) -> Result<u64, Failure> {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let times = fields.split(' ').skip(13).take(2).map(str::parse::<u64>);
@@ -35,13 +36,13 @@ mod tests {
     use super::{of_family, of_process, ticks_of_ended_children};
 
     #[test]
-    fn ended_children_count() {
+    fn cpu_ticks_of_exited_children_are_parsed() {
         let stat = "42 (a (b) c) S 1 42 42 0 -1 4194560 100 200 0 0 11 12 13 14 20 0 1 0 5 6 7";
         assert_eq!(ticks_of_ended_children(stat).unwrap(), 27);
     }
 
     #[test]
-    fn a_family_takes_more_time_than_its_first_process() {
+    fn cpu_time_with_children_is_at_least_that_of_the_parent() {
         let id = std::process::id();
         let first = of_process(id).unwrap();
         assert!(first > 0.0 && of_family(id).unwrap() >= first);

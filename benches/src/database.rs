@@ -1,16 +1,16 @@
-//! A Postgres that ends with this program.
+//! A PostgreSQL server that is stopped when this program exits.
 
 use harness::postgres::Postgres;
 use harness::runtime::runtime;
 
 use crate::{Failure, cpu};
 
-/// Returns the id of the process that starts the others.
+/// A query that returns the process ID of the postmaster, which starts the other server processes.
 pub(crate) const POSTMASTER: &str = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
 
 pub(crate) struct Database {
     server: Postgres,
-    /// The process that starts the others.
+    /// The process ID of the postmaster.
     process: u32,
 }
 
@@ -28,7 +28,7 @@ impl Database {
 
     /// Counts the locks that have not expired.
     pub(crate) fn locks(&self) -> Result<u32, Failure> {
-        // Hand-written code and distlock have a table each.
+        // The hand-written code and distlock use different tables.
         let table = "SELECT count(*) FROM pg_class WHERE relname = 'distlock_locks'";
         let table = if number(&self.server, table)? == 1 {
             "distlock_locks"
@@ -41,7 +41,7 @@ impl Database {
         )
     }
 
-    /// The microseconds of processor time of all its processes so far.
+    /// Returns the CPU time, in microseconds, that all of the server's processes have used so far.
     pub(crate) fn cpu(&self) -> Result<f64, Failure> {
         cpu::of_family(self.process)
     }

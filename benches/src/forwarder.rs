@@ -1,9 +1,9 @@
-//! A TCP forwarder before a server. It delays packets, or counts traffic.
+//! A TCP forwarder in front of a server. It either delays packets or counts traffic.
 //!
-//! `tc netem` would be the real delay, but many kernels come without it, and it takes the rights of
-//! root. What is delayed here are packets in a queue: each goes on at its own time, so that no
-//! bandwidth is lost. Each direction then has two threads, whose sleeps end to the microsecond;
-//! tokio's timers count milliseconds.
+//! `tc netem` would give a more realistic delay, but many kernels don't include it, and it needs
+//! root. Instead, we queue the packets and forward each one when it is due, so the delay doesn't
+//! reduce the bandwidth. Each direction uses two threads for this, because thread sleeps have
+//! microsecond precision, while Tokio's timers only have millisecond precision.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 
 static REQUESTS: AtomicUsize = AtomicUsize::new(0);
 static BYTES: AtomicUsize = AtomicUsize::new(0);
-/// Two for each open connection.
+/// The number of open streams. Each connection has two, one for each direction.
 static DIRECTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// A Redis command is an array of strings, so it begins with this.
+/// A Redis command is an array of strings, so we count the bytes that start an array.
 pub(crate) const REDIS: Effect = Effect::Count(b"\r\n*");
 
-/// A PostgreSQL statement ends with the message `Sync`.
+/// Each PostgreSQL statement ends with a `Sync` message, so we count those.
 pub(crate) const POSTGRES: Effect = Effect::Count(b"S\0\0\0\x04");
 
 #[derive(Clone, Copy)]
 pub(crate) enum Effect {
-    /// Each packet takes this long, each way.
+    /// Delays each packet by this long in each direction.
     Delay(Duration),
     /// [`requests`] counts how often clients send these bytes.
     Count(&'static [u8]),
-    /// [`requests`] counts the packets of clients, for any protocol.
+    /// [`requests`] counts the packets that clients send, which works for any protocol.
     CountPackets,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn requests() -> usize {
     REQUESTS.load(Ordering::Relaxed)
 }
 
-/// Returns the bytes so far, of both directions.
+/// Returns the number of bytes forwarded so far, in both directions.
 pub(crate) fn bytes() -> usize {
     BYTES.load(Ordering::Relaxed)
 }
@@ -47,13 +47,14 @@ pub(crate) fn connections() -> usize {
     DIRECTIONS.load(Ordering::Relaxed) / 2
 }
 
-/// Takes a server's address, and returns the forwarder's.
+/// Starts a forwarder in front of the given server address, and returns the forwarder's address.
 pub(crate) fn before(server: String, effect: Effect) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // The server is gone when its contender is done, and so is whoever asked.
+            // Ignore errors. The server only stops once its contender is done, and then the client
+            // is gone too.
             let _ = TcpStream::connect(&server).and_then(|server| join(&client, &server, effect));
         }
     });
@@ -94,7 +95,7 @@ fn delayed(
     std::thread::spawn(move || {
         packets.try_for_each(|packet| sender.send((Instant::now() + delay, packet)))
     });
-    // The kernel may let a sleep last 50 us longer unless it is told not to.
+    // By default, the kernel may extend a sleep by 50 µs, so we reduce the timer slack.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     queue.into_iter().map(|(due, packet)| {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));

@@ -22,7 +22,8 @@ use crate::workloads::kind::Workload::{
     Shared, Tls, TwoKeys,
 };
 
-/// In each workload, the others are compared with the first one that takes part.
+/// The hand-written locks. In each workload, the first one that takes part is the baseline for all
+/// other contenders.
 const BY_HAND: &[Contender] = &[
     Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
         serve(ByHand::connect(&urls[0], true));
@@ -76,19 +77,19 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("distkit", &[Shared, Contended, Held], |urls| {
         serve(Distkit::connect(&urls[0]));
     }),
-    // It doesn't wait: `acquire` fails at once if the lock is held.
+    // This crate doesn't wait: `acquire` fails immediately if the lock is held.
     Contender::new("distributed-lock", &[Shared, Held, Redlock], |urls| {
         serve(DistributedLock::connect(urls));
     }),
-    // Each lock takes a connection while it is held, so 1,000 locks are too many.
+    // Each advisory lock occupies a connection while it is held, so it can't hold 1,000 locks.
     ADVISORY_LOCK,
 ];
 
-/// The lock that most users of PostgreSQL would pick, so the report has it as a second baseline.
+/// The lock that most users of PostgreSQL would pick, so the report uses it as a second baseline.
 pub(crate) const ADVISORY_LOCK: Contender =
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 
-/// distlock's modes in the build that `--against` names.
+/// distlock's modes in the build that was passed to `--against`.
 static OTHER_MODES: OnceLock<Vec<Contender>> = OnceLock::new();
 
 /// Adds each of distlock's modes a second time, to be run by another build of this program.
@@ -106,7 +107,7 @@ impl Contender {
             .chain(LIBRARIES)
     }
 
-    /// The contenders that take part.
+    /// Returns the contenders that take part in a workload.
     pub(crate) fn of(workload: Workload) -> impl Iterator<Item = &'static Contender> {
         Contender::all().filter(move |contender| contender.workloads.contains(&workload))
     }

@@ -1,14 +1,14 @@
-//! Where and with what a run was made.
+//! Describes the machine and the software versions that a run used.
 
 use std::process::Command;
 
 use crate::contender::Contender;
 use crate::lineup::LIBRARIES;
 
-/// The versions that this program was built with.
+/// The lock file, which lists the dependency versions that this program was built with.
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
-/// Lines of Markdown: the date, the machine, the versions.
+/// Returns a Markdown list with the date, the machine, and the server and compiler versions.
 pub(crate) fn platform() -> String {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
@@ -50,7 +50,7 @@ pub(crate) fn platform() -> String {
     .join("\n")
 }
 
-/// The same, with the versions of all libraries that take part.
+/// Like [`platform`], but also lists the versions of all libraries that take part.
 pub(crate) fn description() -> String {
     let mut lines = vec![
         platform(),
@@ -80,7 +80,7 @@ fn version(contender: &Contender) -> &'static str {
     })
 }
 
-/// The version of a package in the lock file; of several the last.
+/// Returns a package's version from the lock file. If there are several, it returns the last one.
 fn of_package(name: &str) -> &'static str {
     let entry = LOCK_FILE
         .rsplit_once(&format!("\nname = \"{name}\"\nversion = \""))
@@ -96,7 +96,7 @@ fn model(cpuinfo: &str) -> &str {
         .map_or("unknown processor", |(_, model)| model.trim())
 }
 
-/// Of `Redis server v=7.0.15 sha=..`, for example.
+/// Returns the word after `mark`, such as `7.0.15` in `Redis server v=7.0.15 sha=..`.
 fn version_after<'a>(mark: &str, text: &'a str) -> &'a str {
     text.split_once(mark)
         .and_then(|(_, rest)| rest.split(' ').next())
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_tell_their_versions() {
+    fn versions_are_parsed_from_program_output() {
         assert_eq!(
             version_after(
                 "v=",
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_processor_has_a_name() {
+    fn the_cpu_model_is_parsed_from_cpuinfo() {
         assert_eq!(
             model("processor\t: 0\nmodel name\t: AMD EPYC\n"),
             "AMD EPYC"

@@ -1,4 +1,4 @@
-//! What is asked for on the command line.
+//! Parses the command-line options.
 
 use crate::workloads::kind::Workload;
 
@@ -28,7 +28,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Returns `None` if the help is asked for. `scenarios` are the further names for `--only`.
+    /// Parses the arguments, and returns `None` if the user asked for help. `scenarios` are the
+    /// additional names that `--only` accepts.
     pub(crate) fn parse(
         arguments: &[String],
         scenarios: &[&str],
@@ -74,18 +75,20 @@ impl Options {
             .filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
     }
 
-    /// A quick run has only the scenarios that it names.
+    /// Returns whether to run a scenario. A quick run only includes the scenarios named with
+    /// `--only`.
     pub(crate) fn has(&self, scenario: &str) -> bool {
         self.only.is_empty() && !self.quick || self.only.iter().any(|name| selects(name, scenario))
     }
 
-    /// A partial run must not take the place of a full one unasked.
+    /// Returns whether to write the reports. A partial run only overwrites a full run's reports if
+    /// `--write` is given.
     pub(crate) fn writes(&self) -> bool {
         self.write || !self.quick && self.only.is_empty()
     }
 }
 
-/// Returns whether `name` is that of the scenario, or of its group.
+/// Returns whether `name` matches the scenario or its group.
 fn selects(name: &str, scenario: &str) -> bool {
     name == scenario || scenario.split('/').next() == Some(name)
 }
@@ -101,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_run_writes_and_a_partial_one_only_when_told() {
+    fn partial_runs_only_write_reports_with_the_write_flag() {
         assert!(parse("").unwrap().unwrap().writes());
         assert!(!parse("--quick").unwrap().unwrap().writes());
         assert!(!parse("--only held").unwrap().unwrap().writes());
@@ -109,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn only_may_be_repeated() {
+    fn the_only_flag_can_be_repeated() {
         let options = parse("--only redlock --only held").unwrap().unwrap();
         assert_eq!(
             options.workloads().collect::<Vec<_>>(),
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told() {
+    fn invalid_arguments_are_rejected() {
         assert!(parse("--only").is_err());
         assert!(parse("--only nothing").unwrap_err().contains("nothing"));
         assert!(parse("--against").is_err());

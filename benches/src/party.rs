@@ -1,17 +1,17 @@
-//! A contender in a process of its own, which nothing disturbs that the others do in the
-//! background.
+//! Runs a contender in its own process, so that the other contenders' background work can't disturb
+//! it.
 //!
 //! The process prints `ready`, and then answers each line with one line:
 //!
 //! | line | answer |
 //! |---|---|
-//! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed so many locks, and the p99 of a call in µs |
-//! | `turns <tasks> <milliseconds> <key>` | how many microseconds the tasks waited for the key each time; below 0 if time was up before |
-//! | `hold <count>` | how many are held now |
-//! | `cpu` | the seconds of processor time so far |
-//! | `drop` | nothing: all are released |
+//! | `calls <tasks> <calls>` | total ns for all tasks to make `calls` calls each, and p99 in µs |
+//! | `turns <tasks> <milliseconds> <key>` | each wait for the key in µs, negative if time ran out |
+//! | `hold <count>` | the number of locks that are now held |
+//! | `cpu` | the CPU time used so far, in seconds |
+//! | `drop` | an empty line, once all locks are released |
 //!
-//! `can't: <reason>` is an answer to all of them.
+//! If a command fails, the answer is `can't: <reason>`.
 
 use std::io::{BufRead, Write};
 use std::sync::Arc;
@@ -28,12 +28,12 @@ use tracing::{Instrument, info_span};
 use crate::peers::{Calls, Peer, Stay};
 use crate::statistics::{quantile, sorted};
 
-/// How long the lock is kept, and how long a task pauses before it asks again.
+/// How long a task holds the lock, and how long it pauses before acquiring it again.
 const SECTION: Duration = Duration::from_millis(1);
 
-/// Connects and answers, until standard input ends.
+/// Connects, and then answers commands until standard input is closed.
 pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
-    // As `#[tokio::main]` makes it.
+    // This is the same runtime that `#[tokio::main]` creates.
     let runtime = Runtime::new().unwrap();
     let mut party = Party {
         peer: runtime.block_on(connect),
@@ -41,7 +41,7 @@ pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
         holding: None,
     };
     answer("ready");
-    // What a contender fails with is told in the answer.
+    // Silence panics, because we report a contender's failure in the answer instead.
     std::panic::set_hook(Box::new(|_| {}));
     for line in std::io::stdin().lock().lines() {
         let line = line.unwrap();
@@ -52,7 +52,7 @@ pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
                 .unwrap_or_else(|why| format!("can't: {}", reason(why))),
         );
     }
-    // Nobody waits for what goes on in the background.
+    // Exit without waiting for background tasks.
     std::process::exit(0);
 }
 
@@ -100,14 +100,14 @@ impl<P: Peer> Party<P> {
             }
             ["hold", count] => self.hold(number(count)),
             ["cpu"] => {
-                // All threads of the process, its own time and the kernel's on its behalf.
+                // This includes the user and system time of all threads in the process.
                 let time = clock_gettime(ClockId::ProcessCPUTime);
                 format!("{}.{:09}", time.tv_sec, time.tv_nsec)
             }
             ["drop"] => {
                 let (end, holders) = self.holding.take().expect("`hold` comes first");
                 end.send_replace(true);
-                // Some fail with an error or a panic if their lock was lost.
+                // Some contenders return an error or panic if their lock was lost.
                 self.runtime.block_on(async {
                     for holder in holders {
                         let _ = holder.await;
@@ -119,7 +119,7 @@ impl<P: Peer> Party<P> {
         })
     }
 
-    /// Has each task do something, at the same time.
+    /// Runs `work` in `tasks` concurrent tasks, and returns their results.
     fn each<T: Send + 'static, F>(
         &self,
         tasks: usize,
@@ -140,8 +140,8 @@ impl<P: Peer> Party<P> {
             .collect()
     }
 
-    /// A hundred more every 10 ms, so that renewals are not all due at once; that would favour
-    /// those who batch them.
+    /// Acquires and holds `count` locks, a hundred every 10 ms. Otherwise all renewals would be due
+    /// at the same time, which would favour contenders that batch them.
     fn hold(&mut self, count: usize) -> String {
         let (stay, end) = Stay::begin();
         let mut holders = Vec::new();
@@ -163,7 +163,7 @@ impl<P: Peer> Party<P> {
     }
 }
 
-/// Takes one lock again and again, and returns the waits.
+/// Repeatedly acquires one lock, and returns the wait times.
 async fn turns<P: Peer>(peer: P, key: String, taken: Arc<AtomicBool>, end: Instant) -> Vec<f64> {
     let mut waits = Vec::new();
     while Instant::now() < end {
@@ -175,7 +175,7 @@ async fn turns<P: Peer>(peer: P, key: String, taken: Arc<AtomicBool>, end: Insta
             break;
         };
         waits.push(waited);
-        // A lock that lets in two at a time would be the fastest of all.
+        // Check mutual exclusion, because a lock that admits two holders would look the fastest.
         assert!(!taken.swap(true, Ordering::SeqCst), "two have the lock");
         Delay::new(SECTION).await;
         taken.store(false, Ordering::SeqCst);
@@ -189,7 +189,7 @@ fn number(word: &str) -> usize {
     word.parse().unwrap()
 }
 
-/// What a task panicked with.
+/// Returns a task's panic message.
 fn reason(why: JoinError) -> String {
     let panic = why.into_panic();
     let text = panic

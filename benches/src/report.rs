@@ -1,4 +1,4 @@
-//! What a workload has shown, as a section of the page.
+//! Formats a workload's results as a section of the report.
 
 use crate::contender::Contender;
 use crate::lineup::LIBRARIES;
@@ -9,14 +9,14 @@ use crate::workloads::kind::Workload;
 pub(crate) struct Section {
     pub(crate) workload: Workload,
     pub(crate) title: &'static str,
-    /// Sentences that say what was done.
+    /// A description of what was measured.
     pub(crate) about: String,
-    /// What the figures of a round are, and which of the rounds is shown. Less is better.
+    /// The name of each figure that a round measures, and which quantile to show. Lower is better.
     pub(crate) figures: &'static [(&'static str, Shown)],
     pub(crate) cases: Vec<Case>,
 }
 
-/// The part of the rounds that don't exceed what is shown.
+/// The quantile of the rounds to show, from 0 to 1.
 type Shown = f64;
 pub(crate) const MEDIAN: Shown = 0.5;
 pub(crate) const MOST: Shown = 1.0;
@@ -27,7 +27,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// What the contender cost, round by round.
+    /// Returns the contender's measurements for each round.
     fn rounds(&self, contender: &Contender) -> Result<&[Vec<f64>], &str> {
         let found = self
             .measured
@@ -37,8 +37,8 @@ impl Case {
         rounds.as_deref().map_err(String::as_str)
     }
 
-    /// How fast a contender was, compared with the first one in the same rounds: 2 is twice as
-    /// fast.
+    /// Returns a contender's speed relative to the first contender in the same rounds, where 2
+    /// means twice as fast.
     pub(crate) fn speed(&self, contender: &Contender) -> Option<Spread> {
         self.speed_against(self.measured.first()?.0, contender)
     }
@@ -70,7 +70,8 @@ impl Case {
 }
 
 impl Section {
-    /// Why hand-written code or distlock has no figures, without which there is nothing to compare.
+    /// Returns an error message if the hand-written code or distlock failed, because there is
+    /// nothing to compare without them.
     pub(crate) fn failure(&self) -> Option<String> {
         let mut measured = self.cases.iter().flat_map(|case| &case.measured);
         measured.find_map(|(who, rounds)| {
@@ -120,7 +121,7 @@ impl Section {
         let first = match (case.rounds(contender), case.speed(contender)) {
             (Err(why), _) => format!("fails: {why}"),
             (_, Some(Spread { median, .. })) if median < 0.1 => format!("**{median:.3}**"),
-            // Such as the hand-written code itself.
+            // Omit a negligible spread, such as that of the baseline itself.
             (_, Some(Spread { median, low, high })) if high - low < 0.005 => {
                 format!("**{median:.2}**")
             }
@@ -144,7 +145,7 @@ impl Section {
     }
 }
 
-/// Three digits, and all of larger numbers.
+/// Formats a number with about three digits. Numbers from 100 up are rounded to an integer.
 fn digits(value: f64) -> String {
     let digits = if value == 0.0 || value >= 100.0 {
         0
@@ -154,8 +155,8 @@ fn digits(value: f64) -> String {
     format!("{value:.digits$}")
 }
 
-/// The first line is the head. The columns can be read in a terminal, too: the first one to the
-/// left, those of figures to the right.
+/// Formats a Markdown table whose first line is the header. To keep it readable in a terminal, the
+/// first column is left-aligned, and the figures are right-aligned.
 pub(crate) fn table(lines: &[Vec<String>]) -> String {
     let width = |column: usize| {
         lines
@@ -192,7 +193,7 @@ mod tests {
     use super::{digits, table};
 
     #[test]
-    fn a_table_has_columns_and_a_rule() {
+    fn a_table_has_aligned_columns_and_a_header_separator() {
         let lines =
             [["", "1 task"], ["distlock", "9.5"]].map(|line| line.map(str::to_owned).to_vec());
         assert_eq!(
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_figure_has_three_digits() {
+    fn figures_are_formatted_with_about_three_digits() {
         assert_eq!(
             [0.0, 0.123, 12.34, 1234.5].map(digits),
             ["0", "0.12", "12.3", "1234"]

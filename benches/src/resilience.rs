@@ -1,5 +1,5 @@
-//! distlock under outages, overload and crowds of waiters, and beside the locks of etcd and
-//! ZooKeeper. Each case has its own process and server.
+//! Measures distlock under outages, overload and large numbers of waiters, and compares it with the
+//! locks of etcd and ZooKeeper. Each case runs in its own process, with its own server.
 
 mod fleet;
 mod floor;
@@ -36,7 +36,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 `ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
-/// Each page with its file and its introduction.
+/// Each page's file name, introduction and scenarios.
 const PAGES: [(&str, &str, &[Scenario]); 6] = [
     (
         "resilience.md",
@@ -80,18 +80,19 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 }
 
 pub(crate) struct Scenario {
-    /// A name like `fleet/sweep` is that of a group's member. Those count rather than time, so
-    /// their cases run side by side.
+    /// A name like `fleet/sweep` means that the scenario belongs to a group. Such scenarios measure
+    /// counts rather than times, so their cases run concurrently.
     pub(crate) name: &'static str,
     title: &'static str,
     about: &'static str,
     columns: &'static [&'static str],
     cases: &'static [&'static str],
-    /// Returns the cells of a case, with `|` between them.
+    /// Runs a case, and returns its table cells separated by `|`.
     run: fn(&str) -> LocalBoxFuture<'_, String>,
 }
 
-/// Runs the chosen scenarios. A case that fails costs only its row, since a full run is long.
+/// Runs the chosen scenarios. A failed case only loses its own row and doesn't stop the others,
+/// because a full run takes a long time.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut failed = Vec::new();
     for (file, about, scenarios) in PAGES {
@@ -110,7 +111,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// Returns the names of the cases that have failed.
+/// Runs one page's scenarios, and returns the names of the cases that failed.
 fn run_page(
     options: &Options,
     file: &str,

@@ -1,4 +1,5 @@
-//! Contenders that take turns, round by round, so that the machine's moods hit all of them.
+//! Measures the contenders in interleaved rounds, so that changes in the machine's load affect all
+//! of them equally.
 
 use std::time::{Duration, Instant};
 
@@ -7,12 +8,12 @@ use crate::child::{Child, Setting};
 use crate::contender::Contender;
 use crate::workloads::kind::Workload;
 
-/// What each contender cost in each round, or why there is nothing. The first figure of a round is
-/// the one that is compared.
+/// Each contender's measurements for each round, or the reason why it failed. The first figure in a
+/// round is the one that we compare.
 pub(crate) type Measured = Vec<(&'static Contender, Result<Vec<Vec<f64>>, String>)>;
 
-/// Has each contender get ready, and then measures it once in every round. The order changes: none
-/// always follows the same other.
+/// Prepares each contender, and then measures it once per round. The order is shuffled, so that no
+/// contender always runs after the same one.
 pub(crate) fn measure(
     workload: Workload,
     setting: Setting,
@@ -50,14 +51,15 @@ pub(crate) fn measure(
         .collect()
 }
 
-/// Finds out how many calls of each task fill a round, which warms everything up, too.
+/// Determines how many calls each task needs to fill a round. This also serves as a warm-up.
 pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Result<(), Failure> {
-    // The first calls open connections, which takes longer than many calls.
+    // The first calls open connections, which is much slower than a normal call, so don't time
+    // them.
     child.ask(&format!("calls {tasks} 1"))?;
     child.calls = 1;
     loop {
-        // One try may be slow by chance, as when it opens a connection. The rounds would then have
-        // a few cold calls.
+        // A single trial may be slow by chance, for example if it opens a connection. The rounds
+        // would then consist of only a few cold calls, so we use the faster of two trials.
         let mut took = Duration::MAX;
         for _ in 0..2 {
             let begin = Instant::now();
@@ -72,7 +74,8 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
     }
 }
 
-/// From a try that took at least a quarter of a round.
+/// Estimates how many calls fill a round. Returns `None` if the trial took less than a quarter of a
+/// round.
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -90,11 +93,11 @@ mod tests {
     use super::enough;
 
     #[test]
-    fn a_round_is_filled_by_what_a_try_took() {
+    fn calls_per_round_are_extrapolated_from_a_trial() {
         let millis = Duration::from_millis;
         assert_eq!(enough(8, millis(10), millis(100)), None);
         assert_eq!(enough(8, millis(50), millis(100)), Some(16));
-        // Slower than a round: one call it is.
+        // If one call takes longer than a round, we still make one call.
         assert_eq!(enough(1, millis(1_000), millis(100)), Some(1));
     }
 }

@@ -1,6 +1,6 @@
-//! Medians and their spread.
+//! Computes medians and quartiles.
 
-/// The middle of some measurements, and where the middle half of them lies.
+/// The median and the quartiles of a set of measurements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -11,7 +11,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` without measurements.
+    /// Returns `None` if there are no measurements.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Spread> {
         let values = sorted(values);
         let at = |part| quantile(&values, part);
@@ -22,7 +22,8 @@ impl Spread {
         })
     }
 
-    /// Of ratios, round by round: the machine's moods hit both sides of a round.
+    /// Returns the spread of the per-round ratios. Changes in the machine's load affect both sides
+    /// of a round, so they cancel out.
     pub(crate) fn of_ratios(above: &[f64], below: &[f64]) -> Option<Spread> {
         Spread::of(
             above
@@ -40,8 +41,7 @@ pub(crate) fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
     values
 }
 
-/// The value that this part of the sorted values doesn't exceed; between two of them it is
-/// interpolated.
+/// Returns the `part` quantile of the sorted values, interpolating between neighbouring values.
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -61,13 +61,13 @@ mod tests {
     use super::{Spread, quantile};
 
     #[test]
-    fn nothing_has_no_median() {
+    fn an_empty_sample_has_no_median() {
         assert_eq!(Spread::of([]), None);
         assert_eq!(quantile(&[], 0.99), None);
     }
 
     #[test]
-    fn one_value_is_its_own_spread() {
+    fn a_single_value_is_the_median_and_both_quartiles() {
         assert_eq!(
             Spread::of([3.0]),
             Some(Spread {
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn the_middle_half_lies_between_the_quartiles() {
+    fn median_and_quartiles_are_computed_with_interpolation() {
         let spread = Spread::of([5.0, 1.0, 4.0, 2.0, 3.0]).unwrap();
         assert_eq!(
             spread,
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_made_within_a_round() {
+    fn ratios_are_computed_per_round() {
         // The second round was twice as slow for both.
         let spread = Spread::of_ratios(&[1.0, 2.0], &[2.0, 4.0]).unwrap();
         assert_eq!(
@@ -114,12 +114,12 @@ mod tests {
     }
 
     #[test]
-    fn a_round_without_time_gives_no_ratio() {
+    fn a_round_with_a_zero_denominator_is_skipped() {
         assert_eq!(Spread::of_ratios(&[1.0], &[0.0]), None);
     }
 
     #[test]
-    fn the_ends_are_the_smallest_and_the_largest() {
+    fn quantiles_zero_and_one_are_the_minimum_and_maximum() {
         assert_eq!(
             (
                 quantile(&[1.0, 2.0, 9.0], 0.0),

@@ -1,4 +1,4 @@
-//! The picture: how often orders were charged, and how long customers waited.
+//! Draws the chart of how often orders were charged and how long customers waited.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 const SIZE: (u32, u32) = (1_360, 520);
 const FONT: &str = "sans-serif";
-/// Never, once, twice, more often.
+/// The labels and colours for orders that were charged never, once, twice or more often.
 const CHARGED: [(&str, RGBColor); 4] = [
     ("never", RGBColor(160, 160, 160)),
     ("once", RGBColor(64, 145, 90)),
@@ -20,7 +20,7 @@ const CHARGED: [(&str, RGBColor); 4] = [
     ("more often", RGBColor(200, 50, 50)),
 ];
 
-/// One for each mode, after Okabe and Ito, for those who see colours in other ways, too.
+/// One colour for each mode, from Okabe and Ito's colour-blind-friendly palette.
 const LINES: [RGBColor; 6] = [
     RGBColor(0, 0, 0),
     RGBColor(86, 180, 233),
@@ -47,7 +47,7 @@ pub(crate) fn draw(path: &Path, reports: &[Report], seed: u64) -> Result<(), Fai
     Ok(())
 }
 
-/// A bar for each mode, of as many boxes as there are orders.
+/// Draws a stacked bar for each mode, which splits the orders by how often they were charged.
 fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     let orders = reports
         .iter()
@@ -61,7 +61,7 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
             .to_owned(),
         _ => String::new(),
     };
-    // Room above the bars for what the colours mean.
+    // Leave room above the bars for the legend.
     let mut chart = ChartBuilder::on(area)
         .caption("Orders by how often they were charged", (FONT, 17))
         .margin(12)
@@ -106,7 +106,7 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A line for each mode: how many of a hundred devices had their receipt after how many seconds.
+/// Draws a line for each mode, which shows the percentage of devices that had a receipt over time.
 fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     let longest = reports
         .iter()
@@ -141,7 +141,7 @@ fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A step up for each receipt.
+/// Returns the points of a step chart that rises with each receipt.
 #[allow(clippy::cast_precision_loss, reason = "there are a few dozen")]
 fn steps(report: &Report) -> Vec<(f64, f64)> {
     let devices = (report.waits.len() + report.gave_up).max(1) as f64;

@@ -1,14 +1,14 @@
-//! What the drill is there to show.
+//! Checks the claims that the drill is meant to demonstrate.
 
 use crate::modes::Claim;
 use crate::report::{Bill, Report};
 
-/// The claims that were not kept, in words.
+/// Returns a description of each claim that failed.
 pub(crate) fn broken(reports: &[Report]) -> Vec<String> {
     reports.iter().flat_map(broken_by).collect()
 }
 
-/// The claims that were kept, in words.
+/// Returns a description of each claim that held.
 pub(crate) fn kept(reports: &[Report]) -> Vec<String> {
     let kept = reports.iter().filter(|report| broken_by(report).is_empty());
     kept.filter_map(|report| {
@@ -47,7 +47,8 @@ fn broken_by(report: &Report) -> Vec<String> {
     }
 }
 
-/// An order is to be charged once, and the customer and the store are to know.
+/// Describes what is wrong with an order, if anything. It must be charged exactly once, the
+/// customer must have a receipt, and the service must have stored it as paid.
 fn wrong_with(bill: &Bill) -> Option<String> {
     match bill {
         Bill {
@@ -98,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn with_all_on_each_order_is_charged_once() {
+    fn the_all_mode_requires_exactly_one_charge_per_order() {
         assert!(broken(&[report("all", &[1, 1, 1])]).is_empty());
         assert_eq!(broken(&[report("all", &[1, 2, 0])]).len(), 2);
     }
 
     #[test]
-    fn what_was_kept_is_told_of_each_claim_of_the_run() {
+    fn each_claim_that_held_is_reported() {
         let told = kept(&[
             report("none", &[1, 3]),
             report("device-key", &[1, 1]),
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_that_nobody_knows_of_is_no_payment() {
+    fn a_charge_without_a_receipt_breaks_the_claim() {
         let mut report = report("all", &[1]);
         report.bills[0].has_receipt = false;
         assert_eq!(
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn without_protection_the_faults_must_do_harm() {
+    fn weakly_protected_modes_must_show_a_double_charge() {
         assert!(broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]).is_empty());
         assert_eq!(
             broken(&[report("none", &[1, 1]), report("lock", &[1, 1])]).len(),

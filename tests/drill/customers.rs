@@ -1,4 +1,4 @@
-//! Customers: impatient, and each on two devices.
+//! Simulates impatient customers, who each pay from two devices.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,14 +12,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::plan::Device;
 use crate::world::World;
 
-/// After so long without an answer a customer tries elsewhere.
+/// How long a customer waits for a response before trying another instance.
 pub(crate) const IMPATIENCE: Duration = Duration::from_secs(3);
-/// After so long a customer gives up. It is far more than any fault and what comes of it takes.
+/// How long a customer keeps trying before giving up. This is much longer than any fault and the
+/// recovery from it.
 const PATIENCE: Duration = Duration::from_secs(25);
-/// A customer who is told to come back does so, but does not wait for long.
+/// The longest that a customer waits before retrying, even if `Retry-After` asks for more.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often customers got which answer.
+/// How many responses of each kind the customers received.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Answers {
     pub(crate) paid: usize,
@@ -29,7 +30,7 @@ pub(crate) struct Answers {
     pub(crate) none: usize,
 }
 
-/// One device, which wants one order paid.
+/// One device that is trying to pay one order.
 #[derive(Clone)]
 pub(crate) struct Customer {
     pub(crate) world: Arc<World>,
@@ -45,8 +46,8 @@ enum Answer {
 }
 
 impl Customer {
-    /// Taps as planned, and then, one request at a time, until there is a receipt. Returns how long
-    /// that took from the first tap on, or nothing if the customer gave up.
+    /// Sends the planned taps, and then retries one request at a time until it receives a receipt.
+    /// Returns the time since the first tap, or `None` if the customer gave up.
     pub(crate) async fn pay(
         self,
         device: Device,
@@ -64,8 +65,8 @@ impl Customer {
                 (customer.tap(tap.instance).await, first.elapsed())
             });
         }
-        // All of them are let through to their end: what is on its way has its effect, receipt or
-        // not.
+        // Let every tap finish, because a request in flight can cause a charge even if we already
+        // have a receipt.
         let (mut receipt, mut pause) = (None, LONGEST_PAUSE);
         while let Some(tap) = taps.join_next().await {
             match tap? {
@@ -74,7 +75,7 @@ impl Customer {
             }
         }
         while receipt.is_none() && first.elapsed() < PATIENCE {
-            // As the service asks for.
+            // Wait for the time that the service asked for.
             sleep(pause).await;
             next += 1;
             match self.tap(next).await {

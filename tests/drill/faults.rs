@@ -1,4 +1,4 @@
-//! Freezing and killing.
+//! Freezes and kills the service's instances and the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,11 @@ use crate::plan::{Fault, Group};
 use crate::progress::Progress;
 use crate::world::World;
 
-/// How often the provider is looked at: much less than the shortest charge takes.
+/// How often we poll the provider. This is much shorter than the fastest charge.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Waits for the time of a group's fault, in the middle of a payment, and does it and undoes it.
+/// Waits until one of the group's payments is in progress, injects the group's fault, and then
+/// heals it.
 pub(crate) async fn strike(
     world: Arc<World>,
     group: Group,
@@ -28,7 +29,7 @@ pub(crate) async fn strike(
         .keys()
         .any(|order| orders.contains(order))
     {
-        // The provider is asked by others, and does not call us.
+        // The provider doesn't notify us when an instance calls it, so we poll.
         sleep(LOOK).await;
     }
     sleep(group.strikes_after).await;

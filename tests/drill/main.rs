@@ -1,11 +1,11 @@
-//! An incident on demand. Customers pay again and again, on two devices, while instances of the
-//! service and the store of their locks are frozen and killed. How often was each order charged,
-//! with each kind of protection?
+//! Simulates an incident. Customers repeatedly pay from two devices while the service's instances
+//! and the lock store are frozen and killed. The drill then reports how often each order was
+//! charged under each kind of protection.
 //!
-//! `cargo run -p order-service --example drill`, from the root; `-- --help` tells what can be set.
-//! Progress is on stderr, the table at the end on stdout, and its picture in `drill.svg`. It fails
-//! unless `recover` charges each order once on a store that keeps its data, and unless the faults
-//! do harm without it.
+//! Run `cargo run -p order-service --example drill` from the root, with `-- --help` for the
+//! options. Progress goes to stderr, the final table to stdout, and the chart to `drill.svg`. The
+//! drill fails unless `recover` charges each order exactly once on a durable store, and the faults
+//! cause double charges without `recover`.
 
 #![allow(
     clippy::print_stdout,
@@ -61,13 +61,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// On this thread alone: the processes that it starts end when the thread does that started them.
+/// Runs the drill on the current thread only, because child processes are killed when the thread
+/// that spawned them exits.
 fn drill(settings: &Settings) -> Result<ExitCode, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        // Whatever is under way is dropped then, and with it the processes.
+        // A signal drops the running drill, which also kills its processes.
         tokio::select! {
             code = all_modes(settings) => code,
             () = told_to_end() => Err("told to end; all processes are ended".into()),

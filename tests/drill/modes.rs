@@ -2,11 +2,11 @@
 
 use crate::store::StoreKind;
 
-/// One value of the service's flag `--protection`.
+/// A value of the service's `--protection` flag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mode {
     pub(crate) name: &'static str,
-    /// What the drill has to show in this mode.
+    /// What the drill must demonstrate in this mode.
     pub(crate) claim: Option<Claim>,
 }
 
@@ -14,12 +14,12 @@ pub(crate) struct Mode {
 pub(crate) enum Claim {
     /// Each order is charged exactly once.
     Once,
-    /// Some order is charged more than once. Otherwise the faults did no harm, and the other modes
-    /// prove nothing.
+    /// At least one order is charged more than once. Otherwise the faults were harmless, and the
+    /// other modes prove nothing.
     Harm,
 }
 
-/// From none to all.
+/// The modes, ordered from no protection to full protection.
 pub(crate) const MODES: &[Mode] = &[
     Mode {
         name: "none",
@@ -48,8 +48,8 @@ pub(crate) const MODES: &[Mode] = &[
 ];
 
 impl Mode {
-    /// Returns the mode as it runs on `store`. distlock doesn't promise one charge on a store that
-    /// loses its marks.
+    /// Returns the mode as it runs on `store`. distlock doesn't guarantee a single charge on a
+    /// store that loses its marks.
     pub(crate) fn on(self, store: StoreKind) -> Mode {
         match (self.claim, store) {
             (Some(Claim::Once), StoreKind::VolatileRedis) => Mode {

@@ -1,4 +1,4 @@
-//! What happens when: a function of the seed, and the same in every mode.
+//! The schedule of taps and faults. It is derived from the seed, and is the same in every mode.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use fastrand::Rng;
 
 use crate::world::{INSTANCES, TTL};
 
-/// Groups of orders, each with a fault that comes while they are being paid.
+/// Groups of orders, each with a fault that is injected while they are being paid.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) groups: Vec<Group>,
@@ -15,15 +15,15 @@ pub(crate) struct Plan {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// When its customers come, from the beginning.
+    /// When the group's customers arrive, relative to the start of the run.
     pub(crate) begins: Duration,
     pub(crate) fault: Fault,
-    /// When the fault comes, counted from when the provider has been asked for the first of the
-    /// charges. It has not answered by then.
+    /// How long after the provider receives the group's first charge the fault is injected. The
+    /// provider hasn't responded by then.
     pub(crate) strikes_after: Duration,
-    /// How long it lasts.
+    /// How long the fault lasts.
     pub(crate) lasts: Duration,
-    /// The instance that it hits; the group's customers tap there first.
+    /// The instance that the fault hits. The group's customers send their first request there.
     pub(crate) instance: usize,
     pub(crate) orders: Vec<Order>,
 }
@@ -31,7 +31,7 @@ pub(crate) struct Group {
 #[derive(Clone, Debug)]
 pub(crate) struct Order {
     pub(crate) amount: u32,
-    /// The customer's devices. Each has an idempotency key of its own.
+    /// The customer's devices. Each has its own idempotency key.
     pub(crate) devices: Vec<Device>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Device {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tap {
-    /// From the beginning.
+    /// When the tap happens, relative to the start of the run.
     pub(crate) at: Duration,
     pub(crate) instance: usize,
 }
@@ -65,7 +65,7 @@ impl Plan {
             Fault::RestartStore,
         ];
         random.shuffle(&mut faults);
-        // A frozen instance is not also killed: that would free it from the pause.
+        // Don't kill the instance that is frozen, because that would cut its pause short.
         let frozen = random.usize(..INSTANCES);
         let killed = (frozen + random.usize(1..INSTANCES)) % INSTANCES;
         let orders = if quick { 2 } else { 3 };
@@ -116,10 +116,10 @@ impl Group {
 }
 
 impl Order {
-    /// The first device taps three times, the second one twice. The first order of a group is
-    /// tapped first at the instance that the fault will hit. For the second one, both devices tap
-    /// at the same moment, at different instances: two people, one order. The third one is like the
-    /// first, but somewhere else.
+    /// Plans the taps for one order: three from the first device and two from the second. A group's
+    /// first order is first sent to the instance that the fault will hit. For the second order,
+    /// both devices tap at the same moment on different instances, like two people paying the same
+    /// order. The third order is like the first, but starts on another instance.
     fn of(random: &mut Rng, begins: Duration, instance: usize, at: u32) -> Order {
         let begins = begins + Duration::from_millis(450) * at;
         let elsewhere = (instance + at as usize) % INSTANCES;
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_says_it_all() {
+    fn the_same_seed_produces_the_same_plan() {
         let twice = [Plan::of(7, false), Plan::of(7, false)].map(|plan| format!("{plan:?}"));
         assert_eq!(twice[0], twice[1]);
         assert_ne!(twice[0], format!("{:?}", Plan::of(8, false)));

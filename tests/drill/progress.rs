@@ -1,14 +1,14 @@
-//! What is shown on stderr while the drill runs.
+//! Prints progress to stderr while the drill runs.
 
 use std::io::{IsTerminal, stderr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often the state is told where lines can't be written over.
+/// How often to print the status when stderr isn't a terminal, so lines can't be overwritten.
 const SELDOM: Duration = Duration::from_secs(5);
 
-/// The one who talks. On a terminal the last line is the state of the mode under way, written over
-/// and over.
+/// The progress reporter. On a terminal, it keeps overwriting the last line with the status of the
+/// current mode.
 pub(crate) struct Progress {
     begin: Instant,
     modes: usize,
@@ -43,12 +43,12 @@ impl Progress {
         self.say("three instances, a provider and a store are being started");
     }
 
-    /// Tells of an event.
+    /// Prints an event.
     pub(crate) fn say(&self, text: &str) {
         self.with(|state| self.write(state, text, "\n"));
     }
 
-    /// Tells how far it is.
+    /// Prints the current status.
     pub(crate) fn tell_state(&self, text: &str) {
         self.with(|state| {
             if self.is_terminal {
@@ -60,7 +60,7 @@ impl Progress {
         });
     }
 
-    /// Takes the last line away.
+    /// Clears the status line.
     pub(crate) fn done(&self) {
         if self.is_terminal {
             eprint!("\r\x1b[K");

@@ -1,4 +1,4 @@
-//! What came of a mode.
+//! The results of running one mode.
 
 use std::time::Duration;
 
@@ -8,25 +8,25 @@ use crate::modes::Mode;
 pub(crate) struct Report {
     pub(crate) mode: Mode,
     pub(crate) bills: Vec<Bill>,
-    /// How long each device waited for its receipt, the shortest first.
+    /// How long each device waited for its receipt, in ascending order.
     pub(crate) waits: Vec<Duration>,
     /// How many devices gave up.
     pub(crate) gave_up: usize,
     pub(crate) answers: Answers,
 }
 
-/// What an order has cost.
+/// The outcome of one order.
 pub(crate) struct Bill {
     pub(crate) order: String,
     pub(crate) charges: usize,
-    /// Whether a customer was told that it is paid.
+    /// Whether a customer was told that the order is paid.
     pub(crate) has_receipt: bool,
-    /// Whether it is paid as the service remembers it.
+    /// Whether the service has stored the order as paid.
     pub(crate) is_stored: bool,
 }
 
 impl Report {
-    /// How many orders were charged never, once, twice, and more often.
+    /// Returns how many orders were charged never, once, twice, and more than twice.
     pub(crate) fn by_charges(&self) -> [usize; 4] {
         let with =
             |is: fn(usize) -> bool| self.bills.iter().filter(|bill| is(bill.charges)).count();
@@ -54,7 +54,7 @@ impl Report {
         self.bills.iter().filter(|bill| bill.has_receipt).count()
     }
 
-    /// The waiting time that so many of a hundred devices did not exceed.
+    /// Returns the given percentile of the devices' waiting times.
     pub(crate) fn percentile(&self, percent: usize) -> Duration {
         let at = (self.waits.len() * percent).div_ceil(100).saturating_sub(1);
         self.waits.get(at).copied().unwrap_or_default()

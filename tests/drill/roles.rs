@@ -1,4 +1,4 @@
-//! The processes of the drill are the drill itself, in another role.
+//! The drill starts its child processes by running its own binary in another role.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -7,7 +7,8 @@ use clap::Parser;
 use order_service::config::{Cli, Role};
 use order_service::{Failure, provider, service};
 
-/// Plays a role until the end: `serve` and `provider` with the arguments of `order-service`.
+/// Runs the `serve` or `provider` role until it exits. Both take the same arguments as
+/// `order-service`.
 pub(crate) fn play(arguments: impl Iterator<Item = OsString>) -> Result<ExitCode, Failure> {
     end_with_the_drill()?;
     let cli = Cli::parse_from(std::iter::once(OsString::from("drill --role")).chain(arguments));
@@ -20,8 +21,8 @@ pub(crate) fn play(arguments: impl Iterator<Item = OsString>) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// However the drill ends, even if it is killed, nothing of it is left behind, not even what it has
-/// frozen.
+/// Makes the kernel kill this process when the drill exits. That way no process is left behind,
+/// even if the drill is killed or this process is frozen.
 #[cfg(target_os = "linux")]
 fn end_with_the_drill() -> std::io::Result<()> {
     use rustix::process::{Signal, set_parent_process_death_signal};

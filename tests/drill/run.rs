@@ -1,4 +1,4 @@
-//! One mode, from the start of its processes to its report.
+//! Runs one mode, from starting its processes to building its report.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,7 +29,7 @@ struct Stored {
     status: String,
 }
 
-/// What came of one device: the order that it wanted paid, and how long it took to get the receipt.
+/// The outcome for one device: the order that it tried to pay, and how long the receipt took.
 type Paid = (String, Option<Duration>);
 
 pub(crate) async fn run(
@@ -90,11 +90,12 @@ pub(crate) async fn run(
     report(mode, &world, &orders, &paid, answers).await
 }
 
-/// Waits until the provider has charged what it was asked for, be it by somebody who is not there
-/// any more.
+/// Waits until the provider has finished all pending charges, including those whose caller has gone
+/// away.
 async fn be_quiet(world: &World) -> Result<(), Failure> {
     let mut quiet = 0;
-    // A few looks in a row, since the last request of a customer may still be on its way.
+    // Require several idle polls in a row, because a customer's last request may still be in
+    // flight.
     while quiet < 5 {
         quiet = if world.under_way().await?.is_empty() {
             quiet + 1
@@ -122,7 +123,7 @@ async fn create_orders(world: &World, plan: &Plan) -> Result<Vec<String>, Failur
     Ok(ids)
 }
 
-/// Waits for all customers, and tells how far they are meanwhile.
+/// Waits for all customers to finish, and reports their progress in the meantime.
 async fn watch(
     world: &World,
     mut customers: JoinSet<Result<Paid, Failure>>,

@@ -1,4 +1,4 @@
-//! What can be set.
+//! The command-line options.
 
 use std::path::PathBuf;
 
@@ -11,25 +11,25 @@ use crate::store::StoreKind;
 #[derive(Debug, Parser)]
 #[command(name = "drill")]
 pub(crate) struct Settings {
-    /// What the plan is made from: who taps when and where, and what fails when. Without it each
-    /// run has another.
+    /// The seed for the plan, which decides when and where customers tap, and what fails when. It
+    /// is random by default.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Which server keeps the locks.
+    /// Which server stores the locks.
     #[arg(long, default_value = "redis")]
     pub(crate) store: StoreKind,
-    /// Fewer orders, and only the modes that have to show something: `none`, `lock`, `idempotent`,
-    /// `recover` and `all`.
+    /// Uses fewer orders, and runs only the modes that have a claim to check: `none`, `lock`,
+    /// `idempotent`, `recover` and `all`.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Only this kind of protection: `none`, `device-key`, `lock`, `idempotent`, `recover` or
+    /// Runs only this kind of protection: `none`, `device-key`, `lock`, `idempotent`, `recover` or
     /// `all`. May be given several times.
     #[arg(long = "mode", value_parser = Mode::parse)]
     only: Vec<&'static Mode>,
-    /// Where the picture is to be written.
+    /// Where to write the chart.
     #[arg(long, default_value = "drill.svg")]
     pub(crate) chart: PathBuf,
-    /// Keeps logs and databases in any case; where a claim is broken they are kept anyway.
+    /// Always keeps the logs and databases. By default, they are only kept if a claim fails.
     #[arg(long)]
     pub(crate) keep: bool,
 }

@@ -1,10 +1,10 @@
-//! The server that keeps the locks, and its faults.
+//! The server that stores the locks, and its faults.
 
 use clap::ValueEnum;
 use harness::postgres::Postgres;
 use harness::server::Server;
 
-/// Which server keeps the locks.
+/// Which server stores the locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StoreKind {
     /// Redis with `appendonly yes` and `appendfsync always`.
@@ -56,7 +56,7 @@ impl Store {
         }
     }
 
-    /// Sends SIGKILL, so the server saves nothing more.
+    /// Sends SIGKILL, so the server has no chance to save anything.
     pub(crate) fn kill(&self) {
         match self {
             Store::Redis(server) => server.kill(),

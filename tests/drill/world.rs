@@ -1,5 +1,5 @@
-//! What is drilled: three instances, a database that they share, a provider, and a store for the
-//! locks, all of one mode.
+//! The system under test for one mode: three instances, their shared database, a payment provider
+//! and a lock store.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,7 +19,8 @@ use crate::modes::Mode;
 use crate::store::{Store, StoreKind};
 
 pub(crate) const INSTANCES: usize = 3;
-/// Shorter than most charges take, so that a pause of a little more than a second ends a lease.
+/// The ttl is shorter than most charges take, so that a pause of just over a second makes a lease
+/// expire.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// The running processes, and how to reach them.
@@ -32,7 +33,7 @@ pub(crate) struct World {
     _provider: Program,
 }
 
-/// A charge as the provider tells it.
+/// A charge, as the provider reports it.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Charge {
     pub(crate) order: String,
@@ -64,7 +65,7 @@ impl World {
             instances.push(AsyncMutex::new(instance));
         }
         let (store, addresses) = (AsyncMutex::new(store), Mutex::new(addresses));
-        // No connection is used twice: one that is idle may lead to an instance that was killed.
+        // Don't reuse connections, because an idle one may point to an instance that was killed.
         let client = reqwest::Client::builder()
             .timeout(IMPATIENCE)
             .pool_max_idle_per_host(0)
@@ -80,7 +81,7 @@ impl World {
         })
     }
 
-    /// The address of an instance, or of where it was when it was last up.
+    /// Returns an instance's address, or its last known address if it is down.
     pub(crate) fn address(&self, instance: usize) -> String {
         let addresses = self
             .addresses
@@ -106,12 +107,12 @@ impl World {
         &self.client
     }
 
-    /// All charges that the provider has made, in their order.
+    /// Returns all charges that the provider has made, in chronological order.
     pub(crate) async fn charges(&self) -> Result<Vec<Charge>, Failure> {
         self.get(format!("{}/charges", self.provider)).await
     }
 
-    /// What the provider was asked for and has not decided yet: how many charges, by order.
+    /// Returns the number of charges that the provider is still processing for each order.
     pub(crate) async fn under_way(&self) -> Result<BTreeMap<String, usize>, Failure> {
         self.get(format!("{}/under-way", self.provider)).await
     }
@@ -147,8 +148,8 @@ impl Instance {
             ("--ttl", format!("{}ms", TTL.as_millis())),
             ("--wait", "1500ms".to_owned()),
             ("--provider-timeout", "2500ms".to_owned()),
-            // More than the longest pause, which may come between the last check of the lease and
-            // the request, and the longest charge.
+            // This must exceed the longest pause plus the longest charge, because a pause may fall
+            // between the last lease check and the request.
             ("--settle-after", "6s".to_owned()),
             ("--owner", format!("instance-{number}")),
         ];
@@ -163,7 +164,7 @@ impl Instance {
         }
     }
 
-    /// Starts it and returns its address.
+    /// Starts the instance, and returns its address.
     pub(crate) async fn start(&mut self) -> Result<String, Failure> {
         let (process, address) = start_role(&self.arguments, &self.log).await?;
         self.process = Some(process);
@@ -179,14 +180,14 @@ impl Instance {
 
 /// Starts this program as the service or the provider, and returns it with its address.
 async fn start_role(arguments: &[String], log: &Path) -> Result<(Program, String), Failure> {
-    /// Far more than a program needs to start on a busy machine.
+    /// This is much longer than a program needs to start, even on a busy machine.
     const START: Duration = Duration::from_secs(20);
 
     let mut command = Command::new(std::env::current_exe()?);
     command
         .arg("--role")
         .args(arguments)
-        // The caller's environment must not change the drill.
+        // The caller's environment must not affect the drill.
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("RUST_LOG", "info,distlock=debug")

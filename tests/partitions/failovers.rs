@@ -35,7 +35,7 @@ async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
         service.until_paid(replica, MANY_PAYMENTS, healed).await;
     }
 
-    // An asynchronous standby may lack the last results from before its promotion.
+    // An asynchronous standby may be missing the last results from before its promotion.
     assert_eq!(service.history().double_charges(promoted), 0);
     assert_eq!(service.history().overlaps(healed), []);
 
@@ -45,9 +45,10 @@ async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
     }
 }
 
-/// No connection breaks, and the replicas opened theirs while the name had only one address.
+/// No connection breaks, and the replicas connected while the name still resolved to only one
+/// address.
 #[tokio::test]
-async fn a_postgres_standby_that_joins_the_name_later_is_followed() {
+async fn replicas_switch_to_a_promoted_postgres_standby_added_to_dns_later() {
     let Some(service) = Service::start(Setup::PostgresByNewName).await else {
         return;
     };
@@ -77,8 +78,8 @@ async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
     let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
     service.until_error(fresh, &[&former, &current]).await;
 
-    // On a slow machine, the first calls can overtake the check of the other host. Give them time
-    // to finish, and then watch the later calls fail.
+    // On a slow machine, the first calls can start before the other host has been checked. Give
+    // them time to finish, and then watch the later calls fail.
     sleep(Duration::from_secs(2)).await;
     let reported = now();
     sleep(Duration::from_secs(3)).await;
@@ -89,7 +90,7 @@ async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
 }
 
 #[tokio::test]
-async fn with_replica_acks_a_leader_stops_beside_an_isolated_sentinel_primary() {
+async fn with_replica_acks_a_leader_isolated_with_the_sentinel_primary_steps_down() {
     let Some(service) = Service::start(Setup::SentinelWithAcks).await else {
         return;
     };

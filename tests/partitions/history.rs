@@ -1,10 +1,10 @@
-//! What the replicas have done, according to their output.
+//! Reconstructs what the replicas did from their output.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A time on the wall clock, since 1970.
+/// A wall-clock time, measured from 1970.
 pub(crate) type Time = Duration;
 
 /// The key of the leader's lock.
@@ -18,7 +18,7 @@ pub(crate) fn now() -> Time {
 pub(crate) struct History {
     /// The times at which the provider charged each order.
     charges: BTreeMap<String, Vec<Time>>,
-    /// The replica and the time of each payment that has succeeded.
+    /// The replica and the time of each successful payment.
     payments: Vec<(usize, Time)>,
     pub(crate) sections: Vec<Section>,
 }
@@ -90,13 +90,14 @@ impl History {
         sections.any(|section| section.key == key && section.time.start > since)
     }
 
-    /// Counts the orders that were first charged after `since`, and then again.
+    /// Counts the orders that were charged more than once, with the first charge after `since`.
     pub(crate) fn double_charges(&self, since: Time) -> usize {
         let is_double = |times: &&Vec<Time>| times.len() > 1 && times.iter().all(|it| *it > since);
         self.charges.values().filter(is_double).count()
     }
 
-    /// Returns the length of each period after `since` in which two replicas worked under one lock.
+    /// Returns the length of each period after `since` in which two replicas worked under the same
+    /// lock.
     pub(crate) fn overlaps(&self, since: Time) -> Vec<Duration> {
         let mut overlaps = Vec::new();
         for (index, one) in self.sections.iter().enumerate() {
@@ -145,7 +146,7 @@ fn overlaps_and_double_charges_are_found() {
 }
 
 #[test]
-fn only_a_charge_ends_an_outage() {
+fn outages_are_measured_between_charges_rather_than_payments() {
     let mut history = History::default();
     let output = "9 charge 7\n40 paid 7\n160 charge 8\n161 paid 8\n";
     history.add(0, output, None);

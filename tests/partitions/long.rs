@@ -1,4 +1,5 @@
-//! The scenarios that take too long for CI. They assert times, so they need an idle machine.
+//! The scenarios that take too long for CI. They make assertions about timing, so they need an idle
+//! machine.
 
 use std::time::Duration;
 
@@ -26,9 +27,9 @@ const TTL: Duration = Duration::from_secs(5);
 enum Fault {
     /// The store's primary is cut off from everyone, and replaced if the setup has a standby.
     BlackHole,
-    /// The same, but the leader is on the primary's side of the cut.
+    /// Like `BlackHole`, but the leader is on the primary's side of the partition.
     Split,
-    /// The leader's packets arrive, but it receives none.
+    /// The leader can send packets, but doesn't receive any.
     OneWay,
     /// The leader's host disappears for good.
     Vanish,
@@ -36,7 +37,8 @@ enum Fault {
     Forget,
 }
 
-/// Prints a row of the table in `docs/benchmarks.md`, and checks what `docs/guarantees.md` promises.
+/// Prints a row of the table in `docs/benchmarks.md`, and checks what `docs/guarantees.md`
+/// promises.
 #[rstest]
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
@@ -84,7 +86,7 @@ async fn each_fault(
         );
     }
 
-    // An isolated primary of these setups keeps granting locks to the replica on its side.
+    // In these setups, an isolated primary keeps granting locks to the replica on its side.
     let is_split = fault == Fault::Split
         && matches!(
             setup,
@@ -95,7 +97,8 @@ async fn each_fault(
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::Mariadb {
-        // A check of the other hosts takes up to 5 s, and the next renewal a third of the ttl.
+        // Checking the other hosts takes up to 5 s, and the next renewal follows within a third of
+        // the ttl.
         assert_eq!(history.overlaps(healed + Duration::from_secs(8)), []);
     }
 }
@@ -158,7 +161,8 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
     );
 }
 
-/// A session's row locks end with it, so this also frees the key of an interrupted request.
+/// A session's row locks are released when it ends, so this also frees the key of an interrupted
+/// request.
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
 async fn postgres_ends_the_sessions_of_a_vanished_replica() {

@@ -4,9 +4,9 @@
 //! Its payment provider has no idempotency keys, so the charges show what distlock prevents on its
 //! own.
 //!
-//! Its only argument is a folder that all replicas share, and that stands for the payment provider.
-//! It prints one line for each event, which `history.rs` reads. It uses only the public API, so it
-//! also builds with earlier releases.
+//! Its only argument is a folder that all replicas share, and that stands in for the payment
+//! provider. It prints one line for each event, which `history.rs` reads. It uses only the public
+//! API, so it also builds with earlier releases.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -122,7 +122,7 @@ fn emit(event: &str, subject: &str) {
     println!("{} {event} {subject}", now().as_micros());
 }
 
-/// Returns the wall clock, which all network namespaces share.
+/// Returns the wall-clock time, which is the same in all network namespaces.
 fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }

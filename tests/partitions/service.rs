@@ -26,14 +26,14 @@ pub(crate) struct Service {
 pub(crate) struct Replica {
     pub(crate) host: Host,
     program: Program,
-    /// The file with the replica's events. Its log is next to it.
+    /// The file with the replica's events. Its log file is in the same folder.
     output: PathBuf,
     killed: Option<Time>,
 }
 
 impl Service {
-    /// Starts a store and three replicas, and waits until they work. Returns `None` if the test has
-    /// to be skipped.
+    /// Starts a store and three replicas, and waits until they are working. Returns `None` if the
+    /// test has to be skipped.
     pub(crate) async fn start(setup: Setup) -> Option<Service> {
         let network = Network::create().await?;
         let store = Store::start(setup, &network).await;
@@ -103,7 +103,7 @@ impl Service {
         replica.killed = Some(now());
     }
 
-    /// Cuts a replica off together with the store's primary.
+    /// Partitions a replica and the store's primary from all other hosts.
     pub(crate) async fn isolate_with_primary(&self, replica: usize) {
         let side = [&self.replicas[replica].host, self.store.primary()];
         self.network.isolate(&side).await;
@@ -126,7 +126,7 @@ impl Service {
             .collect()
     }
 
-    /// Waits until exactly one replica leads, and returns its index.
+    /// Waits until exactly one replica is the leader, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let mut leaders = Vec::new();
         eventually("one leader", || {
@@ -138,7 +138,7 @@ impl Service {
     }
 
     /// Waits until every replica has made a payment after `since`, the lock and the job have run,
-    /// and one replica leads.
+    /// and one replica is the leader.
     pub(crate) async fn until_working(&self, since: Time) {
         for replica in self.alive() {
             self.until_paid(replica, 1, since).await;

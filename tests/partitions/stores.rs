@@ -20,21 +20,21 @@ pub(crate) enum Setup {
     Redis,
     /// A primary and two replicas, with a sentinel on each of the three hosts.
     Sentinel,
-    /// The same servers, with `replica_acks(1)`.
+    /// Like `Sentinel`, but with `replica_acks(1)`.
     SentinelWithAcks,
     /// Three primaries with one replica each.
     Cluster,
     /// A primary and an asynchronous standby, both listed in the URL.
     Postgres,
-    /// The same servers, behind [`NAME`].
+    /// Like `Postgres`, but the URL contains only [`NAME`].
     PostgresByName,
-    /// The same, but the name resolves only to the primary at first.
+    /// Like `PostgresByName`, but the name initially resolves only to the primary.
     PostgresByNewName,
     /// A primary and a synchronous standby, both listed in the URL.
     PostgresSynchronous,
     /// A primary and an asynchronous replica, both listed in the URL.
     Mariadb,
-    /// Three members.
+    /// A cluster of three members.
     Etcd,
 }
 
@@ -47,7 +47,7 @@ pub(crate) struct Store {
 }
 
 enum Servers {
-    /// Servers that elect a new primary themselves, or have none to elect.
+    /// Servers that elect a new primary themselves, or that have no standby.
     Automatic {
         _daemons: Vec<Daemon>,
     },
@@ -186,7 +186,7 @@ async fn etcd(hosts: &mut [Host], folder: &Path) -> Vec<Daemon> {
     members
 }
 
-/// Joins a string for each host with commas.
+/// Formats each host with `item`, and joins the results with commas.
 fn list(hosts: &[Host], item: impl Fn(&Host) -> String) -> String {
     hosts.iter().map(item).collect::<Vec<_>>().join(",")
 }

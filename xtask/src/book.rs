@@ -1,7 +1,7 @@
 //! Builds the manual and the API reference into one site.
 //!
-//! The pages are written for a Git host or for rustdoc, so mdBook gets a translated copy of them.
-//! All links within the site are relative, so it works at any address, and from a folder.
+//! The pages are written for a Git host or for rustdoc, so we give mdBook a converted copy. All
+//! links within the site are relative, so it works under any URL, and from a local folder.
 
 mod pages;
 mod links;
@@ -16,14 +16,14 @@ use crate::files::{self, read, write};
 use crate::needs::{self, MDBOOK, tool};
 use crate::run::Run;
 
-/// mdBook's input and output. `xtask/book/book.toml` names both, too.
+/// mdBook's input and output folders. `xtask/book/book.toml` repeats both paths.
 const STAGE: &str = "target/book-source";
 const SITE: &str = "target/book";
 
-/// Rustdoc has a folder of its own, because `target/doc` may hold other crates.
+/// Rustdoc uses a dedicated folder, because `target/doc` may contain other crates.
 const API_TARGET: &str = "target/book-api";
 
-/// The sidebar can list only chapters, so this chapter forwards to rustdoc's front page.
+/// The sidebar can list only chapters, so this chapter redirects to rustdoc's front page.
 const API_CHAPTER: &str = r#"# API reference
 
 <meta http-equiv="refresh" content="0; url=distlock/index.html">
@@ -37,7 +37,8 @@ pub(crate) fn build(run: &Run) {
         return;
     };
 
-    // A reader can do without the link checker. The lints install it in any case.
+    // The link checker is optional for someone who only wants to read the book. The lints always
+    // install it.
     let checks_links = runs("micromamba", "--version") || !needs::is_missing("links");
     if checks_links && !needs::provide(run, &["links"]) {
         return;
@@ -59,7 +60,8 @@ pub(crate) fn build(run: &Run) {
     });
 }
 
-/// Returns the mdBook on the path if its version fits, and otherwise one from conda-forge.
+/// Returns the mdBook on the `PATH` if it has the right version, and otherwise installs one from
+/// conda-forge.
 fn provide_mdbook(run: &Run) -> Option<String> {
     let wanted = format!("mdbook v{MDBOOK}.");
     let version = captured(&mut command("mdbook --version"));
@@ -75,7 +77,8 @@ fn provide_mdbook(run: &Run) -> Option<String> {
     needs::provide(run, &["book"]).then(|| tool("mdbook"))
 }
 
-/// Writes mdBook's input: `docs/`, the attributes' pages, and the other files that `docs/` links to.
+/// Writes mdBook's input: `docs/`, the attributes' pages, and the other files that `docs/` links
+/// to.
 fn stage() -> Result<(), String> {
     let _ = fs::remove_dir_all(Path::new(ROOT).join(STAGE));
     let staged = |path: &str| format!("{STAGE}/{}", links::chapter(path));
@@ -129,9 +132,11 @@ fn add_api_reference() -> Result<(), String> {
     Ok(())
 }
 
-/// Also fails for a page that `SUMMARY.md` lacks, if anything links to it.
+/// Checks the site's links. This also catches a page that is linked to but missing from
+/// `SUMMARY.md`.
 fn check_links() -> Result<(), String> {
-    // Links to rustdoc's pages are left out, because some of their anchors exist only in its scripts.
+    // Links to rustdoc's pages are left out, because some of their anchors exist only in its
+    // scripts.
     quietly(&mut command(&format!(
         "{} --offline --include-fragments --no-progress --exclude /{SITE}/api/ {SITE}/**/*.html",
         tool("lychee")

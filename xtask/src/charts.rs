@@ -1,4 +1,5 @@
-//! Draws the benchmarks' charts from the tables of their page, so that each number is written once.
+//! Draws the benchmark charts from the tables on the benchmarks page, so that each number is
+//! written in only one place.
 
 mod svg;
 
@@ -7,11 +8,11 @@ use crate::files::{read, write};
 
 const PAGE: &str = "docs/benchmarks.md";
 
-/// Where the speed 1 is drawn, and the length of a bar for twice or half that speed.
+/// The x position of speed 1, and the bar length that represents twice or half that speed.
 const BASELINE_X: f64 = 265.0;
 const DOUBLING: f64 = 70.0;
 
-/// Where the bars of sizes and times begin, and the length of the longest.
+/// The x position where the size and time bars start, and the length of the longest bar.
 const ZERO_X: f64 = 190.0;
 const LONGEST_BAR: f64 = 190.0;
 
@@ -31,7 +32,8 @@ fn charts() -> Result<[(&'static str, String); 2], String> {
     ])
 }
 
-/// The scale is logarithmic, so that a loss looks as large as a win by the same factor.
+/// Draws the speed chart. The scale is logarithmic, so that a loss looks as large as a win by the
+/// same factor.
 fn speed(page: &str) -> Result<String, String> {
     let (header, rows) = table(page, "## Each store")?;
     let [_, _, _, few_tasks, many_tasks] = &header;
@@ -46,7 +48,7 @@ fn speed(page: &str) -> Result<String, String> {
         chart.note(&format!("Baseline: {baseline}"));
 
         for (load, cell) in loads.into_iter().zip([few, many]) {
-            // A cell such as "0.70 (16 tasks)" has a load of its own.
+            // A cell such as "0.70 (16 tasks)" overrides the column's load.
             let (figure, load) = cell.split_once(" (").unwrap_or((cell, load));
             let length = number(figure)?.log2() * DOUBLING;
             let color = if length < 0.0 { ORANGE } else { BLUE };
@@ -62,7 +64,7 @@ fn speed(page: &str) -> Result<String, String> {
     Ok(chart.finish())
 }
 
-/// Each column of the table has a scale of its own.
+/// Draws the chart of build costs. Each column of the table has its own scale.
 fn weight(page: &str) -> Result<String, String> {
     let (header, rows) = table::<5>(page, "## Build time and binary size")?;
     let mut chart = Chart::new("What a lock adds to a service's build");
@@ -113,13 +115,13 @@ fn table<const N: usize>(
     Ok((header, rows.skip(1).collect::<Result<_, _>>()?))
 }
 
-/// Removes the markup of code, and of a link that ends the cell.
+/// Strips backticks, and the markup of a link at the end of the cell.
 fn plain(cell: &str) -> String {
     let text = cell.split_once("](").map_or(cell, |(text, _)| text);
     text.trim().replace(['[', '`'], "")
 }
 
-/// Reads the number that a cell begins with.
+/// Parses the number at the start of a cell.
 fn number(cell: &str) -> Result<f64, String> {
     let word = cell.split(' ').next().unwrap_or_default();
     word.replace(',', "")

@@ -18,14 +18,15 @@ const DEFAULTS: [(&str, &str); 2] = [
     ("CARGO_PROFILE_DEV_DEBUG", "0"),
 ];
 
-/// Cargo's variable for the folder of its intermediate files. `.ci/run` sets it.
+/// The Cargo variable that sets the folder for intermediate files. `.ci/run` sets it.
 pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
 
-/// A test program that runs for longer hangs. It is killed, so that the run goes on and shows its log.
+/// A test program that runs for longer than this is assumed to hang. We kill it, so that the run
+/// can continue and show its log.
 const MAX_TEST_MINUTES: u64 = 45;
 
-/// Reads a line as a shell in the repository's root would, but without quotes: variables, a program
-/// and its arguments.
+/// Parses a line of variables, a program and its arguments, as a shell in the repository's root
+/// would. Quoting isn't supported.
 pub(crate) fn command(line: &str) -> Command {
     let variables = line
         .split_whitespace()
@@ -42,17 +43,18 @@ pub(crate) fn command(line: &str) -> Command {
 }
 
 pub(crate) fn cargo() -> Command {
-    // Cargo sets CARGO for what it runs, so that the same toolchain is used again.
+    // Cargo sets CARGO for the programs that it runs, so this uses the same toolchain.
     program(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
-/// Returns a command with the variables of our builds. Some tests call Cargo, so they need them, too.
+/// Returns a command with our build variables set. Test programs need them too, because some tests
+/// call Cargo.
 pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     let mut command = Command::new(path.as_ref());
     command.envs(build_variables());
 
-    // These variables describe xtask itself. Build scripts watch them, so they would rebuild what a
-    // plain `cargo test` has built.
+    // Remove the variables that describe xtask itself. Build scripts watch them, so they would
+    // trigger a rebuild of what a plain `cargo test` has already built.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -62,18 +64,20 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     command
 }
 
-/// Returns the variables that our builds have. With other values, Cargo builds anew.
+/// Returns the environment variables for our builds. Different values would make Cargo rebuild
+/// everything.
 pub(crate) fn build_variables() -> [(&'static str, String); 2] {
     DEFAULTS.map(|(name, value)| (name, std::env::var(name).unwrap_or_else(|_| value.into())))
 }
 
-/// Returns the path of a program that Cargo has built beside this one, for a command line.
+/// Returns the path of a program that Cargo built next to this one, for use in a command line.
 pub(crate) fn built(name: &str) -> String {
     let this = std::env::current_exe().unwrap_or_default();
     relative(&this.with_file_name(name))
 }
 
-/// Returns a path from the repository's root. A path that is outside or doesn't exist stays as it is.
+/// Makes a path relative to the repository's root. A path that is outside the repository or doesn't
+/// exist is returned unchanged.
 pub(crate) fn relative(path: &Path) -> String {
     let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let path = resolved(path);
@@ -81,13 +85,13 @@ pub(crate) fn relative(path: &Path) -> String {
     below_root.unwrap_or(&path).display().to_string()
 }
 
-/// Shows a command's output only if it fails.
+/// Runs a command, and shows its output only if it fails.
 pub(crate) fn quietly(command: &mut Command) -> Result<(), String> {
     let (is_success, output) = captured(command)?;
     if is_success { Ok(()) } else { Err(output) }
 }
 
-/// Runs a command on this terminal.
+/// Runs a command with its output going to this terminal.
 pub(crate) fn succeed(command: &mut Command) -> Result<(), String> {
     match command.status() {
         Ok(status) if status.success() => Ok(()),
@@ -114,7 +118,7 @@ pub(crate) fn output_of(line: &str) -> Result<String, String> {
     }
 }
 
-/// Returns whether a command succeeded, and all that it printed.
+/// Runs a command, and returns whether it succeeded, along with all of its output.
 pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> {
     let output = command.output().map_err(|why| {
         format!(
@@ -128,8 +132,8 @@ pub(crate) fn captured(command: &mut Command) -> Result<(bool, String), String> 
     ))
 }
 
-/// Like [`captured`], but the output keeps its order, and can be read while the command runs. Its
-/// file is named after the `step`.
+/// Like [`captured`], but writes the output to a log file named after `step`. This preserves the
+/// order of stdout and stderr, and lets you read the output while the command runs.
 pub(crate) fn logged(command: &mut Command, step: &str) -> Result<(bool, String), String> {
     let folder = PathBuf::from(TARGET).join("logs");
     let mut words: Vec<_> = step.split([' ', '/', ':']).collect();

@@ -12,7 +12,7 @@ pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
     let copy = Path::new(TARGET).join(name);
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
 
-    // The harness finds the servers from conda-forge below the copy's own folder.
+    // The harness looks for the conda-forge servers under the copy's own `target` folder.
     let tools = copy.join("target/tools");
     if tools.symlink_metadata().is_err() {
         fs::create_dir_all(copy.join("target"))
@@ -28,7 +28,7 @@ pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
 }
 
 /// Returns a command that runs in the copy, and builds there. In a shared build folder, Cargo could
-/// take the copy's crates for those of the repository.
+/// mistake the copy's crates for the repository's.
 pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
     let mut command = command(line);
     command
@@ -39,12 +39,12 @@ pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
 }
 
 /// Returns whether `name` in `folder` belongs to Git or Cargo. Such an entry isn't copied, and the
-/// copy keeps its own. A `target` directory without a manifest beside it is a Rust module.
+/// copy keeps its own. A `target` directory without a manifest next to it is a Rust module.
 fn is_left_out(folder: &Path, name: &OsStr) -> bool {
     name == ".git" || name == "target" && folder.join("Cargo.toml").exists()
 }
 
-/// Writes only files that differ, so that the next run builds little.
+/// Copies only the files that differ, so that the next run has little to rebuild.
 fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_file() {
         let content = fs::read(from)?;
@@ -65,8 +65,8 @@ fn mirror(from: &Path, to: &Path) -> io::Result<()> {
     remove_deleted(from, to)
 }
 
-/// Removes what an earlier run has copied and the repository no longer has. Some tests read all
-/// files of a folder.
+/// Removes files that an earlier run copied but that no longer exist in the repository. This
+/// matters because some tests read every file in a folder.
 fn remove_deleted(from: &Path, to: &Path) -> io::Result<()> {
     for entry in fs::read_dir(to)? {
         let entry = entry?;

@@ -1,4 +1,4 @@
-//! Installs Debian's packages for their programs, without their services.
+//! Installs Debian packages for their binaries, and disables the services that come with them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,7 +25,8 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
         as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages),
     );
 
-    // A dependency may add a service too, and so may an installation that fails halfway.
+    // Look for any new service, even after an error. A dependency may add a service too, and so may
+    // an installation that fails halfway.
     for file in services().difference(&before) {
         let name = &*file.file_name().unwrap_or_default().to_string_lossy();
         println!("==> stopping and disabling {name}");
@@ -35,7 +36,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
             [["systemctl", "stop", name], ["systemctl", "disable", name]]
         };
         for command in commands {
-            // Some of these fail where there is nothing to do, as in a container without systemd.
+            // Some of these fail when there is nothing to do, as in a container without systemd.
             if let Ok((false, output)) = captured(&mut as_root(&command)) {
                 println!("{}: {}", command.join(" "), output.trim());
             }
@@ -44,7 +45,7 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     installed.map_err(failed)
 }
 
-/// Unpacks the packages into `folder`, with the dependencies that the machine lacks.
+/// Unpacks the packages into `folder`, along with any dependencies that aren't installed.
 pub(crate) fn unpack(packages: &str, folder: &Path) -> Result<(), String> {
     let downloads = folder.join("downloads");
     let failed = |why| format!("{}: {why}", downloads.display());
@@ -73,8 +74,8 @@ pub(crate) fn unpack(packages: &str, folder: &Path) -> Result<(), String> {
     fs::remove_dir_all(&downloads).map_err(failed)
 }
 
-/// The init scripts and systemd's units. A template, with `@` in its name, runs only through
-/// another unit.
+/// Returns the init scripts and systemd units. Templates, which have `@` in their names, are
+/// skipped because they only run through another unit.
 fn services() -> BTreeSet<PathBuf> {
     let entries = ["/etc/init.d", "/lib/systemd/system"]
         .into_iter()
@@ -87,7 +88,8 @@ fn services() -> BTreeSet<PathBuf> {
         .collect()
 }
 
-/// `env` stands behind `sudo`, since sudo drops the variables of its caller.
+/// Returns a command that runs as root. `env` comes after `sudo`, because `sudo` drops its caller's
+/// environment variables.
 fn as_root(words: &[&str]) -> Command {
     let is_root = Command::new("id")
         .arg("-u")

@@ -1,4 +1,5 @@
-//! Reads and writes files by their paths from the repository's root. Each error names its file.
+//! Reads and writes files by paths relative to the repository's root. Every error includes the
+//! file's path.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +10,7 @@ pub(crate) fn read(path: &str) -> Result<String, String> {
     fs::read_to_string(Path::new(ROOT).join(path)).map_err(|why| format!("{path}: {why}"))
 }
 
-/// Also creates the file's folder.
+/// Writes a file, and creates its folder if necessary.
 pub(crate) fn write(path: &str, content: impl AsRef<[u8]>) -> Result<(), String> {
     let file = Path::new(ROOT).join(path);
     let failed = |why| format!("{path}: {why}");

@@ -1,4 +1,5 @@
-//! `cargo xtask full`: the checks that take too long for CI, in parts that can run alone.
+//! `cargo xtask full`: the checks that take too long for CI, split into parts that can run
+//! independently.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -43,7 +44,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("plant", |run| plant::all(run, "")),
 ];
 
-/// `full` lints each of these features alone.
+/// `full` runs Clippy with each of these features enabled on its own.
 const FEATURES: &[&str] = &[
     "file",
     "tower",
@@ -57,7 +58,7 @@ const FEATURES: &[&str] = &[
     "kubernetes",
 ];
 
-/// The faults that `tests/robustness` can put into a store, and must then find.
+/// The faults that `tests/robustness` can plant in a store, and must then detect.
 const FAULTY_STORES: &[&str] = &[
     "release-without-check",
     "short-lease",
@@ -78,7 +79,7 @@ pub(crate) fn part(name: &str) -> Result<Part, String> {
     ))
 }
 
-/// Runs all that CI runs, with the whole behaviour suite on every topology.
+/// Runs everything that CI runs, with the whole behaviour suite on every topology.
 fn whole_suite(run: &Run) {
     lints::all(run);
     tiers::quick(run);
@@ -126,7 +127,7 @@ fn orms(run: &Run) {
     }
 }
 
-/// Checks the workspace in another folder.
+/// Runs Clippy and the tests for the workspace in another folder.
 fn lint_and_test(run: &Run, folder: &str) {
     let workspace = format!("--manifest-path {folder}/Cargo.toml --target-dir target");
     run.command(
@@ -167,7 +168,7 @@ fn clients(run: &Run) {
     test_selection(run, "more clients", &line);
 }
 
-/// Runs the tests of a module of `tests/macro_parity` that need llvm-cov or rust-analyzer.
+/// Runs the tests in one module of `tests/macro_parity` that need llvm-cov or rust-analyzer.
 fn with_tool(run: &Run, module: &str) {
     if needs::provide(run, &[module]) {
         let line = format!("{DEFAULT_FEATURES} --test macro_parity -- --ignored {module}::");
@@ -175,7 +176,7 @@ fn with_tool(run: &Run, module: &str) {
     }
 }
 
-/// Runs the tests of MariaDB on MySQL itself.
+/// Runs the MariaDB tests against a real MySQL server.
 fn mysql(run: &Run) {
     if !needs::provide(run, &[STORES, &["mysqld"]].concat()) {
         return;
@@ -239,7 +240,7 @@ fn replicas(run: &Run) {
     }
 }
 
-/// Runs the payment recipes against two outside fakes of Stripe, and prints their measurements.
+/// Runs the payment recipes against two third-party fakes of Stripe, and prints their measurements.
 fn stripe(run: &Run) {
     if needs::provide(run, &["postgres", "stripe"]) {
         let arguments = "--test recipe_faults -- --ignored --test-threads 4 --show-output stripe::";
@@ -289,7 +290,7 @@ fn simulation(run: &Run) {
     );
 }
 
-/// Runs the simulation and the random faults with seeds that no run has had.
+/// Runs the simulation and the random faults with fresh random seeds.
 pub(crate) fn new_seeds(run: &Run) {
     test_selection(
         run,
@@ -297,7 +298,7 @@ pub(crate) fn new_seeds(run: &Run) {
         &format!("SIM_SECONDS=60 {ALL_FEATURES} --lib -- sim::schedules::no_promise --show-output"),
     );
     if robustness::build(run) {
-        // The seed is chosen here, so that the command that repeats a failure has it.
+        // Choose the seed here, so that it appears in the command for reproducing a failure.
         let seed = RandomState::new().hash_one(()) % 100_000;
         robustness::test(
             run,
@@ -319,7 +320,7 @@ fn faulty_stores(run: &Run) {
 }
 
 #[test]
-fn each_exception_from_ci_names_a_part() -> Result<(), String> {
+fn each_ci_exception_refers_to_an_existing_part() -> Result<(), String> {
     for exception in skips::EXCEPTIONS {
         part(exception.tier.trim_start_matches("full "))?;
     }

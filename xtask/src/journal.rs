@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) seconds: f64,
-    /// The commands that repeat what has failed. A step without any has passed.
+    /// The commands that reproduce the step's failures. This is empty if the step passed.
     pub(crate) repeats: Vec<String>,
     pub(crate) tested: Vec<Tested>,
 }
@@ -35,12 +35,12 @@ impl Tested {
     }
 }
 
-/// Returns the name under which a library's doc tests count as a target.
+/// Returns the target name that we use for a library's doc tests.
 pub(crate) fn doc_target(library: &str) -> String {
     format!("the doc tests of {library}")
 }
 
-/// Returns the steps in a file, or none if it doesn't exist yet.
+/// Returns the steps in a file, or an empty list if the file doesn't exist yet.
 pub(crate) fn read(path: &Path) -> Result<Vec<Step>, String> {
     let text = match fs::read_to_string(path) {
         Err(why) if why.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

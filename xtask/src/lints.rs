@@ -1,4 +1,4 @@
-//! The checks that run no test, with the cheapest first.
+//! The checks that don't run any tests, ordered from cheapest to most expensive.
 
 use crate::book;
 use crate::needs::{self, tool};
@@ -17,7 +17,8 @@ const WORKSPACES: &[&str] = &[
     "tests/clients/more/Cargo.toml",
 ];
 
-/// With `--cfg fuzzing`, it also checks the runtime's entry points for the fuzzers.
+/// The Clippy command. `--cfg fuzzing` makes it also check the runtime's entry points for the
+/// fuzzers.
 pub(crate) const CLIPPY: &str = "cargo clippy --workspace --all-features --all-targets --keep-going -- --cfg fuzzing --deny warnings --deny deprecated";
 
 pub(crate) fn all(run: &Run) {
@@ -47,7 +48,8 @@ pub(crate) fn all(run: &Run) {
 
 pub(crate) fn formatting(run: &Run) {
     for manifest in WORKSPACES {
-        // `--all` would also check all path dependencies, and so the main workspace each time.
+        // `--all` would also check all path dependencies, so it would check the main workspace
+        // every time.
         let packages = match *manifest {
             "Cargo.toml" => "--all",
             "benches/Cargo.toml" => "-p distlock-compare -p distlock-compare-http",
@@ -58,7 +60,7 @@ pub(crate) fn formatting(run: &Run) {
     }
 }
 
-/// Returns the command line for these checks of `deny.toml`.
+/// Returns the `cargo deny` command line for the given checks from `deny.toml`.
 pub(crate) fn cargo_deny(checks: &str) -> String {
     format!(
         "{} --workspace --all-features check {checks}",

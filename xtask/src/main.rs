@@ -1,5 +1,5 @@
-//! The project's own chores. `.ci/run` consists of these commands, so a green run here is a green
-//! run there.
+//! The project's development tasks. `.ci/run` consists of these commands, so if they pass locally,
+//! they pass in CI.
 
 mod tiers;
 mod lints;

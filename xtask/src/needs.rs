@@ -1,4 +1,4 @@
-//! What the tests need on the machine, and how it is installed.
+//! Lists the programs that the tests need, and installs them.
 
 use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
@@ -23,7 +23,8 @@ pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 /// The oldest Redis that the tests work with. The harness has the same limit.
 pub(crate) const MIN_REDIS_VERSION: u32 = 7;
 
-/// conda-forge has no standard library for macOS in the oldest version.
+/// The Rust version for the macOS check. conda-forge has no macOS standard library for our oldest
+/// supported version.
 pub(crate) const MACOS_RUST: &str = "1.94";
 
 /// The compiler that builds the standard library for the tests under Wine.
@@ -46,27 +47,29 @@ const WITH_FILE: &[&str] = &[
 ];
 
 enum Source {
-    /// A check whether the machine has the program, from wherever.
+    /// A Debian package, with a function that checks whether the program is already installed from
+    /// any source.
     Debian(fn() -> bool),
-    /// A file of Debian's packages. They are only unpacked into [`UNPACKED`], because Debian's Rust
-    /// tools conflict with its `rustup`.
+    /// A file from Debian packages. The packages are only unpacked into [`UNPACKED`], because
+    /// Debian's Rust tools conflict with its `rustup`.
     Unpacked(&'static str),
-    /// A version that Debian doesn't have, and a program of the package. It stays under
-    /// `target/tools`.
+    /// A conda-forge package, given as a version that Debian doesn't have and one of its programs.
+    /// It is installed under `target/tools`.
     Conda(&'static str, &'static str),
-    /// The version of a program that cargo builds and installs.
+    /// The version of a program that is installed with `cargo install`.
     Cargo(&'static str),
-    /// The first two numbers of an npm package's version. It stays under `target/tools`.
+    /// The major and minor version of an npm package. It is installed under `target/tools`.
     Npm(&'static str),
-    /// The first two numbers of a Python package's version. It stays under `target/tools`.
+    /// The major and minor version of a Python package. It is installed under `target/tools`.
     Pip(&'static str),
 }
 
-/// A package or several that belong together, the stores or commands that need it, and its source.
+/// One or more related packages, the stores or commands that need them, and their source.
 type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
-    // On every store, the random faults move clocks, and the locks guard counters in a Redis.
+    // The random faults need these for every store, because they change clocks and keep their
+    // counters in Redis.
     ("redis-server", WITH_FILE, Debian(has_redis)),
     ("redis-server", &["quick", "windows"], Debian(has_redis)),
     (
@@ -220,7 +223,8 @@ const NEEDS: &[Need] = &[
         &["versions", "failovers"],
         Conda("8.4", "mysqld"),
     ),
-    // This build looks for time zones in its own folder, but doesn't depend on them.
+    // This build looks for time zone data in its own folder, but doesn't declare a dependency on
+    // it.
     (
         "postgresql tzdata=*",
         &["versions"],
@@ -258,7 +262,7 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("x86_64-w64-mingw32-gcc", "--version")),
     ),
     ("rust rust-src", &["windows"], Conda(WINDOWS_RUST, "rustc")),
-    // Its version has to read the profiles of the pinned compiler's LLVM.
+    // This version must be able to read the profiles that the pinned compiler's LLVM writes.
     (
         "llvm-22",
         &["coverage"],
@@ -269,11 +273,11 @@ const NEEDS: &[Need] = &[
         &["editor"],
         Unpacked("usr/bin/rust-analyzer"),
     ),
-    // This version reads the JSON of the oldest rustdoc.
+    // This version can read the rustdoc JSON of our oldest supported Rust.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
 
-/// Runs [`install`] as a step, if anything is missing. Returns whether the tests can go on.
+/// Runs [`install`] as a step, if anything is missing. Returns whether the tests can proceed.
 pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
     missing(users).is_empty()
         || run
@@ -281,12 +285,12 @@ pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
             .is_some()
 }
 
-/// Installs what these stores or commands need. Without `micromamba`, it leaves out the servers
-/// from conda-forge, except with `CI=true`.
+/// Installs what these stores or commands need. Without `micromamba`, it skips the servers from
+/// conda-forge, unless `CI=true` is set.
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let mut wanted = missing(users);
 
-    // An installed Redis may be in use, so its upgrade is left to its owner.
+    // An installed Redis may be in use, so we leave upgrading it to the user.
     let is_redis = |need: &&Need| matches!(need, ("redis-server", _, Debian(_)));
     if wanted.iter().any(is_redis)
         && let Some(version) = redis_version()
@@ -339,7 +343,8 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     }
 }
 
-/// Installs one package, unless it is Debian's. Those are all installed by a single command.
+/// Installs one package. Debian packages are skipped, because a single command installs all of
+/// them.
 fn install_one(package: &str, source: &Source) -> Result<(), String> {
     match source {
         Debian(_) => {}
@@ -374,7 +379,8 @@ fn install_one(package: &str, source: &Source) -> Result<(), String> {
                 .arg(prefix(package, version))
                 .arg(format!("{package}=={version}.*")),
         )?,
-        // An optimized build would take longer than all runs of the program.
+        // Use a debug build, because optimizing would take longer than all runs of the program
+        // together.
         Cargo(version) => {
             let install = [
                 "install",
@@ -393,7 +399,7 @@ fn install_one(package: &str, source: &Source) -> Result<(), String> {
     Ok(())
 }
 
-/// Adds a version to the name of a package from conda-forge, unless the name has its own.
+/// Adds a version to the name of a package from conda-forge, unless the name already specifies one.
 fn with_version(name: &str, version: &str) -> String {
     if name.contains('=') {
         name.to_owned()
@@ -455,12 +461,13 @@ fn ask() -> Result<(), String> {
     }
 }
 
-/// Returns the path of a [`program`] for a command line.
+/// Returns the path of a [`program`] for use in a command line.
 pub(crate) fn tool(name: &str) -> String {
     relative(&program(name))
 }
 
-/// Returns the path of a program from conda-forge or cargo. Any other name is left to the PATH.
+/// Returns the path of a program from conda-forge or cargo. Any other name is returned unchanged,
+/// to be looked up on the `PATH`.
 pub(crate) fn program(name: &str) -> PathBuf {
     let path = |(package, _, source): &Need| match source {
         Conda(version, program) if *program == name => {
@@ -472,13 +479,15 @@ pub(crate) fn program(name: &str) -> PathBuf {
     NEEDS.iter().find_map(path).unwrap_or_else(|| name.into())
 }
 
-/// Returns the folder of packages from conda-forge, npm or pip, which has the name of the first.
+/// Returns the installation folder for packages from conda-forge, npm or pip. It is named after the
+/// first package.
 pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
     let package = packages.split(' ').next().unwrap_or(packages);
     Path::new(TARGET).join(format!("tools/{package}-{version}"))
 }
 
-/// Returns the folder of a program that cargo builds. That takes minutes, so all clones share it.
+/// Returns the folder of a program that cargo builds. The build takes minutes, so all clones share
+/// this folder.
 fn cache(version: &str) -> PathBuf {
     std::env::home_dir()
         .unwrap_or_else(|| TARGET.into())
@@ -501,7 +510,8 @@ fn exists(path: &str) -> bool {
     Path::new(path).exists()
 }
 
-/// Debian names some folders after the architecture or the version.
+/// Returns whether `file` exists in `folder` or in one of its direct subfolders. Debian names some
+/// folders after the architecture or the version.
 fn is_below(folder: &str, file: &str) -> bool {
     let folders = std::fs::read_dir(folder)
         .into_iter()

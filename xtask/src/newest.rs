@@ -1,6 +1,8 @@
-//! `cargo xtask full newest`: the tests with the dependencies that a new user gets today.
+//! `cargo xtask full newest`: runs the tests with the dependency versions that a new user would get
+//! today.
 //!
-//! Our lock file hides what later versions change. So a copy of the repository updates all of them.
+//! Our lock file hides changes in later versions, so we update all dependencies in a copy of the
+//! repository.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,10 +18,10 @@ const REPEAT: &str = "cargo xtask full newest";
 /// Without the flag, Cargo would prefer versions that build on our oldest Rust.
 const UPDATE: &str = "cargo update --ignore-rust-version";
 
-/// The quick tier has no metrics or traces, so these tests need a build of their own.
+/// The quick tier has no metrics or traces, so these tests need a separate build.
 const CARGO_TEST: &str = "cargo test --features metrics,traces --lib --test it";
 
-/// Each subject, and the filters that select its tests.
+/// Each area to test, and the filters that select its tests.
 const SUBJECTS: [(&str, &str); 2] = [("cron", "cron"), ("metrics", "observing:: meters metrics")];
 
 pub(crate) fn test(run: &Run) {
@@ -36,7 +38,7 @@ pub(crate) fn test(run: &Run) {
         return;
     };
 
-    // The copy's own xtask takes the copy for the repository, and sums up its steps itself.
+    // The copy's xtask treats the copy as the repository, and prints its own summary.
     run.step("newest: the quick tier", REPEAT, || {
         succeed(command_in(&copy, "cargo xtask test").env_remove(JOURNAL))
             .map_err(|why| format!("{why}; the commands above repeat that in target/newest"))
@@ -51,7 +53,7 @@ pub(crate) fn test(run: &Run) {
     run.step("newest: major versions", REPEAT, || list_majors(&copy));
 }
 
-/// Prints the direct dependencies that have a newer major version. Those are no failure.
+/// Prints the direct dependencies that have a newer major version. They don't fail the step.
 fn list_majors(copy: &Path) -> Result<(), String> {
     let tree =
         "cargo tree --workspace --all-features --target all --depth 1 --prefix none --no-dedupe";
@@ -74,7 +76,7 @@ fn list_majors(copy: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Finds the direct dependencies among the outdated ones in the `report` of an update. `tree` has a
+/// Returns the direct dependencies that an update's `report` lists as outdated. `tree` contains one
 /// paragraph for each of our packages.
 fn newer_majors(tree: &str, report: &str) -> Vec<String> {
     let mut majors = Vec::new();
@@ -83,7 +85,7 @@ fn newer_majors(tree: &str, report: &str) -> Vec<String> {
             let mut dependencies = paragraph.lines().filter_map(package);
             let has_used = dependencies.clone().any(|it| it == (name, used));
 
-            // A further feature may support the newest version beside the older one.
+            // Another feature may already support the newest version alongside the older one.
             let is_newest = |(other, version)| other == name && major(version) == major(newest);
             has_used && !dependencies.any(is_newest)
         };
@@ -95,13 +97,14 @@ fn newer_majors(tree: &str, report: &str) -> Vec<String> {
     majors
 }
 
-/// Splits a text that begins as `redis v1.0.2` does into the name and the version.
+/// Splits a string that starts like `redis v1.0.2` into the name and the version.
 fn package(text: &str) -> Option<(&str, &str)> {
     let mut words = text.split_whitespace();
     Some((words.next()?, words.next()?.strip_prefix('v')?))
 }
 
-/// Splits a line such as `Unchanged sqlx v0.8.6 (available: v0.9.0)` into the name and the versions.
+/// Splits a line such as `Unchanged sqlx v0.8.6 (available: v0.9.0)` into the name and the
+/// versions.
 fn outdated(line: &str) -> Option<(&str, &str, &str)> {
     let line = line.trim_start().strip_prefix("Unchanged ")?;
     let (name, used) = package(line)?;
@@ -116,7 +119,7 @@ fn major(version: &str) -> Vec<&str> {
 }
 
 #[test]
-fn only_direct_dependencies_without_their_newest_major_are_listed() {
+fn only_direct_dependencies_behind_a_major_version_are_listed() {
     let tree = "\
 distlock v0.1.0 (/distlock)
 metrics v0.24.3

@@ -1,9 +1,9 @@
-//! `cargo xtask full oldest`: the tests with the oldest dependencies that the manifests allow.
+//! `cargo xtask full oldest`: runs the tests with the oldest dependencies that the manifests allow.
 //!
-//! The checkout's workspace can't resolve those, because its other tests need newer ones. So a
-//! workspace in [`FOLDER`] has manifests and a lock file of its own for the checkout's sources.
-//! There, the libraries require exactly their minimums. If another dependency or a test needs more,
-//! Cargo fails and names it.
+//! The main workspace can't resolve those versions, because its other tests need newer ones.
+//! Instead, we generate a workspace in [`FOLDER`] with its own manifests and lock file, which
+//! points at the checkout's sources. In that workspace, the libraries pin their minimum versions.
+//! If another dependency or a test needs a newer version, Cargo fails and reports which one.
 
 mod manifest;
 
@@ -28,7 +28,7 @@ const LIBRARIES: &[&str] = &[
     "distlock-runtime",
 ];
 
-/// The behaviour suite, and the application that has a `redis` of its own.
+/// The behaviour suite, and the application that depends on the `redis` crate itself.
 const TESTS: &[&str] = &[
     "tests/behavior/Cargo.toml",
     "tests/applications/own_redis/Cargo.toml",
@@ -91,13 +91,13 @@ fn write_manifest(member: &str, content: &str) -> Result<(), String> {
         .map_err(|why| format!("{}: {why}", folder.display()))
 }
 
-/// Writes a new lock file, because an earlier one would keep a version that has been yanked since.
+/// Writes a new lock file, because an old one could keep a version that has since been yanked.
 fn resolve() -> Result<(), String> {
     let line = format!("cargo generate-lockfile --manifest-path {FOLDER}/Cargo.toml");
     quietly(&mut command(&line))
 }
 
-/// Checks that each library is built with each minimum that its own manifest states.
+/// Checks that each library is built with the minimum versions that its manifest declares.
 fn verify(packages: &[Value]) -> Result<(), String> {
     for library in packages.iter().filter(|package| is_library(package)) {
         let name = text(library, "name");

@@ -10,13 +10,13 @@ use crate::copy;
 use crate::needs::{self, STORES};
 use crate::run::Run;
 
-/// Blocks of four lines: a file, its text, the faulty text, and the arguments of `cargo test` that
-/// select the test.
+/// Each fault is a block of four lines: the file, the original code, the faulty code, and the
+/// `cargo test` arguments that select the test.
 const FAULTS: &str = include_str!("faults.txt");
 
 type Fault = [&'static str; 4];
 
-/// Plants each fault whose block contains `filter`. A fault that isn't found is a failed step.
+/// Plants each fault whose block contains `filter`. A fault that goes undetected fails its step.
 pub(crate) fn all(run: &Run, filter: &str) {
     let Some((faults, copy)) = run.step("copy for planted faults", &run.invocation, || {
         prepare(filter)
@@ -25,7 +25,7 @@ pub(crate) fn all(run: &Run, filter: &str) {
     };
     let repeat = |selection: &str| format!("cargo xtask plant '{selection}'");
 
-    // A test that fails anyway would find each fault.
+    // A test that already fails would appear to detect every fault.
     let mut passes = BTreeMap::new();
     for [.., test] in &faults {
         passes.entry(test).or_insert_with(|| {
@@ -51,7 +51,7 @@ fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
         return Err(format!("no fault contains `{filter}`"));
     }
 
-    // The other faults are found by tests that need at most a Redis.
+    // The remaining faults are detected by tests that need no server other than Redis.
     let needs_all = faults
         .iter()
         .any(|[.., test]| test.contains("--all-features"));
@@ -82,7 +82,8 @@ fn faults() -> Result<Vec<Fault>, String> {
     FAULTS.split("\n\n").map(read).collect()
 }
 
-/// A build error, an ignored test or one that doesn't exist has neither outcome.
+/// Runs a test, and checks that it has the expected outcome. A build error, an ignored test or a
+/// missing test matches neither `ok` nor `FAILED`.
 fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let (target, test) = selection
         .rsplit_once(' ')
@@ -98,7 +99,7 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
 }
 
 #[test]
-fn each_fault_has_one_place() -> Result<(), Box<dyn std::error::Error>> {
+fn each_fault_matches_exactly_one_place_in_its_file() -> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
         let code = fs::read_to_string(Path::new(crate::command::ROOT).join(file))?;
         assert_eq!(

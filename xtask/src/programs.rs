@@ -1,7 +1,7 @@
 //! Builds test programs, runs them, and records which tests they have run.
 //!
-//! `cargo test` would run one program after the other, and each ends with a few tests that only
-//! wait. So Cargo only builds the programs here.
+//! `cargo test` would run the programs one after another, and each program ends with a few tests
+//! that only wait. To avoid that idle time, we only use Cargo to build them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::command::{ROOT, built, captured, command, logged, program, relative};
 use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 
-/// With more failed tests in a program, the summary has one command for all of them.
+/// If more tests than this fail in one program, the summary shows a single command for all of them.
 const MAX_REPEATS: usize = 10;
 
 pub(crate) struct Program {
@@ -22,27 +22,28 @@ pub(crate) struct Program {
     pub(crate) name: String,
     /// Whether these are the unit tests of a library or a binary.
     pub(crate) is_unit: bool,
-    /// The target's root file, from the repository's root.
+    /// The target's root file, relative to the repository's root.
     source: String,
     tier: String,
     package_folder: PathBuf,
     executable: PathBuf,
     variables: Vec<(String, String)>,
-    /// The command of Cargo that runs this program.
+    /// The Cargo command that runs this program.
     repeat: String,
 }
 
 /// Builds `targets`, and returns the test programs among them that compile, or `None` if none does.
 ///
-/// `cargo_test` is the command line that selects the packages and features. The programs get its
-/// variables. The names of the steps begin with `tier`.
+/// `cargo_test` is the command line that selects the packages and features. The programs inherit
+/// its environment variables. The step names begin with `tier`.
 pub(crate) fn build(
     run: &Run,
     tier: &str,
     cargo_test: &str,
     targets: &str,
 ) -> Option<Vec<Program>> {
-    // Unlike `cargo test --no-run`, this also builds the binaries and examples that later steps run.
+    // Unlike `cargo test --no-run`, this also builds the binaries and examples that later steps
+    // run.
     let line = format!(
         "{} {targets}",
         cargo_test.replace("cargo test", "cargo build")
@@ -65,12 +66,13 @@ pub(crate) fn build(
     (!programs.is_empty()).then_some(programs)
 }
 
-/// Runs a line of `cargo test`. Unlike Cargo, it fails if the line selects no test.
+/// Runs a `cargo test` command line. Unlike Cargo, this fails if the command selects no tests.
 pub(crate) fn test_selection(run: &Run, name: &str, line: &str) {
     test_selection_in(run, name, line, command(line));
 }
 
-/// Like [`test_selection`], for a command that runs in another folder. The line `repeat` repeats it.
+/// Like [`test_selection`], for a command that runs in another folder. `repeat` is the command line
+/// that reproduces it.
 pub(crate) fn test_selection_in(run: &Run, name: &str, repeat: &str, mut cargo_test: Command) {
     run.detailed_step(name, repeat, |step| {
         let (has_passed, output) = logged(&mut cargo_test, name)?;
@@ -106,7 +108,7 @@ pub(crate) fn test_docs(run: &Run, cargo_test: &str) {
 }
 
 impl Program {
-    /// Reads a message of Cargo. Returns `None` unless it announces a test program.
+    /// Parses a message from Cargo. Returns `None` unless it announces a test program.
     fn of(message: &Value, tier: &str, cargo_test: &str) -> Option<Program> {
         let text = |pointer| message.pointer(pointer)?.as_str();
         if message.pointer("/profile/test")? != true {
@@ -134,7 +136,7 @@ impl Program {
         })
     }
 
-    /// Returns the tests that another build of this target has run, whatever their outcome was.
+    /// Returns the tests that another build of this target has run, regardless of their outcome.
     pub(crate) fn done(&self, run: &Run) -> BTreeSet<String> {
         let tested = run.tested();
         let ours = tested.iter().filter(|tested| tested.target == self.source);
@@ -164,7 +166,7 @@ impl Program {
         });
     }
 
-    /// Returns whether the wanted tests have passed, their output, and their names.
+    /// Runs the wanted tests. Returns whether they passed, their output, and their names.
     fn execute(
         &self,
         step: &str,
@@ -176,7 +178,7 @@ impl Program {
             .into_iter()
             .partition(|name| is_wanted(name) && !ignored.contains(name));
 
-        // The behaviour suite takes only one filter, but any number of tests to skip.
+        // The behaviour suite accepts only one filter, but any number of `--skip` arguments.
         let mut command = self.command();
         command.args(["--color", "never", "--exact"]);
         for name in &left_out {
@@ -184,16 +186,18 @@ impl Program {
         }
         let (is_success, output) = logged(&mut command, step)?;
 
-        // A test that calls `exit(0)` would end the program without this line.
+        // Check for the summary line, because a test that calls `exit(0)` would end the program
+        // without printing it.
         let has_passed =
             is_success && output.contains(&format!(". {} passed; 0 failed", wanted.len()));
         let mut tested = results(self.source.clone(), &output);
         if has_passed {
-            // The output of a test's child process may have torn some lines apart.
+            // Output from a test's child process may have broken up some of the result lines.
             tested.passed = wanted;
         }
 
-        // The behaviour suite ignores a test where a store lacks the capabilities for it.
+        // The behaviour suite ignores a test if the store doesn't have the capabilities that it
+        // needs.
         if self.name == "behavior" {
             left_out.retain(|name| !ignored.contains(name));
         }

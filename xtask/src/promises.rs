@@ -1,5 +1,5 @@
-//! Checks that distlock builds where it promises to, stays light, keeps the API of its last release, and
-//! still compiles the programs of all releases.
+//! Checks that distlock builds on all supported compilers and platforms, stays lightweight,
+//! preserves the API of its last release, and still compiles the programs written for all releases.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::run::Run;
 use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
-/// The last commit that counts as released.
+/// The most recent commit that we treat as a release.
 pub(crate) const RELEASED: &str = "6471892";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
@@ -22,7 +22,7 @@ const CLEAN: &str =
 const WINDOWS: &str = "x86_64-pc-windows-msvc";
 const MACOS: &str = "aarch64-apple-darwin";
 
-/// Replacements for the build scripts that compile C, by the `links` name in their manifests.
+/// Replacements for the build scripts that compile C, keyed by the `links` name in their manifests.
 /// `cargo check` links nothing, and there is no C compiler for the other systems. An update of
 /// `ring` or `aws-lc-rs` changes these names.
 const WITHOUT_C: &[&str] = &[
@@ -36,7 +36,8 @@ const REPEAT: &str = "cargo xtask test promises";
 pub(crate) fn all(run: &Run) {
     let has_compilers = needs::provide(run, &["promises"]);
 
-    // A check of our own crates uses one core most of the time. Each compiler has its own folder.
+    // Checking our own crates mostly uses a single core, so we run checks in parallel. Each
+    // compiler has its own build folder.
     std::thread::scope(|scope| {
         if has_compilers {
             scope.spawn(|| {
@@ -59,10 +60,10 @@ pub(crate) fn all(run: &Run) {
     });
 }
 
-/// Runs `cargo check` with another version of Rust. `target` is empty, or Cargo's flag.
+/// Runs `cargo check` with another version of Rust. `target` is either empty or a `--target` flag.
 fn check(version: &str, target: &str) -> Result<(), String> {
-    // The build folder may have the crates of a release or of another clone. Cargo would take them
-    // for ours, if our files are older.
+    // The build folder may contain crates from a release or from another clone. If our files are
+    // older, Cargo would mistake those crates for ours.
     let root = Path::new(ROOT);
     old_cargo(version, root, CLEAN)?;
     old_cargo(version, root, &format!("{CLEAN} {target}"))?;
@@ -70,13 +71,13 @@ fn check(version: &str, target: &str) -> Result<(), String> {
     old_cargo(version, root, &format!("{CHECK} {target}"))
 }
 
-/// Compares rustdoc's descriptions of the API. They are made here, so that both reuse the
-/// dependencies of the check on the oldest Rust.
+/// Compares the rustdoc JSON of the current API with that of the last release. We generate both
+/// here, so that they reuse the dependencies built by the check on the oldest Rust.
 fn semver() -> Result<(), String> {
     let new = build_folder(OLDEST_RUST).join("api");
     describe(Path::new(ROOT), &new)?;
 
-    // The description of a release never changes.
+    // A release's API description never changes, so we only generate it once.
     let old = build_folder(OLDEST_RUST).join(format!("api-{RELEASED}"));
     if !old.join("distlock.json").exists() {
         let released = Path::new(TARGET).join("semver").join(RELEASED);
@@ -103,7 +104,8 @@ pub(crate) fn extract(commit: &str, to: &Path) -> Result<(), String> {
             .arg(&archive)
             .current_dir(ROOT),
     )?;
-    // With today's times, cargo doesn't take the other version's output for this one's.
+    // Give the files the current time, so that Cargo doesn't mistake another version's output for
+    // this one's.
     succeed(
         Command::new("tar")
             .args(["--touch", "-xf"])
@@ -112,7 +114,7 @@ pub(crate) fn extract(commit: &str, to: &Path) -> Result<(), String> {
     )
 }
 
-/// Writes rustdoc's JSON for the libraries of a workspace into the folder `to`.
+/// Writes the rustdoc JSON for a workspace's libraries into the folder `to`.
 fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
     let doc = "doc --no-deps --lib --package distlock --package distlock-runtime --package distlock-cli --all-features";
     old_cargo(OLDEST_RUST, workspace, doc)?;
@@ -121,7 +123,7 @@ fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
         .map_err(|why| format!("{}: {why}", to.display()))
 }
 
-/// Runs the cargo of another Rust version, in a build folder of its own.
+/// Runs the cargo of another Rust version, in its own build folder.
 fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), String> {
     let programs = needs::prefix("rust", version).join("bin");
     let mut cargo = program(programs.join("cargo"));
@@ -151,7 +153,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         ),
         "cc",
     );
-    // Rustdoc's JSON is unstable.
+    // Rustdoc's JSON output is an unstable feature.
     cargo.env("RUSTC_BOOTSTRAP", "distlock,distlock_runtime");
     cargo.env(
         "RUSTDOCFLAGS",

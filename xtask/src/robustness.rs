@@ -1,11 +1,11 @@
-//! Runs the random faults of `tests/robustness`.
+//! Runs the random fault injection tests in `tests/robustness`.
 
 use crate::command::{built, command, logged};
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
-/// All topologies but `bare`, which CI runs separately. The order is from the highest load on the
-/// processors to the lowest.
+/// All topologies except `bare`, which CI runs separately. They are ordered from highest to lowest
+/// CPU load.
 pub(crate) const TOPOLOGIES: &[&str] = &[
     "kubernetes",
     "zookeeper",
@@ -23,11 +23,13 @@ pub(crate) const REDIS_TOPOLOGIES: &[&str] = &["cluster", "sentinel", "redlock",
 
 pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
-/// Runs the program that was built last. Its leases are 800 ms, so nothing else may run meanwhile.
+/// Runs the most recently built robustness program. Its leases are only 800 ms, so nothing else may
+/// run at the same time.
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
     let test_one = |topology: &&str| test_topology(run, topology, options);
 
-    // These servers need two cores. A topology beside them would stall, and so would they.
+    // These servers need two cores. Running another topology at the same time would make both
+    // stall.
     let is_heavy = |topology: &&str| ["kubernetes", "zookeeper"].contains(topology);
     let (heavy, light): (Vec<_>, Vec<_>) = topologies.iter().copied().partition(is_heavy);
 
@@ -52,7 +54,8 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     run.detailed_step(&name, &line, |step| {
         let (has_passed, output) = logged(&mut command(&line), &name)?;
         if has_passed {
-            // Nobody sees the log files of CI, and many repeats or excuses may hide a fault.
+            // Print the notes, because nobody reads CI's log files, and a large number of repeats
+            // or excuses may hide a bug.
             if needs::is_ci() {
                 for note in output.lines().filter(|line| line.starts_with("NOTE ")) {
                     println!("{note}");
@@ -61,7 +64,7 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
             return Ok(());
         }
 
-        // A seed repeats the faults, but not their timing. So the summary quotes the causes, too.
+        // A seed reproduces the faults but not their timing, so the summary also quotes the causes.
         let is_cause = |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
         let causes = output.lines().filter(is_cause);
         step.repeats.push(line.clone());
@@ -71,9 +74,9 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     });
 }
 
-/// Builds the program for all stores, and returns whether that has succeeded.
+/// Builds the robustness program with all stores, and returns whether the build succeeded.
 pub(crate) fn build(run: &Run) -> bool {
-    // With a test among the targets, the dependencies have the same features as in the tests' build.
+    // Including a test target gives the dependencies the same features as in the test build.
     let line = "cargo build --workspace --all-features --bin distlock-robustness --test portable";
     needs::provide(run, needs::STORES) && run.command("build of the random faults", line)
 }

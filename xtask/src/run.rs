@@ -1,5 +1,5 @@
-//! A run times its steps, goes on after a failure, and ends with the commands that repeat the
-//! failed steps.
+//! A run times its steps, continues after a failure, and finally prints the commands that reproduce
+//! the failed steps.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -10,12 +10,14 @@ use std::time::Instant;
 use crate::command::{BUILD_DIR, build_variables, command, quietly, succeed};
 use crate::journal::{self, Step, Tested};
 
-/// Names the journal through which several commands form one run.
+/// The environment variable with the path of the journal, which combines several commands into one
+/// run.
 pub(crate) const JOURNAL: &str = "XTASK_JOURNAL";
 
 #[derive(Default)]
 pub(crate) struct Run {
-    /// The command line of this process. It repeats a step that has no command of its own.
+    /// The command line of this process. It is used to reproduce a step that has no command of its
+    /// own.
     pub(crate) invocation: String,
     journal: Option<PathBuf>,
     /// The steps of the run's earlier commands.
@@ -38,7 +40,8 @@ impl Run {
         })
     }
 
-    /// Runs a command line on this terminal, and returns whether it has passed.
+    /// Runs a command line with its output going to this terminal, and returns whether it
+    /// succeeded.
     pub(crate) fn command(&self, name: &str, line: &str) -> bool {
         self.step(name, line, || succeed(&mut command(line)))
             .is_some()
@@ -49,7 +52,8 @@ impl Run {
         self.step(name, line, || quietly(&mut command(line)));
     }
 
-    /// Runs `work`, and returns `None` if it fails. The command `repeat` does the same work.
+    /// Runs `work`, and returns `None` if it fails. `repeat` is the command that reproduces the
+    /// step.
     pub(crate) fn step<T>(
         &self,
         name: &str,
@@ -59,8 +63,8 @@ impl Run {
         self.detailed_step(name, repeat, |_| work())
     }
 
-    /// Like [`Run::step`], but `work` may add its tests to the record, and commands that repeat
-    /// less than `repeat` does.
+    /// Like [`Run::step`], but `work` may record its tests, and may add reproduction commands that
+    /// are more specific than `repeat`.
     pub(crate) fn detailed_step<T>(
         &self,
         name: &str,
@@ -92,7 +96,7 @@ impl Run {
         self.journal.is_some()
     }
 
-    /// Returns the tests that have run so far, also in earlier commands.
+    /// Returns the tests that have run so far, including those in earlier commands.
     pub(crate) fn tested(&self) -> Vec<Tested> {
         self.all_steps()
             .into_iter()
@@ -100,8 +104,8 @@ impl Run {
             .collect()
     }
 
-    /// Ends a command, and returns whether its own steps have passed. With a journal, the summary
-    /// is left to the last command.
+    /// Finishes a command, and returns whether its own steps have passed. With a journal, the
+    /// summary is left to the last command.
     pub(crate) fn finish(&self) -> Result<bool, String> {
         let Some(path) = &self.journal else {
             return Ok(self.summarize());
@@ -125,8 +129,8 @@ impl Run {
     }
 }
 
-/// Works on two items at a time, from both ends of the list. If that is sorted by load, a heavy item
-/// runs beside a light one. More would starve each other on two cores.
+/// Processes two items at a time, one from each end of the list. If the list is sorted by load, a
+/// heavy item runs alongside a light one. More than two would starve each other on two cores.
 pub(crate) fn two_at_a_time<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
     let queue = Mutex::new(items.iter().collect::<VecDeque<_>>());
     let from_front = std::iter::from_fn(|| lock(&queue).pop_front());
@@ -195,7 +199,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 #[test]
-fn a_run_goes_on_and_ends_with_the_commands_of_its_failures() {
+fn a_run_continues_after_a_failure_and_lists_the_failed_commands() {
     let run = Run::default();
     assert!(!run.command("first", "false one"));
     assert!(run.command("second", "true"));

@@ -1,4 +1,4 @@
-//! Records what a released command does in the table of safe set-ups, which is in
+//! Records how a released version of the CLI behaves in the table of safe set-ups, which is in
 //! `distlock-cli/tests/setups`.
 
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::run::Run;
 
 const TABLE: &str = "cargo test --workspace --all-features --test setups";
 
-/// Records these commits, and then compares today's command with all recordings.
+/// Records these commits, and then compares the current CLI with all recordings.
 pub(crate) fn record_and_compare(run: &Run, commits: &[&str]) {
     if !needs::provide(run, STORES) {
         return;
@@ -25,7 +25,8 @@ pub(crate) fn record_and_compare(run: &Run, commits: &[&str]) {
     run.command("set-ups of today", TABLE);
 }
 
-/// Returns the name of a commit's recording. A tag or a branch would be no lasting name.
+/// Returns the abbreviated hash that names a commit's recording. A tag or a branch wouldn't be a
+/// stable name.
 fn abbreviated(commit: &str) -> Result<String, String> {
     let mut git = Command::new("git");
     git.args(["log", "-1", "--format=%H", commit, "--"]);
@@ -44,11 +45,11 @@ fn record(commit: &str) -> Result<(), String> {
     )
 }
 
-/// Builds a commit's command with the features of `cargo install`, and returns its path.
+/// Builds the CLI at a commit with the same features as `cargo install`, and returns its path.
 fn build(commit: &str) -> Result<PathBuf, String> {
     let folder = Path::new(TARGET).join("setups").join(commit);
     let source = folder.join("source");
-    // In a shared build folder, cargo could take another commit's binary for this one's.
+    // In a shared build folder, cargo could mistake another commit's binary for this one's.
     let target = folder.join("target");
     let binary = target.join("debug/distlock");
     if !binary.exists() {

@@ -1,8 +1,8 @@
-//! Finds the tests that a run has left out in silence. There are three rules:
+//! Finds the tests that a run has silently skipped. There are three rules:
 //!
 //! 1. Each test target of each manifest has run at least one test.
 //! 2. Each file with a test was compiled into a program that has run. This finds tests that no
-//!    manifest or `mod` names any more, or that no build has the features for.
+//!    manifest or `mod` refers to any more, or whose features no build enables.
 //! 3. Each test that one step has filtered out or ignored has run in another step.
 //!
 //! [`EXCEPTIONS`] lists what CI leaves out on purpose.
@@ -18,7 +18,7 @@ use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 
 pub(crate) struct Exception {
-    /// The beginning of a path, or `<root file of the target> <name of the test>`.
+    /// A path prefix, or `<root file of the target> <name of the test>`.
     path: &'static str,
     reason: &'static str,
     /// The arguments of `cargo xtask` that run these tests.
@@ -93,7 +93,7 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
     },
 ];
 
-/// Checks a run that is meant to have all tests of CI.
+/// Checks that a run that should include all of CI's tests didn't skip any.
 pub(crate) fn check(run: &Run) {
     run.step("no silent skip", ".ci/run", || {
         let problems = problems(&Expected::find()?, &run.tested(), EXCEPTIONS);
@@ -153,7 +153,7 @@ fn test_targets(manifest: &str) -> Result<Vec<String>, String> {
                 .as_str()
                 .ok_or(format!("{line}: a target has no `{key}`"))
         };
-        // `test = false` only keeps an integration test from running by default.
+        // `test = false` only stops an integration test from running by default.
         if target["test"] == true || items(target, "kind").any(|kind| kind == "test") {
             found.push(relative(Path::new(text("src_path")?)));
         }
@@ -171,7 +171,7 @@ fn items<'a>(object: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
 fn has_tests(file: &str) -> Result<bool, String> {
     const BEGINNINGS: [&str; 4] = ["#[test]", "#[tokio::test", "#[rstest", "tests!["];
 
-    // These programs are inputs, which `macro_parity` gives to the compiler.
+    // These programs are only inputs that `macro_parity` passes to the compiler.
     if file.starts_with("tests/macro_parity/accepted/") {
         return Ok(false);
     }
@@ -182,8 +182,8 @@ fn has_tests(file: &str) -> Result<bool, String> {
     Ok(lines.any(|line| BEGINNINGS.iter().any(|it| line.starts_with(it))))
 }
 
-/// Returns a line for each violation of the rules. If there is none, it returns a line for each
-/// exception that isn't needed.
+/// Returns a line for each violation of the rules. If there are no violations, it returns a line
+/// for each stale exception.
 fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
     let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
     for program in tested.iter().filter(|it| it.names().next().is_some()) {
@@ -226,7 +226,7 @@ fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// Returns the problems of a run of this repository that has lost one target or file.
+    /// Returns the problems for a simulated run of this repository that skipped one target or file.
     fn problems_without(lost: &str) -> Result<Vec<String>, String> {
         let expected = Expected::find()?;
         let has_run = |name: &&String| *name != lost;
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_target_or_module_is_found() -> Result<(), String> {
+    fn a_skipped_target_or_module_is_reported() -> Result<(), String> {
         for lost in [
             "tests/macro_parity/main.rs",
             "tests/behavior/suite/queue.rs",
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_whose_tests_were_all_filtered_out_has_not_run() {
+    fn a_program_with_all_tests_filtered_out_is_reported_as_not_run() {
         let expected = Expected {
             targets: ["main.rs".to_owned()].into(),
             ..Expected::default()
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_each_step_leaves_out_is_found() {
+    fn a_test_that_every_step_skips_is_reported() {
         let step = |passed: &str, left_out: [&str; 2]| Tested {
             target: "main.rs".to_owned(),
             passed: vec![passed.to_owned()],
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_exception_is_found() {
+    fn a_stale_exception_is_reported() {
         assert_eq!(
             problems(&Expected::default(), &[], EXCEPTIONS).len(),
             EXCEPTIONS.len()

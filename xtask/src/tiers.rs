@@ -1,7 +1,7 @@
 //! The tiers of tests: `cargo xtask check`, `test`, `test stores` and `test <store>`.
 //!
-//! A tier first builds all that it needs. Then it runs the tests that only compute, and then those
-//! with real leases. So neither a compiler nor a simulation delays a renewal.
+//! A tier first builds everything that it needs. It then runs the CPU-bound tests, followed by the
+//! tests with real leases. That way, neither a compiler nor a simulation can delay a renewal.
 
 mod lists;
 
@@ -13,12 +13,12 @@ use crate::programs::{self, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES, TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
 
-/// CI builds only these two configurations. Any other choice of packages or features costs a
-/// further build.
+/// CI builds only these two configurations. Any other choice of packages or features needs an
+/// additional build.
 pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
-/// The integration tests of the quick tier. It also has the unit tests.
+/// The integration tests in the quick tier, which also runs the unit tests.
 const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable", "recipes"];
 
 const LEFT_OUT: &str = "\
@@ -29,7 +29,8 @@ This was the quick tier, and its whole output is in target/logs. It left out:
   all of those, the command, the example services, clock faults, the macros' shapes
   and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 
-/// The stores with servers from conda-forge, their tests in `it` that need those, and the servers.
+/// Each entry lists a store, the module in `it` that needs servers from conda-forge, and the names
+/// of those servers.
 const OF_CONDA: [[&str; 3]; 3] = [
     ["redis", "stores::redis::native::", "Valkey 9 and Redis 8"],
     ["redis", "stores::redis::redis_6::", "Redis 6.2"],
@@ -53,10 +54,10 @@ pub(crate) fn check(run: &Run) {
     }
 }
 
-/// Runs the default members, without the features that need further servers. Returns a text that
-/// says what it has left out, or `None` if no test could run.
+/// Tests the default workspace members, without the features that need additional servers. Returns
+/// a description of what was left out, or `None` if no tests could run.
 pub(crate) fn quick(run: &Run) -> Option<String> {
-    // Only CI fails without Redis. Elsewhere, the behaviour suite ignores its tests on Redis.
+    // A missing Redis is only an error in CI. Elsewhere, the behaviour suite skips its Redis tests.
     if needs::is_ci() && !needs::provide(run, &["quick"]) {
         return None;
     }
@@ -100,8 +101,8 @@ pub(crate) enum Suite {
     Whole,
 }
 
-/// Runs the workspace with all features. It leaves out the tests that the quick tier has had in the
-/// same run.
+/// Runs the workspace with all features. It skips the tests that the quick tier already covered in
+/// the same run.
 pub(crate) fn stores(run: &Run, suite: Suite) {
     if !needs::provide(run, &[STORES, &["alerts", "partitions"]].concat()) {
         return;
@@ -137,9 +138,10 @@ pub(crate) fn memory(run: &Run) {
     }
 }
 
-/// Runs the tests of `file` or of one of [`STORES`], with only its features.
+/// Runs the tests of `file` or of one of [`STORES`], with only that store's features enabled.
 pub(crate) fn store(run: &Run, store: &str) {
-    // The names of the store's tests in `it` contain one of `words`. Most tests there can use Redis.
+    // The names of the store's tests in `it` contain one of `words`. Most tests there can use
+    // Redis.
     let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
         "file" => (store, &["file::"], &[store]),
         "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
@@ -176,12 +178,13 @@ pub(crate) fn store(run: &Run, store: &str) {
     robustness::test(run, topologies, FIXED_SEED);
 }
 
-/// Programs of different phases never run side by side.
+/// Programs in different phases never run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
-    /// Unit tests, simulations and compilers, which keep the processors busy.
+    /// Unit tests, simulations and compilers, which are CPU-bound.
     Computing,
-    /// Tests on real time. The harness admits each when the machine has room.
+    /// Tests that run in real time. The harness starts each one when the machine has spare
+    /// capacity.
     Servers,
     /// Tests whose leases are too short for a machine under load.
     ShortLeases,
@@ -200,7 +203,7 @@ impl Phase {
 }
 
 fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
-    // The longest program of each phase starts first, and the small ones run beside it.
+    // The longest program of each phase starts first, and the small ones run alongside it.
     programs.sort_by_key(|program| {
         let rank = match &*program.name {
             "distlock_runtime" | "behavior" => 0,
@@ -215,8 +218,8 @@ fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
     }
 }
 
-/// Reports the servers of `stores` that are missing, and returns a filter for the tests that can
-/// run without them. The behaviour suite ignores such tests by itself.
+/// Reports which servers for `stores` are missing, and returns a filter for the tests that can run
+/// without them. The behaviour suite ignores the affected tests automatically.
 fn servers_for(stores: &[&str]) -> impl Fn(&str) -> bool + use<> {
     let mut modules = Vec::new();
     for [store, module, servers] in OF_CONDA {

@@ -1,5 +1,5 @@
 //! `cargo xtask full versions`: runs the behavior suite and the main error paths on the oldest
-//! servers that we support, and on newer ones than CI has.
+//! servers that we support, and on newer ones than CI uses.
 
 use crate::command::relative;
 use crate::needs::{self, STORES};
@@ -7,7 +7,7 @@ use crate::programs;
 use crate::run::Run;
 use crate::tiers::ALL_FEATURES;
 
-/// The tests of one store, by the beginnings of their names.
+/// The name prefixes of one store's tests.
 struct Tests {
     behavior: &'static [&'static str],
     error_paths: &'static [&'static str],

@@ -11,8 +11,8 @@ use crate::run::Run;
 /// on the source, the lock file and the compiler.
 const BUDGET: usize = 1_669_924;
 
-/// These flags give the IR that a release build hands to LLVM, with the copies in each codegen
-/// unit. The last two skip LLVM's own work, which would take minutes.
+/// These flags produce the IR that a release build passes to LLVM, including the duplicates in each
+/// codegen unit. The last two skip LLVM's own work, which would take minutes.
 const IR_FLAGS: &str = "--emit=llvm-ir -Copt-level=3 -Ccodegen-units=16 -Cdebuginfo=0 \
     -Cdebug-assertions=off -Cno-prepopulate-passes -Clinker-plugin-lto";
 
@@ -23,7 +23,7 @@ const LOCKS: [[&str; 3]; 3] = [
     ["distlock with `postgres`", "distlock,postgres", "distlock"],
 ];
 
-/// Fails if the runtime's IR exceeds its budget by a tenth.
+/// Fails if the runtime's IR exceeds its budget by more than 10%.
 pub(crate) fn check_budget(run: &Run) {
     run.step("weight", "cargo xtask test weight", || {
         let lines = lines_of_ir()?;
@@ -61,7 +61,8 @@ fn lines_of_ir() -> Result<usize, String> {
     }
 }
 
-/// Counts the instructions in a folder's files of IR, and deletes those files, which are large.
+/// Counts the instructions in a folder's IR files, and then deletes the files because they are
+/// large.
 fn take_ir(folder: &Path) -> io::Result<usize> {
     let mut instructions = 0;
     for entry in fs::read_dir(folder)? {
@@ -70,7 +71,7 @@ fn take_ir(folder: &Path) -> io::Result<usize> {
             continue;
         }
 
-        // An instruction is indented by two spaces, and its further lines by more.
+        // An instruction is indented by two spaces, and its continuation lines by more.
         for line in BufReader::new(File::open(&path)?).lines() {
             let line = line?;
             instructions += usize::from(line.starts_with("  ") && !line.starts_with("   "));
@@ -82,7 +83,7 @@ fn take_ir(folder: &Path) -> io::Result<usize> {
 
 /// Builds the service of `benches/weight` with each lock, and prints what the lock adds.
 pub(crate) fn compare() -> Result<(), String> {
-    // Cargo would otherwise reuse crates whose time is to be measured.
+    // Otherwise Cargo would reuse the crates whose compile time we want to measure.
     let _ = fs::remove_dir_all(service_folder());
 
     println!("| Profile | Lock | MB added, stripped | Its own crates, s | Times Tokio's |");
@@ -111,12 +112,12 @@ pub(crate) fn compare() -> Result<(), String> {
 /// The measurements of one build of the service.
 struct Build {
     megabytes: f64,
-    /// The lines of `benches/weight/time-rustc`.
+    /// The output of `benches/weight/time-rustc`.
     times: String,
 }
 
 impl Build {
-    /// Sums up the processor time of some packages.
+    /// Returns the total CPU time spent compiling the selected packages.
     fn seconds_of(&self, is_wanted: impl Fn(&str) -> bool) -> f64 {
         let lines = self.times.lines().filter_map(|line| line.split_once(' '));
         lines
@@ -126,7 +127,8 @@ impl Build {
     }
 }
 
-/// Builds the service with a default `profile` of Cargo, whose folder is `output`.
+/// Builds the service with one of Cargo's default profiles. `output` is that profile's output
+/// folder.
 fn build_service(profile: &str, output: &str, features: &str) -> Result<Build, String> {
     let (source, folder) = (Path::new(ROOT).join("benches/weight"), service_folder());
     let times = folder.join("times");

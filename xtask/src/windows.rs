@@ -1,6 +1,6 @@
 //! `cargo xtask test windows`: builds for Windows, and runs the programs under Wine.
 //!
-//! conda-forge has no standard library for MinGW, so cargo builds that from its source.
+//! conda-forge has no standard library for MinGW, so cargo builds it from source.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -17,7 +17,8 @@ const TRIPLE: &str = "x86_64-pc-windows-gnu";
 /// Both packages are always selected, so that they share one build.
 const PACKAGES: &str = "--package distlock-examples --package distlock-portable";
 
-/// The standard library imports this function from `bcryptprimitives.dll`, which Wine 8 lacks.
+/// The standard library imports this function from `bcryptprimitives.dll`, which Wine 8 doesn't
+/// provide.
 const PROCESS_PRNG: &str = "#include <windows.h>
 BOOLEAN NTAPI SystemFunction036(PVOID buffer, ULONG length);
 __declspec(dllexport) BOOL WINAPI ProcessPrng(PBYTE data, SIZE_T length) {
@@ -43,8 +44,8 @@ pub(crate) fn test(run: &Run) {
 
     run.step("Windows: portable tests", REPEAT, || {
         let mut test = cargo(&format!("test {PACKAGES} --test portable"));
-        // All file operations go through Wine's one server process. Beside other tests, short
-        // leases would run out.
+        // All file operations go through Wine's single server process, so short leases would expire
+        // if tests ran in parallel.
         test.args([
             "--",
             "--include-ignored",
@@ -68,7 +69,7 @@ fn quickstart() -> Command {
     wine
 }
 
-/// Returns the folder of the build, of Wine's drives, and of the missing library.
+/// Returns the folder that contains the build, Wine's drives and our replacement DLL.
 fn folder() -> PathBuf {
     Path::new(TARGET).join("windows")
 }
@@ -86,7 +87,7 @@ fn build_library() -> Result<(), String> {
     )
 }
 
-/// Returns a command of cargo that builds for Windows, and runs its programs under Wine.
+/// Returns a Cargo command that builds for Windows, and runs its programs under Wine.
 fn cargo(arguments: &str) -> Command {
     let programs = needs::prefix("rust", WINDOWS_RUST).join("bin");
     let host = std::env::consts::ARCH.to_uppercase();
@@ -97,7 +98,8 @@ fn cargo(arguments: &str) -> Command {
         .current_dir(ROOT)
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTC_BOOTSTRAP", "1")
-        // This would make the compiler load rustup's libraries, and look for the source there.
+        // This variable would make the compiler load rustup's libraries, and look for the source
+        // there.
         .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
         .env_remove(BUILD_DIR)
@@ -119,7 +121,7 @@ fn wine_variables() -> [(&'static str, PathBuf); 3] {
     ]
 }
 
-/// A Redis on a free port, which ends when this is dropped.
+/// A Redis server on a free port. It is killed when this value is dropped.
 struct Redis {
     url: String,
     process: Child,

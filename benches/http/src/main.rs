@@ -19,7 +19,7 @@ const ROUNDS: usize = 101;
 const ROUND: Duration = Duration::from_millis(60);
 const CUSTOMERS: usize = 1_000;
 
-/// Counts the keys that were used.
+/// The number of keys that have been used so far.
 static KEYS: AtomicUsize = AtomicUsize::new(0);
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ impl Connection {
         join_all((0..count).map(open)).await
     }
 
-    /// Returns the head of the response.
+    /// Sends a POST request, and returns the response's status line and headers.
     async fn post(&mut self, path: &str, cookie: &str, key: Option<usize>) -> String {
         let key = key
             .map(|key| format!("idempotency-key: {key:036}\r\n"))
@@ -132,7 +132,8 @@ async fn idempotency_layer(runtime: &Runtime, bare: SocketAddr, empty: SocketAdd
     }
 }
 
-/// Each customer sends the first key eight times at once. Replays use these keys afterwards.
+/// Makes each customer send the same key eight times concurrently, and returns how often the
+/// handler ran. The replay benchmark reuses these keys afterwards.
 async fn runs_of_duplicates(address: SocketAddr, cookies: &[String]) -> usize {
     let (mut connections, before) = (
         Connection::open(address, 8).await,
@@ -149,7 +150,7 @@ async fn runs_of_duplicates(address: SocketAddr, cookies: &[String]) -> usize {
     RUNS.load(Ordering::Relaxed) - before
 }
 
-/// The two take turns, and each goes first in every other round.
+/// Compares two servers. They take turns, and each goes first in every other round.
 async fn compare(addresses: [SocketAddr; 2], count: usize, load: Load, cookies: &[String]) {
     let mut connections = [
         Connection::open(addresses[0], count).await,

@@ -1,4 +1,4 @@
-//! The same handler behind each layer.
+//! Servers that run the same handler behind each of the layers.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ pub(crate) async fn bare() -> SocketAddr {
     serve(routes()).await
 }
 
-/// axum boxes the service and the future of each layer, also of one that does nothing.
+/// axum boxes every layer's service and future, even if the layer does nothing.
 pub(crate) async fn empty_layer() -> SocketAddr {
     serve(routes().route_layer(())).await
 }
@@ -74,8 +74,8 @@ pub(crate) async fn distlock(url: String) -> SocketAddr {
     serve(routes().route_layer(layer)).await
 }
 
-/// It keeps responses in a session, so `/login` makes one. With the header as its key, it hashes
-/// nothing.
+/// `axum-idempotent` stores responses in a session, so `/login` creates one. It uses the header as
+/// its key, so it doesn't hash the request.
 pub(crate) async fn axum_idempotent(url: String) -> SocketAddr {
     let client = Client::new(
         Config::from_url(&url).unwrap(),

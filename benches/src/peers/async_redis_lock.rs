@@ -1,4 +1,4 @@
-//! `async-redis-lock`: one locker for all tasks; it renews by itself.
+//! The `async-redis-lock` crate. All tasks share one locker, which renews locks automatically.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ impl AsyncRedisLock {
     pub(crate) async fn connect(url: &str) -> AsyncRedisLock {
         let options = Options::new()
             .ttl(TTL)
-            // What its documentation recommends.
+            // The crate's documentation recommends this interval.
             .extend(TTL / 3)
-            // As often as a timer of tokio can; by default it waits 100 ms, and gives up after a
-            // second.
+            // Retry as often as Tokio's timer allows. By default, the crate waits 100 ms between
+            // attempts and gives up after a second.
             .retry(Duration::from_millis(1))
             .timeout(None);
         AsyncRedisLock {

@@ -1,5 +1,5 @@
 //! Hand-written code for an at-most-once call on Redis: an idempotent call that sets a mark before
-//! its work, and deletes it with the save.
+//! its work, and deletes the mark when it saves the result.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -9,26 +9,26 @@ use redis::{Client, cmd, pipe};
 
 use super::{Peer, TTL};
 
-/// For how long a result or a mark is kept, in milliseconds.
+/// How long a result or a mark is retained, in milliseconds.
 const KEEP: u64 = 86_400_000;
 
-/// Both scripts get the keys of the lock, the result and the mark. This one gets the token, the
+/// Both scripts take the lock, result and mark keys. This script's arguments are the token, the
 /// ttl, the mark and `KEEP`.
 const BEGIN: &str = "local result = redis.call('GET', KEYS[2]) if result then return {'done', result} end \
                      if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return {'busy'} end \
                      if redis.call('SET', KEYS[3], ARGV[3], 'NX', 'PX', ARGV[4]) then return {'begun'} end \
                      return {'in doubt', redis.call('GET', KEYS[3])}";
 
-/// It gets the token, the result and `KEEP`.
+/// This script's arguments are the token, the result and `KEEP`.
 const SAVE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[3]) \
                     return redis.call('DEL', KEYS[1], KEYS[3]) end return 0";
 
-/// How a call gets its lock and sets its mark.
+/// How a call acquires its lock and sets its mark.
 #[derive(Clone, Copy)]
 pub(crate) enum Begin {
-    /// In two round trips: the lock and the result, and then the mark.
+    /// Uses two round trips: one to acquire the lock and read the result, and one to set the mark.
     InSteps,
-    /// In one round trip.
+    /// Uses a script, which takes one round trip.
     ByScript,
 }
 

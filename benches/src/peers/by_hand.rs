@@ -1,5 +1,5 @@
-//! Hand-written code: what someone writes who needs nothing but an expiry, a release that compares,
-//! and a renewal of all that is held.
+//! A hand-written Redis lock, as you would write it if you only needed an expiry, a release that
+//! checks the token, and renewal of all held locks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use super::{Calls, Peer, Stay, TTL};
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
-/// How many locks one script renews. Far more would keep the server from others for longer than a
+/// How many locks one script renews. A much larger batch would block the server for more than a
 /// millisecond.
 const BATCH: usize = 256;
 const RENEW: &str = "for i = 1, #KEYS do if redis.call('GET', KEYS[i]) == ARGV[i + 1] then \
@@ -24,7 +24,7 @@ const RENEW: &str = "for i = 1, #KEYS do if redis.call('GET', KEYS[i]) == ARGV[i
 pub(crate) struct ByHand {
     connection: MultiplexedConnection,
     script: Arc<str>,
-    /// The tokens of locks that are to be renewed, by their keys.
+    /// The tokens of the locks to renew, by key.
     held: Arc<Mutex<HashMap<String, String>>>,
 }
 
@@ -55,7 +55,7 @@ impl ByHand {
         hand
     }
 
-    /// Tries once, and says whether the lock is ours now.
+    /// Tries to acquire the lock once, and returns whether that succeeded.
     pub(crate) async fn try_acquire(&mut self, key: &str, token: &str) -> RedisResult<bool> {
         let mut set = cmd("SET");
         set.arg(key)
@@ -66,7 +66,7 @@ impl ByHand {
         set.query_async(&mut self.connection).await
     }
 
-    /// Says whether the lock was ours.
+    /// Releases the lock, and returns whether we still held it.
     pub(crate) async fn try_release(&mut self, key: &str, token: &str) -> RedisResult<bool> {
         let mut release = cmd("EVALSHA");
         release.arg(&*self.script).arg(1).arg(key).arg(token);
@@ -101,7 +101,7 @@ impl ByHand {
                     .arg(keys)
                     .arg(TTL.as_millis())
                     .arg(tokens);
-                // A batch without an answer is renewed the next time.
+                // Ignore a failure, because the next tick renews the batch again.
                 let _ = renew.exec_async(&mut self.connection).await;
             }
         }
@@ -111,7 +111,8 @@ impl ByHand {
 impl Peer for ByHand {
     type Held = Held;
 
-    /// Asks again and again. The pauses differ, so that no two callers keep in step.
+    /// Retries until it acquires the lock. The pauses are randomized, so that callers don't retry
+    /// in lockstep.
     async fn acquire(&self, key: &str) -> Held {
         let (mut hand, key, token) = (
             self.clone(),
@@ -134,7 +135,7 @@ impl Peer for ByHand {
         assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
     }
 
-    /// As short as it can be written: the key and the token are all that a call makes.
+    /// The leanest possible version, in which each call only creates a key and a token.
     async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
         for id in orders {

@@ -1,5 +1,5 @@
-//! `distkit`: its `Mutex` stands for one key, so that each task makes one and keeps it; it renews
-//! by itself.
+//! The `distkit` crate. Its `Mutex` represents a single key, so we create one for each acquisition.
+//! It renews locks automatically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +24,10 @@ impl Distkit {
     }
 
     fn mutex(&self, key: &str) -> Arc<Mutex> {
-        // Its keys have no colons.
+        // distkit doesn't allow colons in keys.
         let key = DistkitRedisKey::new_or_panic(key.replace(':', "_"));
-        // As often as a timer of tokio can; by default it waits 50 ms.
+        // Retry as often as Tokio's timer allows. By default, the crate waits 50 ms between
+        // attempts.
         let options = LockOptions::builder(key, self.0.clone())
             .ttl(TTL)
             .retry_interval(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! distlock, through the attribute, in each mode that the documentation recommends.
+//! The distlock contenders, which use the attribute in each mode that the documentation recommends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::workloads::kind::Workload::{
     TwoKeys,
 };
 
-/// One more mode is one more entry here and one more function below.
+/// To add a mode, add an entry here and a function below.
 pub(crate) const MODES: &[Contender] = &[
     Contender::new(
         "distlock",
@@ -176,7 +176,7 @@ async fn held_with_mark(id: u64, stay: Stay) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Answers with this function.
+/// Serves the benchmark's commands, using `call` as the locked function.
 fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     urls: &[String],
     call: impl Fn(u64) -> F + Copy + Send + Sync + 'static,
@@ -184,11 +184,11 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     serve(Distlock::connect(urls, calls(move |_, id| call(id))));
 }
 
-/// Calls a function for each order. It is boxed, so that what serves it is compiled once for all
-/// modes.
+/// Calls a function for each order. It is boxed, so that the serving code is compiled only once for
+/// all modes.
 type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
 
-/// `call` gets the number of its task, and the id of a new order.
+/// Wraps `call`, which receives its task's number and the ID of a new order.
 fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
     call: impl Fn(u64, u64) -> F + Copy + Send + Sync + 'static,
 ) -> Function {
@@ -211,7 +211,7 @@ struct Distlock {
 }
 
 impl Distlock {
-    /// With the manager installed for the whole process.
+    /// Connects, and installs the lock manager for the whole process.
     async fn connect(urls: &[String], calls: Function) -> Distlock {
         let locks = match urls {
             [url] => LockManager::connect(url).await.unwrap(),
@@ -238,8 +238,8 @@ impl Distlock {
 impl Peer for Distlock {
     type Held = LockGuard;
 
-    /// As `wait = "60s"` in the attribute. It is the guard here, which sends the same, since the
-    /// time that a task waits is measured apart from the time for which it holds.
+    /// This is equivalent to `wait = "60s"` in the attribute, and sends the same requests. We use a
+    /// guard so that we can measure the waiting time separately from the holding time.
     async fn acquire(&self, key: &str) -> LockGuard {
         self.locks
             .lock(key)
@@ -258,9 +258,9 @@ impl Peer for Distlock {
     }
 
     async fn hold(&self, id: usize, stay: Stay) {
-        // One that is lost is missing on the server, where it is counted.
+        // Ignore errors, because lost locks are counted on the server.
         let _ = if self.has_marks {
-            // An old key would replay its result.
+            // Use a new key, because an old one would replay its saved result.
             held_with_mark(fastrand::u64(..), stay).await
         } else {
             held(id, stay).await

@@ -1,4 +1,5 @@
-//! `distributed-lock`: a provider makes a lock for each call, and a handle that renews by itself.
+//! The `distributed-lock` crate. A provider creates a lock for each call, and the lock's handle
+//! renews it automatically.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ pub(crate) struct DistributedLock(Arc<RedisLockProvider>);
 
 impl DistributedLock {
     pub(crate) async fn connect(urls: &[String]) -> DistributedLock {
-        // The same parts of the ttl as its defaults.
+        // Use the same fractions of the ttl as the crate's defaults.
         let provider = RedisLockProvider::builder()
             .expiry(TTL)
             .extension_cadence(TTL / 3)

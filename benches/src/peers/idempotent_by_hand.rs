@@ -1,5 +1,5 @@
-//! Hand-written code for an idempotent call on Redis: it looks for a result with the `SET`, and
-//! saves one with the release.
+//! Hand-written code for an idempotent call on Redis. It reads any saved result in the same round
+//! trip as the `SET`, and saves the result when it releases the lock.
 
 use redis::aio::MultiplexedConnection;
 use redis::{Client, cmd, pipe};

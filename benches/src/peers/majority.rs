@@ -1,4 +1,5 @@
-//! Hand-written code for several servers: all are asked at once, and a majority is enough.
+//! A hand-written lock across several servers. It sends each request to all servers concurrently,
+//! and needs a majority to agree.
 
 use std::sync::Arc;
 
@@ -27,8 +28,8 @@ impl Majority {
         Majority(servers.into())
     }
 
-    /// Whether a majority says yes. Goes on as soon as it does, so that a server that doesn't
-    /// answer costs nothing.
+    /// Returns whether a majority of the servers agrees. It returns as soon as a majority does, so
+    /// an unresponsive server doesn't slow it down.
     async fn agree<F: Future<Output = RedisResult<bool>>>(
         &self,
         ask: impl Fn(ByHand) -> F,

@@ -1,5 +1,5 @@
-//! The locks that are measured, each as its own documentation advises, and otherwise with its
-//! defaults.
+//! The locks that we measure. Each is configured as its documentation recommends, and otherwise
+//! uses its defaults.
 
 pub(crate) mod by_hand;
 pub(crate) mod renewing_by_hand;
@@ -24,18 +24,18 @@ use tokio::sync::watch;
 /// The ttl of the locks. The attributes of distlock's held locks repeat this value.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
-/// A lock that is connected; the clones share the connection.
+/// A connected lock client. Its clones share the connection.
 pub(crate) trait Peer: Clone + Send + Sync + 'static {
-    /// What is held until it is released.
+    /// A handle to a held lock, which is needed to release it.
     type Held: Send;
 
-    /// Waits until the lock is ours.
+    /// Waits until the lock is acquired.
     fn acquire(&self, key: &str) -> impl Future<Output = Self::Held> + Send;
 
-    /// Returns when the server has answered.
+    /// Releases the lock, and waits for the server's reply.
     fn release(held: Self::Held) -> impl Future<Output = ()> + Send;
 
-    /// Takes and frees the lock of each order.
+    /// Acquires and releases the lock for each order.
     fn calls(&self, orders: &mut Calls) -> impl Future<Output = ()> + Send {
         async move {
             for id in orders {
@@ -44,7 +44,7 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
         }
     }
 
-    /// Holds and renews a lock to the end of the stay.
+    /// Holds and renews a lock until `stay` ends.
     fn hold(&self, id: usize, stay: Stay) -> impl Future<Output = ()> + Send {
         async move {
             let held = self.acquire(&format!("held:{id}")).await;
@@ -54,13 +54,13 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     }
 }
 
-/// The ids of new orders, one for each call of a task. The time from one to the next is the latency
-/// of a call.
+/// Yields a new order ID for each of a task's calls. The time between two IDs is recorded as the
+/// call's latency.
 pub(crate) struct Calls {
     pub(crate) task: u64,
     count: usize,
     begin: Option<Instant>,
-    /// In microseconds.
+    /// The latency of each call, in microseconds.
     pub(crate) latencies: Vec<f64>,
 }
 
@@ -89,7 +89,7 @@ impl Iterator for Calls {
     }
 }
 
-/// What all who hold a lock wait for.
+/// The signal that lock holders wait for before they release their locks.
 #[derive(Clone)]
 pub(crate) struct Stay {
     held: Arc<AtomicUsize>,
@@ -108,8 +108,8 @@ impl Stay {
         )
     }
 
-    /// Counts one more that is held, and waits. When the one who tells is gone, the stay is over,
-    /// too.
+    /// Counts the caller's lock as held, and waits for the signal. Also returns if the sender is
+    /// dropped.
     pub(crate) async fn until_the_end(mut self) {
         self.held.fetch_add(1, Ordering::SeqCst);
         let _ = self.end.wait_for(|over| *over).await;

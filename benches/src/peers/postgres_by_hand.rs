@@ -22,7 +22,7 @@ const ACQUIRE: &str = "INSERT INTO locks (key, token, expires) VALUES ($1, $2, c
 /// How many locks one statement renews, as in the hand-written code for Redis.
 const BATCH: usize = 256;
 
-/// Returns the tokens of the renewed locks. A lock that has expired stays lost.
+/// Renews locks, and returns the tokens of those that it renewed. An expired lock isn't revived.
 const RENEW: &str = "UPDATE locks SET expires = clock_timestamp() + interval '3 s' \
                      FROM unnest($1::text[], $2::text[]) held (key, token) \
                      WHERE locks.key = held.key AND locks.token = held.token \
@@ -35,7 +35,7 @@ const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2 \
 #[derive(Clone)]
 pub(crate) struct PostgresByHand {
     pool: Pool<Connector>,
-    /// The locks that are to be renewed, by their tokens.
+    /// The locks to renew, by token.
     renewals: Arc<Mutex<HashMap<String, Renewal>>>,
 }
 
@@ -130,7 +130,7 @@ impl PostgresByHand {
             .unzip()
     }
 
-    /// Renews these locks with one statement, and tells the holders of those that are lost.
+    /// Renews these locks with one statement, and notifies the holders of any that were lost.
     async fn renew_batch(&self, keys: &[String], tokens: &[String]) {
         let connection = self.connection().await;
         let rows = connection
@@ -144,7 +144,8 @@ impl PostgresByHand {
         let renewed: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
         let mut renewals = self.renewals.lock().unwrap();
         for token in tokens {
-            // A lock that was released meanwhile has no row either, but it has left `renewals`.
+            // A lock that was released meanwhile has no row either, but it has already been removed
+            // from `renewals`.
             if !renewed.contains(token.as_str())
                 && let Some(renewal) = renewals.remove(token)
             {
@@ -196,7 +197,7 @@ impl Peer for PostgresByHand {
             .insert(held.token.clone(), renewal);
         let end = pin!(stay.until_the_end());
         if let Either::Right(_) = select(end, was_lost).await {
-            // A lost lock is missing on the server, where it is counted.
+            // There is nothing to report here, because lost locks are counted on the server.
             return;
         }
         self.renewals.lock().unwrap().remove(&held.token);

@@ -1,5 +1,5 @@
-//! `rslock`, as its documentation has it: one manager for all tasks, `using` for what is held for
-//! long.
+//! The `rslock` crate, used as its documentation describes. All tasks share one manager, and
+//! long-held locks go through `using`.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ pub(crate) struct Rslock(LockManager);
 impl Rslock {
     pub(crate) async fn connect(urls: &[String]) -> Rslock {
         let mut locks = LockManager::new(urls.iter().map(String::as_str).collect());
-        // rslock pauses for fewer milliseconds than this, so not at all. Under contention, that is
-        // faster than longer pauses, though it costs the most commands.
+        // rslock pauses for a whole number of milliseconds below this limit, so it doesn't pause at
+        // all. Under contention, that is faster than longer pauses, although it sends the most
+        // commands.
         locks.set_retry(3, Duration::from_millis(1));
-        // It connects by its first lock.
+        // rslock connects lazily, so acquire one lock to open its connections.
         locks.acquire("first", TTL).await.unwrap().release().await;
         Rslock(locks)
     }
@@ -34,7 +35,7 @@ impl Peer for Rslock {
     }
 
     async fn hold(&self, id: usize, stay: Stay) {
-        // One that is lost is missing in Redis, where it is counted.
+        // Ignore errors, because lost locks are counted in Redis.
         let _ = self
             .0
             .using(format!("held:{id}").as_bytes(), TTL, async || {

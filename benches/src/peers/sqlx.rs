@@ -1,4 +1,4 @@
-//! `sqlx`: advisory locks of Postgres, which belong to a connection and renew nothing.
+//! PostgreSQL's advisory locks through `sqlx`. They belong to a connection, and need no renewal.
 
 use sqlx::Postgres;
 use sqlx::pool::PoolConnection;

@@ -1,4 +1,5 @@
-//! Hand-written code for two keys on Redis: one script takes both or neither, and one frees them.
+//! Hand-written code for two keys on Redis. One script acquires both keys or neither, and another
+//! script releases them.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use super::{Calls, Peer, TTL};
 const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1], KEYS[2]) > 0 then return 0 end \
                        for i = 1, 2 do redis.call('SET', KEYS[i], ARGV[1], 'PX', ARGV[2]) end return 1";
 
-/// Returns how many of the keys were ours.
+/// Releases the keys, and returns how many of them we still held.
 const RELEASE: &str = "local freed = 0 for i = 1, 2 do if redis.call('GET', KEYS[i]) == ARGV[1] then \
                        freed = freed + redis.call('DEL', KEYS[i]) end end return freed";
 

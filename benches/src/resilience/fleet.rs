@@ -1,4 +1,4 @@
-//! What replicas with little or nothing to do cost their store.
+//! Measures the load that idle or nearly idle replicas put on their store.
 
 mod backup;
 mod election;
@@ -74,7 +74,7 @@ async fn run(case: &str) -> String {
     format!("{} | {}", cost.cells(1), forwarder::connections())
 }
 
-/// Returns when one replica has started a run that never ends.
+/// Starts a job whose run never finishes, and waits until one replica has started it.
 async fn start_long_job(replicas: &[LockManager]) {
     // Due times are multiples of the period. This job is due in a few seconds, and then not for an
     // hour.
@@ -100,7 +100,7 @@ async fn start_long_job(replicas: &[LockManager]) {
         .unwrap();
 }
 
-/// Has each replica wait for a lock, because a wait opens a connection for notifications.
+/// Makes each replica wait for a lock once, because waiting opens a connection for notifications.
 async fn wait_once(replicas: &[LockManager]) {
     for (number, waiter) in replicas.iter().enumerate() {
         let holder = &replicas[(number + 1) % replicas.len()];

@@ -1,4 +1,5 @@
-//! The floor of the file store: the system calls that its format needs, and nothing else.
+//! A lower bound for the file store's cost. It makes only the system calls that the file format
+//! requires.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 use harness::folder::Folder;
 use tokio::task::spawn_blocking;
 
-/// About as long as a record with one holder.
+/// About the size of a record with one holder.
 const RECORD: [u8; 220] = [b'x'; 220];
 
 pub(super) struct Floor {
@@ -29,8 +30,9 @@ impl Floor {
         }
     }
 
-    /// Makes calls on plain threads for `time`, and returns their number. Locks get a thread for
-    /// each of two cores, and results get as many as may wait for the disk in distlock.
+    /// Makes calls on plain threads for `time`, and returns how many it made. Plain locks use one
+    /// thread for each of two cores. Calls that save results use as many threads as distlock allows
+    /// to wait for the disk.
     pub(super) fn load(&self, tasks: usize, time: Duration) -> f64 {
         let (begin, threads) = (Instant::now(), if self.saves_results { 32 } else { 2 });
         let calls = || {
@@ -52,7 +54,8 @@ impl Floor {
         })
     }
 
-    /// Makes one call as async code has to. The locked function would run between the two steps.
+    /// Makes one call on Tokio's blocking threads, as async code must. The locked function would
+    /// run between the two steps.
     pub(super) async fn call_async(self: Arc<Self>) {
         let floor = self.clone();
         let record = spawn_blocking(move || floor.acquire()).await.unwrap();

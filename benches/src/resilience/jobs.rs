@@ -1,4 +1,5 @@
-//! The start of scheduled jobs beside hand-written code that only takes a lock.
+//! Measures how quickly scheduled jobs start, compared with hand-written code that only acquires a
+//! lock.
 
 mod by_hand;
 mod overload;
@@ -63,7 +64,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// The runs of one due time, each with its job and its delay in milliseconds.
 type Round = Vec<(usize, f64)>;
 
-/// The runs by their due time.
+/// The runs, grouped by due time.
 #[derive(Clone, Default)]
 struct Starts(Arc<Mutex<BTreeMap<SystemTime, Round>>>);
 
@@ -90,14 +91,15 @@ impl Starts {
     }
 }
 
-/// Counts the jobs that have registered, by their log line "job is scheduled".
+/// Counts the registered jobs by watching for the log line "job is scheduled".
 #[derive(Clone, Default)]
 struct Registered(Arc<AtomicUsize>);
 
 impl Registered {
     fn install() -> Registered {
         let registered = Registered::default();
-        // Only that line has this field. All other lines stay disabled, and cost nothing.
+        // Only that log line has this field. All other log lines stay disabled, so they add no
+        // overhead.
         let filter = filter_fn(|line| line.fields().field("next_due").is_some());
         let subscriber =
             tracing_subscriber::registry().with(registered.clone().with_filter(filter));
@@ -132,7 +134,8 @@ async fn run(case: &str) -> String {
     };
     let store = Store::start(case).await;
     let url = store.url_at(&store.address());
-    // Either side can keep the processors busy for most of a period, so one follows the other.
+    // Either contender can keep the CPUs busy for most of a period, so we measure them one after
+    // the other.
     let theirs = by_hand::measure(&url, jobs, replicas, rounds).await;
     assert!(theirs.iter().all(|runs| runs.len() == jobs));
     fill_histories(&store.connect().await, jobs, period).await;
@@ -147,7 +150,7 @@ async fn run(case: &str) -> String {
     }
     registered.reach(jobs * replicas).await;
     let start_up = begin.elapsed().as_secs_f64();
-    // The first round warms up.
+    // The first round is a warm-up.
     let last = next_due(period) + period * rounds;
     sleep_until(last + period).await;
     assert!(tasks.try_join_next().is_none(), "a job has ended");

@@ -24,7 +24,8 @@ impl LeaseByHand {
         }
     }
 
-    /// Acquires and releases a lock. The precondition keeps it from deleting another holder's.
+    /// Acquires and releases a lock. The precondition stops it from deleting another holder's
+    /// Lease.
     pub(super) async fn cycle(&self, key: &str) {
         let name = key.replace(':', "-");
         let lease = json!({

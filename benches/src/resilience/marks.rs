@@ -1,4 +1,4 @@
-//! Calls with `at_most_once`, beside the same calls without it.
+//! Compares calls with and without `at_most_once`.
 
 use std::time::{Duration, Instant};
 
@@ -103,7 +103,7 @@ async fn pay(locks: LockManager, has_mark: bool, work: Duration) -> Result<u64, 
     }
 }
 
-/// Starts all calls at once, and returns their errors.
+/// Starts all calls concurrently, and returns their errors.
 async fn pay_many(
     locks: &LockManager,
     has_mark: bool,
@@ -117,7 +117,7 @@ async fn pay_many(
     results.into_iter().filter_map(Result::err).collect()
 }
 
-/// Connects through a forwarder before each of the store's servers.
+/// Connects through a forwarder in front of each of the store's servers.
 async fn connect_from_afar(store: &Store, round_trip: Duration) -> LockManager {
     let addresses: Vec<_> = store
         .address()

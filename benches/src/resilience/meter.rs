@@ -1,4 +1,4 @@
-//! A Redis or a PostgreSQL that counts what its clients cost it.
+//! A Redis or PostgreSQL server that measures the load from its clients.
 
 use harness::postgres::Postgres;
 use harness::server::Server;
@@ -6,27 +6,29 @@ use harness::server::Server;
 use super::service::Store;
 use crate::forwarder;
 
-/// Unlike `pg_stat_database`, this view has a statement's buffers as soon as the statement ends.
+/// Unlike `pg_stat_database`, this view includes a statement's buffers as soon as the statement
+/// finishes.
 const BUFFERS: &str = "SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) \
                        FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
 
 pub(super) struct Meter {
     store: Store,
-    /// The URL for clients, which leads through a forwarder.
+    /// The URL for clients, which goes through a forwarder.
     pub(super) url: String,
 }
 
 pub(super) struct Cost {
     pub(super) requests: usize,
-    /// Only on Redis.
+    /// The number of commands, which is only measured on Redis.
     commands: Option<usize>,
-    /// Only on PostgreSQL.
+    /// The number of shared buffer accesses, which is only measured on PostgreSQL.
     pub(super) buffers: Option<usize>,
     bytes: usize,
 }
 
 impl Meter {
-    /// Starts the store that a case names first. It doesn't wait for the disk.
+    /// Starts the store that is named at the start of `case`. The store doesn't wait for disk
+    /// writes.
     pub(super) async fn start(case: &str) -> Meter {
         let (store, effect) = if case.starts_with("Redis") {
             (Store::Redis(Server::start().await), forwarder::REDIS)
@@ -49,7 +51,7 @@ impl Meter {
         server.run(sql).await;
     }
 
-    /// Returns what all clients have cost while `work` ran.
+    /// Returns the load that all clients caused while `work` ran.
     pub(super) async fn cost_of(&self, work: impl Future<Output = ()>) -> Cost {
         match &self.store {
             Store::Postgres(server) => {
@@ -63,7 +65,7 @@ impl Meter {
                 let mut connection = client.get_connection().unwrap();
                 let before = commands(&mut connection);
                 let traffic = traffic_of(work).await;
-                // The first `INFO` is a command, too.
+                // Subtract one, because the first `INFO` is counted as a command too.
                 let commands = Some(commands(&mut connection) - before - 1);
                 Cost {
                     commands,

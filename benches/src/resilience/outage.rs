@@ -1,4 +1,4 @@
-//! The store is away for ten seconds, under steady load.
+//! Measures a ten-second store outage under steady load.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -131,10 +131,10 @@ async fn load(store: &Store, rate: f64, time: Duration) -> Vec<Call> {
         .collect()
 }
 
-/// The highest rate at which no call is bad.
+/// Returns the highest rate, up to 1,000 calls per second, at which no call fails or is slow.
 async fn borne_rate(store: &Store) -> f64 {
     let mut rate = 250.0_f64;
-    // The JVMs compile their code first.
+    // Warm up first, so that the JVMs can compile their code.
     load(store, rate, seconds(10)).await;
     while rate < 1_000.0 {
         let next = (1.25 * rate).min(1_000.0);
@@ -146,7 +146,7 @@ async fn borne_rate(store: &Store) -> f64 {
     rate
 }
 
-/// Returns when the server was back.
+/// Freezes or kills the store for ten seconds, and returns the time at which it came back.
 async fn outage(store: &Store, is_freeze: bool) -> Instant {
     sleep(seconds(3)).await;
     match (store, is_freeze) {

@@ -1,4 +1,4 @@
-//! Twice the load that the store bears.
+//! Measures throughput under twice the load that the store can handle.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -58,7 +58,7 @@ async fn run(case: &str) -> String {
     for tasks in [16, 64, 256] {
         trials.push((rate_during(closed_loop(tasks, seconds(2))).await, tasks));
     }
-    // The highest of several short trials is partly luck, so the winner runs again.
+    // The best of several short trials is partly luck, so we measure the winner again.
     let (_, tasks) = trials
         .into_iter()
         .max_by(|a, b| a.0.total_cmp(&b.0))
@@ -79,7 +79,7 @@ async fn run(case: &str) -> String {
     )
 }
 
-/// Ends with the store.
+/// Throttles Redis by repeatedly freezing it. The thread exits when the store is dropped.
 fn throttle(store: Weak<Store>) -> JoinHandle<()> {
     std::thread::spawn(move || {
         while let Some(Store::Redis(server)) = store.upgrade().as_deref() {

@@ -1,4 +1,5 @@
-//! A contended PostgreSQL lock, directly and through what stands before a database.
+//! Measures a contended PostgreSQL lock over a direct connection, a TCP forwarder and a connection
+//! pooler.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,8 @@ async fn run(case: &str) -> String {
     let mut rounds = [[0.0; 3]; 5];
     for round in &mut rounds {
         for (rate, address) in round.iter_mut().zip(&routes) {
-            // New ones each time, because each listener slows the notifications of all others.
+            // Create new lock managers each time, because every listener slows down the
+            // notifications for all others.
             let managers = (0..count)
                 .map(|_| connect(server.url_at(address)))
                 .collect::<JoinSet<_>>()
@@ -57,7 +59,7 @@ async fn run(case: &str) -> String {
     )
 }
 
-/// Returns the calls a second.
+/// Makes the lock managers contend for one lock, and returns the number of calls per second.
 async fn contend(managers: &[LockManager]) -> f64 {
     let begin = Instant::now();
     let work = async || {

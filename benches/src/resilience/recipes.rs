@@ -1,5 +1,5 @@
-//! distlock beside the locks that the clients of etcd and ZooKeeper bring, and beside a Lease on
-//! Kubernetes.
+//! Compares distlock with the locks that the etcd and ZooKeeper clients provide, and with a plain
+//! Lease on Kubernetes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -115,7 +115,8 @@ impl Contender {
                     )
                     .await
                     .unwrap();
-                // Its drop doesn't wait for the answer, and would delete the node a second time.
+                // Delete the node ourselves and forget the guard. Dropping the guard wouldn't wait
+                // for the reply, and would delete the node a second time.
                 client.delete(held.lock_path(), None).await.unwrap();
                 std::mem::forget(held);
             }
@@ -140,7 +141,7 @@ async fn free(case: &str) -> String {
 }
 
 async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> String {
-    // A JVM takes its time to compile.
+    // ZooKeeper needs a longer warm-up, because the JVM takes a while to compile its code.
     let (mut rates, warm_up) = (
         [Vec::new(), Vec::new()],
         if case.starts_with("ZooKeeper") { 12 } else { 1 },

@@ -1,4 +1,4 @@
-//! The two stores that keep one record for each key.
+//! Measures the file and MySQL stores, which both store one record for each key.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -147,7 +147,8 @@ async fn free(case: &str) -> String {
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);
     if let Store::Files(_) = store {
-        // The floor has its 256 subfolders from the start. These calls create distlock's.
+        // The baseline creates its 256 subfolders up front. These calls make distlock create its
+        // own.
         for _ in 0..2_500 {
             contenders[1].cycle().await;
         }

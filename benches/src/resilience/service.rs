@@ -24,7 +24,7 @@ pub(super) enum Store {
 }
 
 impl Store {
-    /// Starts the store that a case names first.
+    /// Starts the store that is named at the start of `case`.
     pub(super) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(
@@ -44,7 +44,8 @@ impl Store {
                 .await,
             ),
             Some("ZooKeeper") => {
-                // The tests turn the optimizing compiler and `fsync` off.
+                // The test harness turns off the optimizing compiler and `fsync`, so we turn them
+                // back on.
                 let flags = "-XX:TieredStopAtLevel=4".to_owned();
                 let config = "maxSessionTimeout=4000000\nforceSync=yes".to_owned();
                 Store::ZooKeeper(
@@ -137,7 +138,7 @@ pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
     replicas
 }
 
-/// Pays an order that nobody else wants.
+/// Pays a new order, so the lock is uncontended.
 pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
     pay(fastrand::u64(..), work).await
 }
@@ -150,15 +151,15 @@ async fn pay(id: u64, work: Duration) -> Result<u64, LockError> {
     Ok(id)
 }
 
-/// The same for a store without saved results.
+/// Like [`pay`], but for stores that don't save results.
 #[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s")]
 pub(super) async fn lock_only(id: u64, work: Duration) -> Result<u64, LockError> {
     sleep(work).await;
     Ok(id)
 }
 
-/// Starts calls at a fixed rate, however slow they are. `start` gets the time at which its call was
-/// due.
+/// Starts calls at a fixed rate, no matter how slow they are. `start` receives the time at which
+/// its call was due.
 pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(Instant)) {
     let begin = Instant::now();
     for offset in (0_u32..)
@@ -172,7 +173,7 @@ pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(I
     }
 }
 
-/// Holds the keys `<prefix>:0` and up.
+/// Acquires `count` locks, with keys numbered from `<prefix>:0`.
 pub(super) async fn hold(
     locks: &LockManager,
     prefix: &str,

@@ -1,4 +1,4 @@
-//! A lock in the caller's transaction, beside `pg_advisory_xact_lock`.
+//! Compares a lock in the caller's transaction with `pg_advisory_xact_lock`.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,8 @@ async fn run(case: &str) -> String {
     format!("{theirs:.2} | {ours:.2} | **{median:.2}** ({low:.2} to {high:.2})")
 }
 
-/// Returns the seconds of one round. Without lock managers, the tasks take advisory locks.
+/// Runs one round, and returns its duration in seconds. Without lock managers, the tasks take
+/// advisory locks.
 async fn round(case: &str, pool: &PgPool, managers: &[LockManager]) -> f64 {
     let begin = Instant::now();
     let commits = case.contains("commit");

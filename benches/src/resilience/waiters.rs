@@ -1,4 +1,4 @@
-//! Very many calls that only wait.
+//! Measures the cost of a very large number of waiting calls.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -86,7 +86,7 @@ async fn run(case: &str) -> String {
     format!("{rate:.0} | {memory:.1} | {lost} | {failed} | {waiters_failed}")
 }
 
-/// Returns how many have failed.
+/// Makes ten unrelated calls per second for `time`, and returns how many failed.
 async fn unrelated_calls(time: Duration) -> usize {
     let mut calls = JoinSet::new();
     tokio::join!(

@@ -1,4 +1,4 @@
-//! Locks that nobody else wants, taken and freed.
+//! Measures acquiring and releasing uncontended locks.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Many locks that are held for long: what their renewal costs, and whether any is lost.
+//! Measures what it costs to renew many long-held locks, and whether any of them are lost.
 
 use std::time::{Duration, Instant};
 
@@ -87,7 +87,8 @@ fn cases(client: Measured) -> Vec<Case> {
     vec![case("client", client), case("client and server", total)]
 }
 
-/// Until all locks have been renewed, before the pause and after it.
+/// How long to measure before and after the pause. This is long enough for every lock to be
+/// renewed.
 const HALF: Duration = Duration::from_secs(4);
 
 fn hold(child: &mut Child, locks: usize) -> Result<Vec<f64>, Failure> {

@@ -11,9 +11,9 @@ pub(crate) enum Workload {
     Network,
     Contended,
     Held,
-    /// Free locks over several servers.
+    /// Uncontended locks across several servers.
     Redlock,
-    /// Free locks in Postgres.
+    /// Uncontended locks on PostgreSQL.
     Postgres,
     PostgresHeld,
 }

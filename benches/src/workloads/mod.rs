@@ -1,4 +1,4 @@
-//! What is measured. Each workload is a section of the page.
+//! The workloads that we measure. Each one is a section of the report.
 
 pub(crate) mod kind;
 mod free;

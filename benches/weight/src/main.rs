@@ -1,4 +1,5 @@
-//! A small service that pays one order: without a lock, with rslock, or with distlock's title line.
+//! A small service that pays one order: without a lock, with rslock, or with distlock's basic
+//! attribute.
 
 use redis::AsyncCommands;
 

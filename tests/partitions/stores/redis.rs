@@ -53,7 +53,8 @@ pub(super) async fn sentinel(hosts: &[Host], folder: &Path) -> Vec<Daemon> {
         sentinels.push(host.daemon(&line, file.with_extension("log")).await);
     }
 
-    // A sentinel can only take part in a failover once it knows the replicas and the other sentinels.
+    // A sentinel can only take part in a failover once it knows the replicas and the other
+    // sentinels.
     for sentinel in &sentinels {
         until_logged(sentinel, "+slave", hosts.len() - 1).await;
         until_logged(sentinel, "+sentinel ", hosts.len() - 1).await;
@@ -62,7 +63,7 @@ pub(super) async fn sentinel(hosts: &[Host], folder: &Path) -> Vec<Daemon> {
     servers
 }
 
-/// Starts a cluster, and moves the host that has the leader's key to the front.
+/// Starts a cluster, and moves the host that stores the leader's key to the front.
 pub(super) async fn cluster(hosts: &mut [Host], folder: &Path) -> Vec<Daemon> {
     let flags = format!("--cluster-enabled yes --cluster-node-timeout {DOWN_AFTER_MILLIS}");
     let mut nodes = Vec::new();

@@ -1,4 +1,4 @@
-//! The stores other than Redis: how each is started, reached and broken.
+//! Starts, connects to and injects faults into the stores other than Redis.
 
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -21,22 +21,22 @@ use crate::world::World;
 /// The servers of a store.
 #[async_trait(?Send)]
 pub(crate) trait Backend {
-    /// Where the servers listen for clients.
+    /// Returns the addresses on which the servers listen for clients.
     fn addresses(&self) -> Vec<String>;
 
-    /// The URL of the store, for addresses that are separated by commas.
+    /// Returns the store's URL for a comma-separated list of addresses.
     fn url(&self, hosts: &str) -> String;
 
     /// Injects a fault, and heals it.
     async fn inject(&self, world: &World, fault: &Fault);
 
-    /// Journals the locks in the store until the connection ends.
+    /// Records the store's locks in the journal until the connection closes.
     async fn watch(&self, world: &World) {
         let _ = watch::list_locks(world).await;
     }
 
-    /// Keeps adding the intervals in which the servers are too slow for the time scale. Returns at
-    /// once if only stalls of the machine count.
+    /// Keeps recording the intervals in which the servers are too slow for the time scale. Returns
+    /// immediately for stores where only machine stalls matter.
     async fn measure_stalls(&self, _stalls: &mut Vec<Stall>) {}
 
     /// Returns how many requests distlock has sent. A store that measures stalls must count them.
@@ -44,7 +44,7 @@ pub(crate) trait Backend {
         None
     }
 
-    /// The names of all holders and waiters.
+    /// Returns the names of all holder and waiter entries.
     async fn entries(&self) -> Vec<String>;
 
     fn logs(&self) -> Vec<String>;

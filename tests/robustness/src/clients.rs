@@ -12,7 +12,7 @@ use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
-/// The threads of the first client, and of those that replace it.
+/// The number of threads in the first client and in its replacements.
 const THREADS: u32 = 4;
 
 pub(crate) struct Clients {
@@ -92,7 +92,8 @@ impl Clients {
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
             scale: scale::get(),
-            // Only with several threads do calls race for a connection, a batch or a local queue.
+            // Calls only race for a connection, a batch or a local queue if there are several
+            // threads.
             threads: if at == 0 { THREADS } else { 1 },
             topology: world.topology,
             plant: self.plant,

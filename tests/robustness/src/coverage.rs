@@ -17,8 +17,8 @@ use crate::timestamp::Timestamp;
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
-/// The calls for each kind of lock, and the number of grants from which each of these calls must
-/// have been granted at least once.
+/// The calls for each kind of lock, with a threshold. Once a kind has that many grants, each of its
+/// calls must have been granted at least once.
 const KINDS: [(&[Call], usize); 6] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
@@ -40,8 +40,8 @@ const ALWAYS_WITH_RESULTS: [&str; 3] = [
     "an outcome of a job saved",
 ];
 
-/// The rare cases, each with an index into [`KINDS`], and the number of grants of that kind from
-/// which the case is required.
+/// The rare cases. Each has an index into [`KINDS`], and is only required once that kind has the
+/// given number of grants.
 const RARE: [(&str, usize, usize); 8] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn where_many_calls_have_their_locks_there_is_one_of_each_kind() {
+    fn every_call_variant_is_required_once_there_are_enough_grants() {
         let missing = |calls: usize, topology| {
             let calls = "1 0.1 call Tried 1\n1 0.1 grant a 1\n1 0.1 done ok\n".repeat(calls);
             let coverage = Coverage::of(&read(&calls), &[], topology);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn no_run_may_lack_jobs_requests_or_blocking_calls() {
+    fn jobs_http_requests_and_blocking_calls_are_required() {
         for (what, journal) in [
             (
                 "granted Blocking",
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nested_call_counts_when_its_outer_body_goes_on() {
+    fn a_nested_call_is_covered_once_its_outer_body_resumes() {
         let journal = "1 0.1 call Nested 1\n2 0.1 grant a 1\n3 0.1 grant b 1\n";
         assert_eq!(seen("granted Nested", journal, ""), 0);
         assert_eq!(
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_busy_is_refused_at_the_limit_only_where_all_permits_are_given() {
+    fn busy_counts_as_hitting_the_limit_only_if_all_permits_are_taken() {
         let journal = "1 0.1 call PermitTried 0\n20 0.1 done busy\n";
         let two = "10 start a p3 p:0\n10 start b p3 p:0\n30 step a p3 p:0\n30 step b p3 p:0\n";
         let three = format!("{two}11 start c p3 p:0\n30 step c p3 p:0\n");
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_writer_that_waits_counts_beside_two_readers() {
+    fn a_waiting_writer_is_counted_only_while_two_readers_hold_the_lock() {
         let log = "10 start a r rw:0\n12 start b r rw:0\n30 step a r rw:0\n30 step b r rw:0\n";
         let waiting = |at| {
             seen(
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_passed_on_with_a_lease_from_before_its_last_holder() {
+    fn a_lease_that_predates_the_previous_holder_counts_as_a_hand_over() {
         let log =
             "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
         let journal = |asked| {

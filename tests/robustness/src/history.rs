@@ -1,8 +1,8 @@
 //! Parses the journal into events, and derives each holder's lease from them.
 //!
-//! A line is `<stamp> <who> <word> <fields>`. [`What`] lists the words. All stamps, and all times
-//! in the fields, are nanoseconds of `CLOCK_MONOTONIC`. All processes share that clock, and no
-//! injected fault changes it.
+//! A line is `<stamp> <who> <word> <fields>`. [`What`] lists the words. All timestamps, and all
+//! times in the fields, are nanoseconds of `CLOCK_MONOTONIC`. All processes share that clock, and
+//! no injected fault changes it.
 //!
 //! # Terms
 //!
@@ -10,10 +10,10 @@
 //! - A *worker* is a task of a client that makes one call at a time, such as `7.1`.
 //! - A *body* is the function that runs under a lock. It works in *steps* of a few milliseconds.
 //! - A *holder* is one run of a body under one key. Its name is `<worker>/<stamp>/<key>`. A second
-//!   file, the log of holders, has its steps. A *hold* lasts from its start to its last step.
+//!   file, the log of holders, records its steps. A *hold* lasts from its start to its last step.
 //! - The *watcher* is a task of the test's main process that polls the store for its locks.
 //! - A *token* is the random ID of an acquisition. Calls that hand a lock over within their process
-//!   share it. A *fencing token* is the number that rises from holder to holder.
+//!   share it. A *fencing token* is the number that increases from one holder to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::timestamp::Timestamp;
 /// One line of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
-    /// The line's stamp.
+    /// The line's timestamp.
     pub(crate) at: Timestamp,
     /// The writer: a worker (`7.1`), a client's store wrapper (`7`), or the main process (`-`).
     pub(crate) who: String,
@@ -37,7 +37,7 @@ pub(crate) struct Event {
 /// What a journal line records. Each variant's comment begins with the line's format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum What {
-    /// `call <function> <number>`: a worker starts a call. The number is that of its first key.
+    /// `call <function> <number>`: a worker starts a call. The number identifies its first key.
     Call(String),
     /// `acquired <key>`: a client has received the store's grant of a lock. A hand-over within the
     /// process has no such line.
@@ -54,24 +54,24 @@ pub(crate) enum What {
         token: String,
         until: Timestamp,
     },
-    /// `looked <sent>`: the watcher has a snapshot of the store, taken between `sent` and the
-    /// stamp. The snapshot's `stands` lines follow, with the same stamp.
+    /// `looked <sent>`: the watcher took a snapshot of the store between `sent` and the timestamp.
+    /// The snapshot's `stands` lines follow, with the same timestamp.
     Snapshot(Timestamp),
-    /// `listed <sent>`: like `looked`, but from `LockManager::list`. A list is not a snapshot, and
-    /// its expiry times may come from a client's wall clock.
+    /// `listed <sent>`: like `looked`, but from `LockManager::list`. A listing is not a snapshot,
+    /// and its expiry times may come from a client's wall clock.
     Listed(Timestamp),
     /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one share of a
-    /// shared lock. After a `looked` line, `until` is an upper bound of the lock's expiry.
+    /// shared lock. After a `looked` line, `until` is an upper bound on the lock's expiry.
     StoredLock {
         key: String,
         token: String,
         owner: String,
         until: Timestamp,
     },
-    /// `endless <name> (<ttl> ms)`: a snapshot has an entry that never expires, or that expires
-    /// later than any entry of distlock should.
+    /// `endless <name> (<ttl> ms)`: a snapshot contains an entry that never expires, or that
+    /// expires later than any distlock entry should.
     Endless(String),
-    /// `late <key> <by>`: a body has made a step `by` nanoseconds after its lease's deadline.
+    /// `late <key> <by>`: a body has taken a step `by` nanoseconds after its lease's deadline.
     Late {
         key: String,
         by: Duration,
@@ -84,7 +84,7 @@ pub(crate) enum What {
         fence: u64,
         value: u64,
     },
-    /// `wrote <1 or 0>`: the register has accepted or refused the worker's write.
+    /// `wrote <1 or 0>`: the register has accepted or rejected the worker's write.
     Wrote(bool),
     /// `read <register>`: a worker is about to send a read. `was <value>` records the reply.
     Read {
@@ -108,7 +108,7 @@ pub(crate) enum What {
         began: Timestamp,
     },
     /// `unsettled <key> <token> <began>`: a release has found that a delayed request may still set
-    /// the lock. Only timelines read this line, and the next one.
+    /// the lock. Only timelines read this line, and `unreleased`.
     Unsettled {
         key: String,
         token: String,
@@ -134,29 +134,30 @@ pub(crate) enum What {
         marked: Timestamp,
     },
     /// `paused <effect> <settled>`: a client was delayed while it wrote the `effect` line with this
-    /// stamp. The write returned after `settled`, which is the lease's deadline plus `settle`.
+    /// timestamp. The write returned after `settled`, which is the lease's deadline plus `settle`.
     Paused {
         effect: Timestamp,
         settled: Timestamp,
     },
-    /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and has found one or not.
+    /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and `1` means that it found
+    /// one.
     Asked(bool),
     /// `replayed`: the HTTP layer has replayed a saved response.
     Replayed,
     /// `began <key>`: a run of the job has begun. The key names its due time or its trigger.
     Began(String),
-    /// `finished <key>`: the body of that run has reached its end. Its outcome isn't saved yet.
+    /// `finished <key>`: the body of that run has completed. Its outcome isn't saved yet.
     Finished(String),
     /// `skipped <key>`: a client is about to record this run as skipped in the job's history.
     Skipped(String),
     /// `history <sent> <time>`: the watcher has read the job's history. It sent the request at
-    /// `sent`, in the second `time` of the true wall clock.
+    /// `sent`, when the real wall clock showed `time` seconds.
     History {
         sent: Timestamp,
         time: u64,
     },
-    /// `entry <outcome> <due> <count>`: that history has a new entry for a due time. A skip stands
-    /// for `count` due times, up to `due`.
+    /// `entry <outcome> <due> <count>`: that history has a new entry for a due time. A skip covers
+    /// `count` due times, up to `due`.
     Entry {
         is_skip: bool,
         due: u64,
@@ -167,7 +168,7 @@ pub(crate) enum What {
     Count {
         counter: String,
     },
-    /// `counted <value>`: the write of the worker's increment is confirmed.
+    /// `counted <value>`: the server has confirmed the write of the worker's increment.
     Counted(u64),
     /// `fault <text>`: an injected fault starts or ends, or the last fault is over.
     Fault(String),
@@ -181,7 +182,8 @@ pub(crate) enum What {
     Stall(Stall),
 }
 
-/// Parses a journal, and sorts its events by stamp. Events with equal stamps keep their order.
+/// Parses a journal, and sorts its events by timestamp. Events with equal timestamps keep their
+/// order.
 ///
 /// # Panics
 ///
@@ -212,7 +214,7 @@ fn what(text: &str) -> Option<What> {
         .or_else(|| of_main_process(word, rest))
 }
 
-/// Parses the lines of calls and their bodies.
+/// Parses the lines that calls and their bodies write.
 fn of_call(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
@@ -265,7 +267,7 @@ fn of_call(word: &str, rest: &str) -> Option<What> {
     })
 }
 
-/// Parses the lines of a client's store wrapper.
+/// Parses the lines that a client's store wrapper writes.
 fn of_store(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
@@ -296,7 +298,7 @@ fn of_store(word: &str, rest: &str) -> Option<What> {
     })
 }
 
-/// Parses the lines of the watchers and the faults.
+/// Parses the lines that the watchers and the fault injector write.
 fn of_main_process(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
@@ -337,7 +339,7 @@ pub(crate) struct Hold {
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
     pub(crate) steps: usize,
-    /// How many steps a pause has interrupted.
+    /// The number of steps that were interrupted by a pause.
     pub(crate) interrupted: usize,
 }
 
@@ -358,7 +360,7 @@ pub(crate) fn holds(log: &str) -> Vec<Hold> {
 /// A holder's lease, as its body saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
-    /// When the client sent the request from which the body's first deadline counts. The store may
+    /// When the client sent the request that the body's first deadline is based on. The store may
     /// have granted the lock at any time after that. For a lock that was handed over or re-entered,
     /// the request may be a renewal.
     pub(crate) since: Timestamp,
@@ -366,15 +368,15 @@ pub(crate) struct Leased {
     pub(crate) token: String,
     /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
-    /// The body's `believes` lines, as pairs of stamp and deadline.
+    /// The body's `believes` lines, as pairs of timestamp and deadline.
     pub(crate) deadlines: Vec<(Timestamp, Timestamp)>,
 }
 
 /// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
-/// `believes` line, for example because its lease had already ended.
+/// `believes` line, for example because its lease had already expired.
 pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
-    // For each worker: the holders of its current body, one per key, and whether that body has
-    // written a `believes` line. A `grant` line after that belongs to the worker's next body.
+    // Maps each worker to the holders of its current body (one per key), and to whether that body
+    // has written a `believes` line. Any `grant` line after that belongs to the worker's next body.
     let mut current: BTreeMap<&str, (Vec<&str>, bool)> = BTreeMap::new();
     let (mut leased, mut unwatched) = (BTreeMap::<&str, Leased>::new(), BTreeSet::new());
     for event in events {
@@ -412,7 +414,7 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
     leased
 }
 
-/// Returns when the request was sent that gave a lease the deadline `until`.
+/// Returns the send time of the request that gave a lease the deadline `until`.
 pub(crate) fn since(until: Timestamp) -> Timestamp {
     // The library subtracts 1 % of the ttl and 2 ms from each lease, for clock drift.
     let drift = ttl() / 100 + Duration::from_millis(2);
@@ -424,7 +426,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_journal_is_read_in_the_order_of_its_stamps() {
+    fn journal_events_are_sorted_by_timestamp() {
         let events = read(
             "5 0.1 done ok\n1 0.1 call exclusive x:1\n3 0.1 grant x:1 17\n4 0.1 grant x:2 -\n",
         );

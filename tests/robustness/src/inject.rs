@@ -18,7 +18,7 @@ use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// Injects the faults of clients and of their links. Returns their number.
+/// Injects faults into clients and their links. Returns how many it injected.
 pub(crate) async fn break_clients(
     world: &World,
     clients: &mut Clients,
@@ -31,8 +31,8 @@ pub(crate) async fn break_clients(
     .await
 }
 
-/// Injects faults until the deadline, and returns their number. `inject` returns the fault's
-/// [`Broken::who`].
+/// Injects faults until the deadline, and returns how many it injected. `inject` returns the
+/// fault's [`Broken::who`].
 async fn inject_in_order(
     world: &World,
     faults: &[Fault],
@@ -101,14 +101,14 @@ async fn of_client(world: &World, clients: &mut Clients, fault: &Fault) -> Strin
     who
 }
 
-/// Injects a network fault. `request` is a text that each lock request contains.
+/// Injects a network fault. `request` is a string that every lock request contains.
 async fn break_links(links: &[Proxy], kind: FaultKind, lasts: Duration, request: &str) {
     match kind {
         FaultKind::BlackHole => links.iter().for_each(Proxy::blackhole),
         FaultKind::SlowReplies(millis) => slow(links, millis),
         FaultKind::SlowThenDeaf(millis) => {
             slow(links, millis);
-            // Long enough for a renewal.
+            // Wait long enough for a renewal to be sent.
             sleep(ttl() / 2).await;
             links.iter().for_each(Proxy::blackhole);
             sleep(ttl()).await;
@@ -145,7 +145,7 @@ fn slow(links: &[Proxy], millis: u64) {
     }
 }
 
-/// Injects the faults of servers. Returns their number.
+/// Injects faults into servers. Returns how many it injected.
 pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instant) -> usize {
     inject_in_order(world, faults, until, async |fault| {
         of_server(world, fault).await;
@@ -256,8 +256,8 @@ fn journal_loss(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [
     );
 }
 
-/// Journals the loss of a failover whose fault started at `began`. `to` and `back` are those of
-/// [`Loss`].
+/// Journals the loss caused by a failover whose fault started at `began`. `to` and `back` have the
+/// same meaning as in [`Loss`].
 async fn journal_failover(
     world: &World,
     old: &Server,
@@ -273,7 +273,7 @@ async fn journal_failover(
 /// Injects a fault that may cause a failover, which loses the writes that aren't replicated yet.
 async fn replace(world: &World, server: &Server, fault: &Fault) {
     let has_replicas = world.has_replicas();
-    // With replicas, the fault should usually outlast the failure detection.
+    // With replicas, the fault should usually last long enough to be detected.
     let lasts = if has_replicas {
         fault.lasts * 4
     } else {
@@ -288,8 +288,8 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::Crash => {
             server.kill();
-            // The loss ends here, because the successor grants all later requests. No client
-            // returns to the old primary.
+            // The loss ends here, because the successor grants all later locks. No client returns
+            // to the old primary.
             let to = Timestamp::now();
             world.wait_for_successor(server).await;
             journal_failover(world, server, keys, [from, to, Timestamp::now()]).await;
@@ -311,7 +311,8 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
     }
     tokio::select! {
         () = world.wait_until_converged() => {}
-        // The old primary stays writable for about ten seconds, but all clients have left it.
+        // The old primary stays writable for about ten seconds, but all clients have disconnected
+        // from it.
         () = world.wait_until_drained(server), if world.topology == Topology::Sentinel => {}
     }
     let to = Timestamp::now();
@@ -339,7 +340,7 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     let is_saved =
         fault.kind == FaultKind::RestartWithData && server.query::<()>(&cmd("SAVE")).await.is_ok();
     server.kill();
-    // Nothing is granted before it is back.
+    // The server can't grant any locks until it is back.
     let to = Timestamp::now();
     if is_saved {
         server.relaunch().await;
@@ -374,8 +375,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Steps the clock of the server that has `keys`, and restores it after the fault. Whichever of the
-/// two steps goes forward ends the existing leases early.
+/// Steps the clock of the server that stores `keys`, and restores it after the fault. Whichever of
+/// the two steps goes forward makes the existing leases expire early.
 pub(crate) async fn step(
     world: &World,
     clock: &FakeClock,
@@ -416,7 +417,7 @@ pub(crate) async fn step(
     };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {
-        // Fencing tokens are now ahead by `by`. They keep rising only if the clocks agree or no
+        // Fencing tokens are now ahead by `by`. They keep increasing only if the clocks agree or no
         // data is lost, so delay the next fault until the clocks have caught up.
         sleep(fault.lasts + by).await;
     }
@@ -424,7 +425,8 @@ pub(crate) async fn step(
 
 async fn without_loss(server: &Server, kind: FaultKind, lasts: Duration) {
     let send = async |command: &mut redis::Cmd| {
-        // The server may still be down after an earlier fault, which then serves as this fault.
+        // The server may still be down after an earlier fault. In that case, the outage takes the
+        // place of this fault.
         let _ = server.query::<()>(command).await;
     };
     match kind {

@@ -1,4 +1,4 @@
-//! Follows the job as an operator does, with `LockManager::job_status`.
+//! Monitors the job with `LockManager::job_status`, as an operator would.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,18 +12,18 @@ use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// The pause between two reads. The history has room for at least ten seconds.
+/// The pause between two reads. The job's history covers at least ten seconds.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long the job may stand still after the last fault. A replica backs off for 10 s after the
-/// store has refused a request, and waits 6 s after a run that came from a wrong clock.
+/// How long the job may go without progress after the last fault. A replica backs off for 10 s
+/// after the store has rejected a request, and waits 6 s after a run that came from a wrong clock.
 const RECOVERY: Duration = Duration::from_secs(30);
 
 /// Journals the job's history.
 pub(crate) struct JobWatcher<'a> {
     world: &'a World,
     locks: Option<LockManager>,
-    /// The lines for the entries of the last history.
+    /// The journal lines for the entries in the most recently read history.
     known: BTreeSet<String>,
 }
 
@@ -44,8 +44,8 @@ impl JobWatcher<'_> {
         }
     }
 
-    /// Waits until a due time after `since` has succeeded or was skipped. Returns a description
-    /// if none has. The period isn't scaled, so a slow store may be too late for each due time.
+    /// Waits until a due time after `since` has succeeded or was skipped. Returns a description if
+    /// none has. The period isn't scaled, so a slow store may miss every due time.
     pub(crate) async fn wait_for_progress(&mut self, since: SystemTime) -> Option<String> {
         if !self.world.topology.has_results() {
             return None;
@@ -73,8 +73,8 @@ impl JobWatcher<'_> {
         self.read().await;
     }
 
-    /// Reads the history without the triggered runs, and journals its new entries. It is empty if
-    /// the store can't be reached, or has no job.
+    /// Reads the history without the triggered runs, and journals its new entries. Returns an empty
+    /// list if the store is unreachable or doesn't know the job.
     async fn read(&mut self) -> Vec<JobRunStatus> {
         let (sent, time) = (Timestamp::now(), seconds(SystemTime::now()));
         let Some(mut history) = self.history().await else {

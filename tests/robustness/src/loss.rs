@@ -1,19 +1,19 @@
 //! The injected faults, as the journal records them. The checks derive their excuses from these.
 //!
-//! - A [`Loss`] (`lost` line) says that a server may have lost locks or results, by a restart, a
-//!   failover, a flush or a clock step. Only a loss can excuse two holders of one lock.
+//! - A [`Loss`] (`lost` line) says that a server may have lost locks or results, through a restart,
+//!   a failover, a flush or a clock step. Only a loss can excuse two holders of one lock.
 //! - A [`Broken`] (`broken` line) is the interval of any fault, with or without a loss. It excuses
 //!   delays, such as a late release.
 //! - An [`Ahead`] (`ahead` line) says that a server's clock was ahead. Together with a loss, it can
-//!   excuse a falling fencing token.
-//! - A [`Stall`] (`stall` line) is no injected fault, but a time that the machine has lost. It
-//!   extends a time limit by its own length, and excuses nothing else.
+//!   excuse a decreasing fencing token.
+//! - A [`Stall`] (`stall` line) isn't an injected fault, but an interval in which the machine was
+//!   too slow. It extends a time limit by its own length, and excuses nothing else.
 //!
-//! The injector writes these lines from what it did, and from the replica's measured lag. It
-//! doesn't know which entries a server really lost. So a loss covers each lock that it could have
+//! The injector writes these lines based on what it did and on the replica's measured lag. It
+//! doesn't know which entries a server really lost, so a loss covers every lock that it could have
 //! hit. The report limits the share of a run that losses cover ([`Failed::share_of_time`]).
 //!
-//! All durations here are those of time scale 1.
+//! All durations here assume time scale 1.
 
 mod failed;
 mod stall;
@@ -27,14 +27,15 @@ use crate::client::{MARK, ttl};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The [`Loss::why`] of a step of a server's clock. Locks may expire early, but no data is lost. A
-/// forward step always counts. A backward step counts on Redis, where it can drop a shared lock.
+/// The [`Loss::why`] for a step of a server's clock. Locks may expire early, but no data is lost. A
+/// forward step is always a loss. A backward step is only a loss on Redis, where it can drop a
+/// shared lock.
 pub(crate) const STEP: &str = "step of the clock";
 /// The [`Loss::why`] of a forward step of one Redlock server's clock. Locks expire early on that
 /// server only.
 pub(crate) const STEP_OF_ONE: &str = "step of one of several clocks";
 /// The [`Loss::why`] of a failover in which `replica_acks` covers all replicas. The new primary has
-/// each confirmed grant and result, but may lack renewals.
+/// each confirmed grant and result, but may be missing renewals.
 pub(crate) const CONFIRMED_FAILOVER: &str =
     "failover, after all replicas had confirmed what was granted";
 /// The [`Loss::why`] of a failover to a replica that had all writes up to [`Loss::from`].
@@ -43,27 +44,28 @@ pub(crate) const FAILOVER: &str = "failover";
 /// the snapshot comes back with the expiry that it had then.
 pub(crate) const SAVED: &str = "back with what was saved";
 
-/// The time in which a holder notices a lost lock, once the server answers again. Its next renewal
-/// is due within a third of the ttl (267 ms), and gets its reply within the command timeout
-/// (400 ms).
+/// How long a holder may take to notice a lost lock, once the server answers again. Its next
+/// renewal is due within a third of the ttl (267 ms), and the reply arrives within the command
+/// timeout (400 ms).
 const DETECTION: Duration = Duration::from_millis(267 + 400);
-/// The allowance for a busy machine: a step may get its stamp this long after the lease has ended,
-/// if it began before.
+/// An allowance for a busy machine. A step that began before its lease expired may be timestamped
+/// up to this long after the expiry.
 const SLACK: Duration = Duration::from_millis(50);
-/// How long a fault may still delay a client after its end. Delayed requests arrive, lost requests
-/// time out, and their retries need replies. PostgreSQL also starts a process for each new
+/// How long a fault may still delay a client after it has ended. Delayed requests arrive, lost
+/// requests time out, and their retries need replies. PostgreSQL also starts a process for each new
 /// connection.
 const RECOVERY: Duration = Duration::from_secs(1);
-/// The same for a fault of a server other than PostgreSQL. Redis answers its backlog at once, so
-/// clients only have to reconnect.
+/// Like [`RECOVERY`], but for faults of servers other than PostgreSQL. Redis processes its backlog
+/// immediately, so clients only have to reconnect.
 const SERVER_RECOVERY: Duration = Duration::from_millis(200);
 
 /// A fault in which a server may have lost locks or results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
-    /// The cause. Any text other than the five constants above means that all data may be lost.
+    /// The cause. Any string other than the five constants above means that all data may be lost.
     pub(crate) why: String,
-    /// The loss happened between `from` and `to`. It affects nothing that was granted after `to`.
+    /// The loss happened between `from` and `to`. It doesn't affect anything that was granted after
+    /// `to`.
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
     /// When the server, or its successor, answered again.
@@ -74,7 +76,7 @@ pub(crate) struct Loss {
 }
 
 impl Loss {
-    /// Formats the loss as a journal line, without the stamp and the writer.
+    /// Formats the loss as a journal line, without the timestamp and the writer.
     pub(crate) fn line(&self) -> String {
         let keys = if self.keys.is_empty() {
             "*".to_owned()
@@ -131,9 +133,10 @@ impl Loss {
 
     /// Returns whether the loss can destroy a result or a mark that was saved by `at`.
     ///
-    /// Three causes can't. A clock step is seconds long, and results are kept for an hour. With
-    /// `replica_acks`, replicas confirm a result as they do a grant. And a snapshot or a promoted
-    /// replica has all that was saved before [`Loss::from`].
+    /// Three kinds of loss can't. A clock step is only a few seconds, while results are retained
+    /// for an hour. With `replica_acks`, replicas confirm a result just as they confirm a grant.
+    /// And a snapshot or a promoted replica contains everything that was saved before
+    /// [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: Timestamp) -> bool {
         !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
@@ -146,11 +149,11 @@ impl Loss {
             return true;
         }
         if key.starts_with("charge:") {
-            // Redis names escape the percent sign of a mark's key.
+            // In Redis key names, the percent sign in a mark's key is escaped.
             let mark = format!("{key}{}", MARK.replace('%', "%25"));
             return self.has_slot_of(key) || self.has_slot_of(&mark);
         }
-        // There are too many orders and due times to ask each node for their keys.
+        // There are too many orders and due times to query each node for their keys.
         let is_numerous = key.starts_with("order:") || key.starts_with("job:");
         is_numerous || self.keys.iter().any(|other| other == key)
     }
@@ -165,10 +168,10 @@ impl Loss {
     ///
     /// The holder stops at its next renewal, [`DETECTION`] after the server is back. If the lock
     /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
-    /// ends, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal by
-    /// its own length.
+    /// expires, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal
+    /// by its own length.
     pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> Timestamp {
-        // The last successful renewal was sent before `self.to`, so its lease ends within a ttl.
+        // The last successful renewal was sent before `self.to`, so its lease expires within a ttl.
         let lease = self.to.saturating_add(ttl() + scaled(SLACK));
         let noticed = failed.deadline(self.back.max(self.to), scaled(DETECTION + SLACK));
         // A fault can delay the renewal if it overlaps the time from the loss to `noticed`.
@@ -206,7 +209,7 @@ fn hash_slot(tag: &str) -> u16 {
 }
 
 /// The values of [`Broken::who`] for a fault that hits all clients. `SERVER` is a fault of any
-/// store but PostgreSQL. `CLIENTS` is a fault of links that the clients share.
+/// store other than PostgreSQL. `CLIENTS` is a fault of links that the clients share.
 pub(crate) const SERVER: &str = "server";
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const CLIENTS: &str = "clients";
@@ -223,7 +226,7 @@ pub(crate) struct Broken {
 }
 
 impl Broken {
-    /// Formats the fault as a journal line, without the stamp and the writer.
+    /// Formats the fault as a journal line, without the timestamp and the writer.
     pub(crate) fn line(&self) -> String {
         format!("broken {} {} {}", self.who, self.from, self.to)
     }
@@ -261,7 +264,7 @@ impl Broken {
 /// An interval in which a server's wall clock was ahead by `by`, relative to its setting after
 /// `to`.
 ///
-/// Fencing tokens are at least the clock's time in microseconds. So the tokens from this interval
+/// Fencing tokens are at least the clock's time in microseconds, so the tokens from this interval
 /// are higher than those that the server would derive from its clock right after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ahead {
@@ -271,7 +274,7 @@ pub(crate) struct Ahead {
 }
 
 impl Ahead {
-    /// Formats the interval as a journal line, without the stamp and the writer.
+    /// Formats the interval as a journal line, without the timestamp and the writer.
     pub(crate) fn line(&self) -> String {
         format!("ahead {} {} {}", self.from, self.to, self.by.as_nanos())
     }

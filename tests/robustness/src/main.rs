@@ -1,6 +1,6 @@
 //! Tests distlock's guarantees under random faults. Client processes run annotated functions of all
-//! kinds against a real topology, while clients, servers and links fail by a seeded plan. All
-//! processes journal their events with one clock, and `check` compares that history with the
+//! kinds against a real topology, while clients, servers and links fail according to a seeded plan.
+//! All processes journal their events with one clock, and `check` compares that history with the
 //! guarantees.
 //!
 //! Run `cargo xtask robustness` from the root, with `-- --help` for the options. A violation is

@@ -1,4 +1,5 @@
-//! The plan of faults: their kinds, order and durations, derived from the seed and the topology.
+//! The fault plan: which faults to inject, in what order and for how long. It is derived from the
+//! seed and the topology.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +22,7 @@ pub(crate) struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) after: Duration,
-    /// Which client or server it hits.
+    /// The index of the client or server that the fault hits.
     pub(crate) victim: usize,
     pub(crate) lasts: Duration,
     pub(crate) kind: FaultKind,
@@ -29,15 +30,15 @@ pub(crate) struct Fault {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultKind {
-    /// SIGSTOP, and later SIGCONT.
+    /// The client is paused with SIGSTOP, and later resumed with SIGCONT.
     Stop,
-    /// SIGKILL; another client takes its place.
+    /// The client is killed with SIGKILL, and a new client replaces it.
     Kill,
-    /// The client's wall clock jumps by so many seconds.
+    /// The client's wall clock jumps by this many seconds.
     StepClient(i64),
     /// The link silently holds back all traffic, and delivers it after the fault.
     BlackHole,
-    /// Replies are late by so many milliseconds.
+    /// Replies are delayed by this many milliseconds.
     SlowReplies(u64),
     /// Like `SlowReplies`, followed by a black hole.
     SlowThenDeaf(u64),
@@ -59,23 +60,23 @@ pub(crate) enum FaultKind {
     ShutDown,
     /// The server is killed, and restarts after a failover.
     Crash,
-    /// `CLIENT PAUSE`.
+    /// The server is paused with `CLIENT PAUSE`.
     Pause,
     /// The server closes all connections.
     Disconnect,
-    /// `SCRIPT FLUSH`.
+    /// The script cache is cleared with `SCRIPT FLUSH`.
     ForgetScripts,
-    /// `FLUSHALL`.
+    /// All data is deleted with `FLUSHALL`.
     Flush,
     /// The server rejects all writes that need memory.
     OutOfMemory,
     /// A table is locked exclusively, as during a migration.
     LockTable,
-    /// `CHECKPOINT` and `VACUUM FULL`.
+    /// The server runs `CHECKPOINT` and `VACUUM FULL`.
     Vacuum,
-    /// The clients' user lacks this right, and later has it again.
+    /// This permission is revoked from the clients' user, and later restored.
     Forbid(&'static str),
-    /// The server's wall clock jumps by so many seconds, and later back.
+    /// The server's wall clock jumps by this many seconds, and is later restored.
     StepServer(i64),
     /// A manual failover.
     Failover,
@@ -93,8 +94,8 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultKind {
-    /// Returns whether the fault's own code accounts for a failover: it journals the loss, or the
-    /// fault loses nothing.
+    /// Returns whether the code that injects this fault already handles a failover, either because
+    /// it journals the loss itself or because the fault loses no data.
     pub(crate) fn may_replace(self) -> bool {
         use FaultKind::{Crash, Failover, Freeze, Isolate, Restart, RestartWithData, ShutDown};
         matches!(
@@ -105,7 +106,7 @@ impl FaultKind {
 }
 
 /// The network faults. Those that stress leases most are listed several times. `Refuse` comes last,
-/// because shared links leave it out: servers connect to their listener, too.
+/// because it isn't used on shared links, where the servers connect to the same listener.
 const LINK_FAULTS: [FaultKind; 10] = [
     FaultKind::BlackHole,
     FaultKind::BlackHole,
@@ -120,10 +121,10 @@ const LINK_FAULTS: [FaultKind; 10] = [
 ];
 
 impl Plan {
-    /// Draws enough faults for `time`, which isn't scaled yet.
+    /// Generates enough faults to fill `time`, which isn't scaled yet.
     pub(crate) fn of(seed: u64, topology: Topology, clients: usize, time: Duration) -> Plan {
         let mut random = Rng::with_seed(seed);
-        // Each takes a quarter of a second at least.
+        // Each fault takes at least a quarter of a second.
         let count = usize::try_from(time.as_millis() / 250).unwrap_or(usize::MAX) + 1;
         let of_clients = (0..count)
             .map(|_| of_client(&mut random, topology, clients))
@@ -138,7 +139,7 @@ impl Plan {
         }
     }
 
-    /// Removes the faults that need libfaketime. The next fault takes the place of each.
+    /// Removes the faults that need libfaketime. The later faults move up to fill the gaps.
     pub(crate) fn remove_clock_faults(&mut self) {
         for faults in [&mut self.of_clients, &mut self.of_servers] {
             faults.retain(|fault| {
@@ -154,7 +155,7 @@ impl Plan {
 fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
     let shares_links = matches!(topology, Topology::Sentinel | Topology::Cluster);
     let of_links = &LINK_FAULTS[..LINK_FAULTS.len() - usize::from(shares_links)];
-    // A folder is reached without a network, and all its clients have one clock.
+    // The file store doesn't use the network, and all its clients share one clock.
     let kind = match random.u8(..if topology == Topology::File { 3 } else { 11 }) {
         0 | 1 => FaultKind::Stop,
         2 => FaultKind::Kill,
@@ -168,7 +169,7 @@ fn of_client(random: &mut Rng, topology: Topology, clients: usize) -> Fault {
         other => other,
     };
     let after = scaled_millis(random.u64(20..400));
-    // From a fifth of the ttl to twice that.
+    // A fault lasts between 0.2 and 2 times the ttl.
     let lasts = ttl().mul_f64(0.2 + 1.8 * random.f64());
     Fault {
         after,
@@ -271,7 +272,8 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::MoveSlot,
             FaultKind::MoveSlot,
         ],
-        // Only a minority fails. A server without its data stays down for the longest ttl.
+        // Only a minority of the servers fails at a time. A server that lost its data stays down
+        // for the longest ttl.
         Topology::Redlock => &[
             FaultKind::Freeze,
             FaultKind::Freeze,
@@ -299,7 +301,7 @@ fn of_topology(topology: Topology) -> &'static [FaultKind] {
             FaultKind::Isolate,
             FaultKind::LoseQuorum,
         ],
-        // The last two hit the API server, and the others its etcd.
+        // The last two faults hit the API server, and the others hit its etcd cluster.
         Topology::Kubernetes => &[
             FaultKind::Freeze,
             FaultKind::RestartWithData,
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_plan_has_all_faults_of_its_topology() {
+    fn a_long_plan_includes_every_fault_kind_of_its_topology() {
         for (topology, count) in [
             (Topology::Single, 21),
             (Topology::Sentinel, 23),
@@ -353,7 +355,7 @@ mod tests {
         ] {
             let plan = Plan::of(1, topology, 5, Duration::from_secs(600));
             let kinds = plan.of_clients.iter().chain(&plan.of_servers);
-            // By name, without the figures.
+            // Compare faults by variant name, ignoring their parameters.
             let name = |fault: &Fault| {
                 format!("{:?}", fault.kind)
                     .split('(')

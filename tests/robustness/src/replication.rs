@@ -1,9 +1,9 @@
-//! Measures what a failover has lost, from Redis's replication offsets.
+//! Uses Redis's replication offsets to measure which writes a failover lost.
 //!
-//! A task samples the replication ID and offset of each server. A promoted replica tells whose
-//! stream it has followed (`master_replid2`), and up to which offset (`second_repl_offset`). The
-//! stream is ordered. So if a sample of the old primary lies within that part, both servers have
-//! each write that was confirmed before the sample was requested.
+//! A task samples the replication ID and offset of each server. A promoted replica reports which
+//! stream it was following (`master_replid2`), and up to which offset (`second_repl_offset`). The
+//! stream is ordered, so if a sample of the old primary lies within that part, both servers have
+//! every write that was confirmed before the sample was requested.
 //!
 //! The samples also count each server's writes. The loss ends with the last write that the old
 //! primary has accepted, because all later ones went to its successor.
@@ -19,10 +19,10 @@ use tokio::time::sleep;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The pause between two samples of a server. The measured lag is too long by up to this much.
+/// The pause between two samples of a server. This overestimates the lag by up to this much.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The samples of all servers. Those of one server are in the order of time.
+/// The samples from all servers. Each server's samples are in chronological order.
 #[derive(Default)]
 pub(crate) struct Offsets(Mutex<Vec<Sample>>);
 
@@ -31,16 +31,16 @@ struct Sample {
     /// When the sample was requested, and when it was answered.
     sent: Timestamp,
     answered: Timestamp,
-    /// The sections `replication` and `persistence` of `INFO`.
+    /// The `replication` and `persistence` sections of `INFO`.
     info: String,
 }
 
 impl Offsets {
-    /// Samples the servers. Ends only if there is none.
+    /// Samples the servers forever. Returns only if there are no servers.
     pub(crate) async fn record(&self, servers: &[Server]) {
         let record = async |server| {
             loop {
-                // The connection ends with the server.
+                // The connection fails when the server goes down, so reconnect.
                 let _ = self.record_one(server).await;
                 sleep(scaled(PAUSE)).await;
             }
@@ -71,7 +71,8 @@ impl Offsets {
     }
 
     /// Returns a time up to which the successor of `old` has all its writes. `old` was a primary at
-    /// `before`. Returns `None` if none of `primaries` has followed it, as after two failovers.
+    /// `before`. Returns `None` if none of `primaries` was replicating from it, for example after
+    /// two failovers.
     pub(crate) async fn replicated_until(
         &self,
         old: &Server,
@@ -93,7 +94,8 @@ impl Offsets {
         None
     }
 
-    /// Returns the earliest time from which `old` is known to have accepted no write until `until`.
+    /// Returns the earliest time after which `old` is known to have accepted no writes, up to
+    /// `until`.
     pub(crate) fn idle_since(&self, old: &Server, until: Timestamp) -> Timestamp {
         idle_since(
             &self.0.lock().expect("no sampler panics"),
@@ -138,8 +140,8 @@ fn replicated_until(
     };
     let is_of_stream = |sample: &&Sample| sample.field("master_replid") == Some(stream);
     latest(old, "master", before).next().filter(is_of_stream)?;
-    // After the promotion, the offset of an idle old primary proves nothing: that server lacks what
-    // clients write to its successor.
+    // After the promotion, the offset of an idle old primary proves nothing: that server never sees
+    // what clients write to its successor.
     let followed = latest(&successor.server, "slave", Timestamp::MAX).find(is_of_stream)?;
     let is_replicated = |sample: &&Sample| {
         let offset = sample.number("master_repl_offset");
@@ -177,8 +179,9 @@ mod tests {
         }
     }
 
-    /// The old primary has the offset 100 at the time 10, and so on up to 500 at 50. Its replica is
-    /// last seen as one at 45, and has followed `stream` up to `offset`.
+    /// The old primary is at offset 100 at time 10, and so on up to offset 500 at time 50. Its
+    /// replica last reports the replica role at time 45, and has replicated `stream` up to
+    /// `offset`.
     fn until(stream: &str, offset: u64) -> Option<u64> {
         let of_old = |sent| {
             let info = format!("role:master master_replid:a master_repl_offset:{sent}0");
@@ -197,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_begins_at_the_last_sample_that_the_successor_has() {
+    fn the_lag_starts_at_the_last_replicated_sample() {
         let offsets = [99, 100, 299, 300];
         assert_eq!(
             offsets.map(|offset| until("a", offset)),
@@ -212,7 +215,8 @@ mod tests {
 
     #[test]
     fn the_loss_ends_with_the_last_write_of_the_old_primary() {
-        // The samples are requested at 10, 20 and so on. The count of a replica is `None`.
+        // The samples are requested at times 10, 20 and so on. A count of `None` means that the
+        // server is a replica.
         let since = |counts: &[Option<u64>]| {
             let of_old = |(sent, count): (u64, &Option<u64>)| {
                 let role = count.map_or("slave", |_| "master");
@@ -230,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_successor_of_another_primary_proves_nothing() {
+    fn the_lag_is_unknown_if_the_successor_followed_another_primary() {
         assert_eq!(until("b", 500), None);
     }
 }

@@ -1,7 +1,7 @@
 //! The verdict on a run, and its printed summary.
 //!
 //! A run without a violation proves little if too little happened, or if the checks excused too
-//! much. So the verdict also requires minimum counts, and limits the share of three kinds of
+//! much. The verdict therefore also requires minimum counts, and limits the share of three kinds of
 //! excuses: losses, repeated effects and slow releases. The other excuses are only counted and
 //! printed.
 
@@ -24,7 +24,8 @@ pub(crate) struct Report {
     pub(crate) has_clock_faults: bool,
     /// The number of injected faults.
     pub(crate) faults: usize,
-    /// The number of requests that distlock has sent, on a store whose slowness counts as a stall.
+    /// The number of requests that distlock has sent, for stores where slow responses are treated
+    /// as stalls.
     pub(crate) requests: Option<u64>,
     /// The total time in which the machine stalled, as the probe thread measured it.
     pub(crate) stalled: Duration,
@@ -36,30 +37,32 @@ pub(crate) struct Report {
     /// crashed clients, and entries that remain in the store.
     pub(crate) leftovers: Vec<String>,
     /// The time limits that were missed at the end of the run: a lock wasn't free, a charge didn't
-    /// finish, the job stood still, or a client kept tasks, threads, files or memory.
+    /// finish, the job made no progress, or a client leaked tasks, threads, files or memory.
     pub(crate) timeouts: Vec<String>,
 }
 
-/// What a run has shown, ordered from best to worst.
+/// The result of a run, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// All guarantees held. With a planted fault: the checks have found it.
+    /// All guarantees held or, if a fault was planted, the checks detected it.
     Good,
     /// The run proves nothing, because too little happened or too much was excused.
     TooLittle,
     /// The run missed time limits during measured stalls. It fails unless it passes with a longer
     /// lease.
     TooSlow,
-    /// A guarantee was violated, or the store got too many requests. With a planted fault: the checks have missed it.
+    /// A guarantee was violated, or the store received too many requests. If a fault was planted,
+    /// this means that the checks missed it.
     Broken,
 }
 
-/// The share of charges that may be repeated where no fault loses data. Only a pause of a client
-/// right before its effect excuses that.
+/// The share of charges that may be repeated on topologies where no fault loses data. The only
+/// excuse there is a client that was paused right before its effect.
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
-/// The limit of the requests for each call, on average. They include retries, renewals, the job and
-/// the watcher's lists. No stall excuses more, because a flood of requests can cause the stall.
+/// The maximum average number of requests per call, including retries, renewals, the job and the
+/// watcher's listings. A stall never excuses exceeding it, because a flood of requests can be what
+/// caused the stall.
 const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
@@ -74,7 +77,7 @@ impl Report {
         };
         let is_good = plant.map_or(self.has_no_failure(), is_found);
         let limit = self.max_exempt();
-        // No fault of this topology may lose a lock. So any exempt time fails the run, and a longer
+        // No fault on this topology may lose a lock, so any exempt time fails the run, and a longer
         // run wouldn't help.
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
@@ -93,7 +96,8 @@ impl Report {
             };
         }
 
-        // A store that hides its marks causes no doubt, so that part of the coverage can't be met.
+        // A store that hides its marks never leaves a key in doubt, so that coverage requirement
+        // can't be met.
         if matches!(plant, Some(Plant::MarkNotRead)) {
             return Verdict::Good;
         }
@@ -144,7 +148,7 @@ impl Report {
         reasons
     }
 
-    /// Returns what happened too rarely for the run to prove something.
+    /// Returns the cases that happened too rarely for the run to be conclusive.
     fn missing(&self) -> Vec<String> {
         let minimums = [
             ("holds during faults", self.holds_during_faults() >= 20),
@@ -175,7 +179,7 @@ impl Report {
     }
 
     /// Returns the largest share of the time, and of the pairs of fencing tokens, that losses may
-    /// exempt from the checks. It is 0 where no fault may lose a lock.
+    /// exempt from the checks. It is 0 on topologies where no fault may lose a lock.
     fn max_exempt(&self) -> f64 {
         match self.topology {
             // A failover takes many seconds, and affects all keys.
@@ -183,7 +187,7 @@ impl Report {
             Topology::Single | Topology::Bare => 0.5,
             // A fault hits the keys of one primary.
             Topology::Cluster => 0.4,
-            // Only a clock step ends a lock early.
+            // Only a clock step makes a lock expire early.
             Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
             _ => 0.0,
         }
@@ -192,11 +196,13 @@ impl Report {
     /// Returns the largest share of the charges that may have an excused second effect.
     fn max_repeated(&self) -> f64 {
         match self.topology {
-            // A flush or a restart loses all charges, and clients retry those of two seconds.
+            // A flush or a restart loses all charges, and clients retry the charges from the last
+            // two seconds.
             Topology::Single | Topology::Bare => 0.2,
-            // Most losses are failovers, which lose only the replica's lag.
+            // Most losses are failovers, which lose only the writes within the replication lag.
             Topology::Sentinel | Topology::Cluster => 0.15,
-            // A clock step excuses only a call with `recover` whose effect is still hidden.
+            // A clock step only excuses a call with `recover` whose effect the provider doesn't
+            // show yet.
             Topology::Postgres if self.has_clock_faults => 0.05,
             _ => MAX_REPEATED_WITHOUT_LOSS,
         }
@@ -259,7 +265,8 @@ impl Report {
             .collect()
     }
 
-    /// Counts the holds that began before the last `fault` line. Later holds met no fault.
+    /// Counts the holds that began before the last `fault` line. Later holds weren't exposed to any
+    /// fault.
     fn holds_during_faults(&self) -> usize {
         let last = self
             .checked
@@ -464,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn a_violation_during_a_stall_is_no_success() {
+    fn a_violation_during_a_stall_does_not_pass() {
         let mut report = Report {
             stalls_explain_failures: true,
             ..with_locks(100, 0)
@@ -489,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeout_in_the_end_is_final_without_a_stall() {
+    fn an_end_of_run_timeout_is_a_failure_unless_a_stall_explains_it() {
         let report = Report {
             timeouts: vec!["a task".to_owned()],
             ..with_locks(100, 0)
@@ -506,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_run_notes_its_excuses() {
+    fn a_passing_run_reports_its_excuses() {
         assert!(
             with_locks(99, 1)
                 .to_string()
@@ -515,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn each_setup_limits_the_exempt_share() {
+    fn the_exempt_share_limit_depends_on_clock_faults() {
         let verdict = |time, has_clock_faults| {
             let mut report = Report {
                 has_clock_faults,
@@ -562,7 +569,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_after_the_last_fault_prove_nothing() {
+    fn holds_after_the_last_fault_do_not_count_towards_coverage() {
         let mut report = with_locks(100, 0);
         report
             .checked
@@ -572,15 +579,15 @@ mod tests {
     }
 
     #[test]
-    fn a_watcher_without_data_proves_nothing() {
+    fn a_run_is_inconclusive_if_the_watcher_saw_no_locks() {
         assert_eq!(with_locks(0, 0).verdict(None), Verdict::TooLittle);
     }
 
     #[test]
-    fn only_a_matching_violation_finds_a_planted_fault() {
+    fn a_planted_fault_is_only_detected_by_a_matching_violation() {
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         let plant = Some(Plant::ShortLease);
-        // The fault is found, but too little has happened in the run.
+        // The fault is detected, but too little happened in the run.
         assert_eq!(verdict("", two, &[], plant), Verdict::TooLittle);
         assert_eq!(
             verdict("5 0.1 late x:1 7000000\n", "", &["a key"], plant),

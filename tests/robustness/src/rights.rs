@@ -8,11 +8,11 @@ use crate::settings::Topology;
 
 const DOCUMENTATION: &str = include_str!("../../../docs/stores/redis.md");
 
-/// The user's name. Proxies also recognize the connections of clients by it.
+/// The user's name. Proxies also use it to recognize client connections.
 pub(crate) const USER: &str = "locks";
 
 /// The ACL rules that faults apply. Each revokes one command, all commands or all keys, or disables
-/// the user. The single commands make a script fail at different points.
+/// the user. Revoking individual commands makes a script fail at different points.
 pub(crate) const REVOKED: [&str; 12] = [
     "-get",
     "-set",
@@ -28,8 +28,8 @@ pub(crate) const REVOKED: [&str; 12] = [
     "off",
 ];
 
-/// The privileges that faults revoke on PostgreSQL. Without them, requests fail at once or halfway,
-/// or clients can't connect.
+/// The privileges that faults revoke on PostgreSQL. Without them, requests fail immediately or
+/// partway through, or clients can't connect.
 pub(crate) const REVOKED_ON_POSTGRES: [&str; 8] = [
     "SELECT ON distlock_locks",
     "INSERT ON distlock_locks",
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_topology_has_its_user() {
+    fn each_redis_topology_has_a_documented_acl_user() {
         for topology in [
             Topology::Single,
             Topology::Sentinel,

@@ -29,18 +29,18 @@ use crate::timestamp::Timestamp;
 use crate::world::World;
 use crate::{inject, timeline, watch};
 
-/// The allowance for a few commands on two slow cores.
+/// Extra time to allow for a few commands on a slow two-core machine.
 const SLACK: Duration = Duration::from_secs(5);
 /// The largest step of a server's wall clock.
 const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
-/// How long a server keeps the entries of waiters, and of writers that retry.
+/// How long a server retains the entries of waiters, and of writers that retry.
 const WAITER_EXPIRY: Duration = Duration::from_secs(20);
-/// For how long the clients go on after the last fault. Where they share their links, faults excuse
-/// nearly every leftover lock before that.
+/// How long the clients keep running after the last fault. On topologies with shared links, nearly
+/// every leftover lock before this period is excused by some fault.
 const FAULT_FREE: Duration = Duration::from_secs(3);
-/// The largest factor by which a run with too little coverage is extended.
+/// The maximum factor by which a run is extended if its coverage is too low.
 const MAX_LENGTH: u32 = 4;
-/// How many charges are finished at once in the end.
+/// How many charges are completed concurrently at the end of a run.
 const FINISHERS: usize = 8;
 
 pub(crate) async fn run(settings: &Settings) -> ExitCode {
@@ -81,9 +81,9 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
     }
 }
 
-/// Runs one topology, and repeats it with a longer lease if the machine was too slow, or for longer
-/// if too little happened. A violation that no stall explains is final, and so is a planted fault
-/// that wasn't found.
+/// Runs one topology. The run is repeated with a longer lease if the machine was too slow, or with
+/// a longer duration if too little happened. It isn't repeated after a violation that no stall
+/// explains, or if a planted fault wasn't detected.
 async fn repeat_until_conclusive(
     settings: &Settings,
     topology: Topology,
@@ -96,7 +96,7 @@ async fn repeat_until_conclusive(
     loop {
         let report = run_once(settings, topology, seed, time * length, repeats).await;
         let verdict = report.verdict(settings.plant);
-        // A few stalls don't keep calls from happening.
+        // A few short stalls don't explain a shortage of calls.
         let is_starved = report.stalled > scaled(time * length) / 10;
         let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && is_starved;
         let next_scale = if is_slow {
@@ -189,7 +189,7 @@ async fn run_once(
     report
 }
 
-/// Adds the stalls of the store's servers to `stalls`. Never ends.
+/// Adds the stalls of the store's servers to `stalls`. Never returns.
 async fn measure_store(world: &World, stalls: &mut Vec<Stall>) {
     if let Some(backend) = world.backend() {
         backend.measure_stalls(stalls).await;
@@ -197,19 +197,19 @@ async fn measure_store(world: &World, stalls: &mut Vec<Stall>) {
     std::future::pending::<()>().await;
 }
 
-/// How the clients' part of a run has ended. [`Report`] describes the first four fields.
+/// The outcome of the clients' part of a run. [`Report`] describes the first four fields.
 struct Ended {
     faults: usize,
     requests: Option<u64>,
     leftovers: Vec<String>,
     timeouts: Vec<String>,
-    /// When the waits at the end began and ended.
+    /// The interval that was spent waiting at the end of the run.
     waits: Range<Timestamp>,
 }
 
 impl Ended {
-    /// Returns whether no wait has timed out, or stalls explain it. These limits are many seconds
-    /// long, so only stalls for a third of the time do.
+    /// Returns whether all waits finished in time, or stalls explain the timeouts. These limits are
+    /// many seconds long, so the stalls must cover more than a third of the waiting time.
     fn is_in_time(&self, stalls: &[Stall]) -> bool {
         let Range { start, end } = self.waits;
         let stalled: Duration = stalls.iter().map(|stall| stall.within(start, end)).sum();
@@ -217,7 +217,7 @@ impl Ended {
     }
 }
 
-/// Runs the clients under faults, stops them, and waits for what must follow.
+/// Runs the clients under faults, stops them, and waits for the expected final state.
 async fn exercise(
     settings: &Settings,
     world: &World,
@@ -246,7 +246,8 @@ async fn exercise(
     };
     let start = Timestamp::now();
     let standstill = job.wait_for_progress(calm_since).await;
-    // The job goes on while the clients stop, which can take longer than its history reaches back.
+    // The job keeps running while the clients stop, and stopping can take longer than the job's
+    // history covers.
     let (leftovers, mut timeouts) = tokio::select! {
         stopped = stop_clients(clients) => stopped,
         () = job.watch() => unreachable!("nobody tells it to end"),
@@ -270,7 +271,7 @@ async fn exercise(
     }
 }
 
-/// Makes the faults of the plan for `time`, and lets the clients go on for [`FAULT_FREE`]. Returns
+/// Injects the planned faults for `time`, and then lets the clients run for [`FAULT_FREE`]. Returns
 /// the number of faults, and when the last one ended.
 async fn make_faults(
     world: &World,
@@ -342,8 +343,8 @@ async fn still_held(world: &World) -> Vec<String> {
     held
 }
 
-/// Finishes each charge with `recover` that a client has called, and returns why some can't be
-/// finished.
+/// Completes every charge with `recover` that a client attempted. Returns the errors for those that
+/// can't be completed.
 async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     let events = read(&std::fs::read_to_string(folder.join("journal")).unwrap_or_default());
     let number = |what: What| {
@@ -387,7 +388,7 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
                 .into_iter()
                 .filter_map(Result::err),
         );
-        // Each failure takes long.
+        // Stop early, because each failure takes a long time.
         if !failures.is_empty() {
             break;
         }
@@ -407,8 +408,8 @@ fn journal_effects(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Copies the journal and the logs. Those of a repeat get their own names, so that the reason for
-/// the repeat stays.
+/// Copies the journal and the logs. Each repeat uses its own file names, so that the logs that
+/// explain the repeat aren't overwritten.
 fn copy(from: &Path, to: &Path, world: &World, repeat: u32) {
     let _ = std::fs::create_dir_all(to);
     let to = |name: &str| to.join(format!("{}-{repeat}-{name}", world.topology.name()));

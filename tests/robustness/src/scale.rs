@@ -1,8 +1,8 @@
 //! The time scale: the factor by which the lease, the calls, the faults and the time limits of the
 //! checks are all stretched.
 //!
-//! A slow machine then makes the same calls and faults, in more time. The durations in this package
-//! are those of the scale 1. A process has one scale at a time. The runner sets it before each
+//! A slow machine then runs the same calls and faults, but takes longer. The durations in this
+//! package assume scale 1. A process has one scale at a time. The runner sets it before each
 //! attempt, and passes it to its clients.
 
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::loss::Stall;
 use crate::timestamp::Timestamp;
 
-/// With a larger scale, a call could outlast the minute for which the harness waits for a client to
-/// end.
+/// With a larger scale, a call could take longer than the minute that the harness allows for a
+/// client to exit.
 pub(crate) const MAX_SCALE: u32 = 8;
 
 static SCALE: AtomicU32 = AtomicU32::new(1);
@@ -37,19 +37,19 @@ pub(crate) fn scaled_millis(millis: u64) -> Duration {
     scaled(Duration::from_millis(millis))
 }
 
-/// A thread that measures when the machine is too slow for the scale. It uses neither distlock nor
-/// a store, so these can't blame the machine for a delay of their own.
+/// A thread that detects when the machine is too slow for the time scale. It uses neither distlock
+/// nor a store, so their delays can't be mistaken for machine stalls.
 pub(crate) struct StallProbe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Stall>>,
 }
 
-/// A longer delay of the probe is a stall. It is the smallest slack that a check gives to the
-/// machine.
+/// If the probe is delayed for longer than this, the machine has stalled. This is the smallest
+/// slack that any check allows.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
-/// The scheduler prefers a thread that only sleeps. So after every so many pauses, the probe also
-/// needs a processor for a while.
+/// The scheduler favors threads that only sleep, so the probe also does some CPU work after this
+/// many pauses.
 const PAUSES_PER_WORK: u32 = 15;
 const WORK: Duration = Duration::from_millis(20);
 
@@ -63,7 +63,7 @@ impl StallProbe {
         }
     }
 
-    /// Returns the stalls in the order of time.
+    /// Stops the probe, and returns the stalls in chronological order.
     pub(crate) fn finish(self) -> Vec<Stall> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the probe doesn't panic")
@@ -91,8 +91,9 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
     stalls
 }
 
-/// Returns the time that an overloaded machine has lost between two late rounds of work: the same
-/// share as in the faster round. Measuring it would take the processor from the run.
+/// Estimates the time that an overloaded machine lost between two delayed rounds of work, assuming
+/// that it lost the same share as in the faster round. Measuring it would take CPU time away from
+/// the run.
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
     let time = (next.from - last.to).as_nanos();
@@ -104,7 +105,7 @@ fn between(last: Stall, next: Stall) -> Stall {
     }
 }
 
-/// Runs an action that should take `time`. Returns the time beyond that, if it is a stall.
+/// Runs an action that should take `time`. Returns the overrun if it is long enough to be a stall.
 fn delay_of(time: Duration, action: fn(Duration)) -> Option<Stall> {
     let from = Timestamp::now() + time;
     action(time);
@@ -129,7 +130,7 @@ mod tests {
 
     /// The faster round took 80 ms for 20 ms of work.
     #[test]
-    fn an_overload_loses_the_share_of_its_faster_round() {
+    fn time_lost_to_overload_is_estimated_from_the_faster_round() {
         let stall = |from: u64, to: u64| Stall {
             from: Timestamp::from_millis(from),
             to: Timestamp::from_millis(to),

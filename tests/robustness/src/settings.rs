@@ -8,40 +8,43 @@ use clap::{Parser, ValueEnum};
 use crate::check::Promise;
 use crate::scale::MAX_SCALE;
 
-/// Tries to break the promises of distlock at random.
+/// Injects random faults, and checks that distlock's guarantees still hold.
 #[derive(Debug, Parser)]
 #[command(name = "robustness")]
 pub(crate) struct Settings {
-    /// For how many minutes faults are injected, over all topologies.
+    /// How many minutes to inject faults for, in total across all topologies.
     #[arg(long, default_value_t = 1.0, value_parser = minutes)]
     minutes: f64,
-    /// The seed of the plan of faults. It is random by default.
+    /// The seed for the fault plan. It is random by default.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
-    /// Where the locks are: single, bare, sentinel, cluster, redlock, postgres, mysql, etcd,
-    /// zookeeper, kubernetes or file. `all` divides the time among those of this build.
+    /// The topology to test: single, bare, sentinel, cluster, redlock, postgres, mysql, etcd,
+    /// zookeeper, kubernetes or file. `all` divides the time among the topologies that this build
+    /// supports.
     #[arg(long, default_value = "all", value_parser = choice)]
     topology: Choice,
-    /// How many client processes there are, with up to ten tasks each.
+    /// The number of client processes. Each runs up to ten tasks.
     #[arg(long, default_value_t = 5, value_parser = clients)]
     pub(crate) clients: usize,
-    /// The factor by which the lease of 800 ms and all other times are stretched at first. Each
-    /// topology has its own default. After a stall of the machine, a run raises it by itself.
+    /// The initial factor by which to multiply the 800 ms lease and all other durations. Each
+    /// topology has its own default. If the machine stalls, the run raises the factor
+    /// automatically.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_SCALE)))]
     pub(crate) time_scale: Option<u32>,
-    /// Leaves out the faults that set a clock, so that the run needs no libfaketime.
+    /// Skips the faults that change a clock, so that the run doesn't need libfaketime.
     #[arg(long)]
     pub(crate) no_clock_faults: bool,
-    /// A fault to put between the library and its store. The run then fails unless it is found.
+    /// A bug to plant between the library and its store. The run then fails unless the checks
+    /// detect it.
     #[arg(long, value_enum)]
     pub(crate) plant: Option<Plant>,
-    /// Keeps the journal and the logs in this folder. Without it, only a failed run keeps them, in
-    /// `target/robustness.failed`.
+    /// Saves the journal and the logs in this folder. By default, they are only saved after a
+    /// failed run, in `target/robustness.failed`.
     #[arg(long)]
     pub(crate) keep: Option<PathBuf>,
 }
 
-/// Parses `--minutes`. More than a day is taken as a mistake.
+/// Parses `--minutes`. More than a day is assumed to be a mistake.
 fn minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().map_err(|_| "not a number".to_owned())?;
     if (0.1..=1440.0).contains(&minutes) {
@@ -84,7 +87,7 @@ fn choice(text: &str) -> Result<Choice, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topology {
     Single,
-    /// One Redis with `keys=bare`.
+    /// A single Redis server with `keys=bare`.
     Bare,
     Sentinel,
     Cluster,
@@ -94,23 +97,24 @@ pub(crate) enum Topology {
     Etcd,
     Zookeeper,
     Kubernetes,
-    /// A folder, and no server.
+    /// The file store, which needs no server.
     File,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Plant {
-    /// A release frees the lock, whoever holds it by now.
+    /// A release frees the lock regardless of who holds it now.
     ReleaseWithoutCheck,
-    /// A lease is a tenth shorter on the server than its holder believes.
+    /// A lease is 10% shorter on the server than its holder believes.
     ShortLease,
-    /// A renewal that fails counts as one that has extended the lease.
+    /// A failed renewal is treated as if it had extended the lease.
     RenewalErrorIgnored,
-    /// The result of a call is saved, whoever holds the lock by now.
+    /// A call's result is saved regardless of who holds the lock now.
     SaveWithoutCheck,
-    /// A compare-and-swap of a mark reports success, whatever mark the key has.
+    /// A compare-and-swap on a mark reports success regardless of the key's current mark.
     MarkNotRead,
-    /// Every second client has another prefix, so it misses the locks and results of the others.
+    /// Every other client uses a different prefix, so it doesn't see the other clients' locks and
+    /// results.
     OtherPrefix,
 }
 
@@ -128,7 +132,8 @@ impl Plant {
 }
 
 impl Plant {
-    /// Returns the guarantees that this fault breaks. Only their violations count as finding it.
+    /// Returns the guarantees that this fault breaks. The fault only counts as detected if one of
+    /// them is violated.
     pub(crate) fn breaks(self) -> &'static [Promise] {
         match self {
             Plant::ReleaseWithoutCheck | Plant::ShortLease | Plant::RenewalErrorIgnored => {
@@ -161,13 +166,14 @@ impl Topology {
     /// Returns the time scale at which two cores keep up with the servers and the clients.
     pub(crate) fn time_scale(self) -> u32 {
         match self {
-            // At 1, the clients saturate the API server. At 2, little room is left.
+            // At scale 1, the clients saturate the API server. Scale 2 leaves little headroom.
             Topology::Kubernetes => 3,
             _ => 1,
         }
     }
 
-    /// Whether this build has the store. A store's Cargo feature has the name of its topology.
+    /// Whether this build includes the store. Each store's Cargo feature is named after its
+    /// topology.
     pub(crate) fn is_built(self) -> bool {
         let features = [
             (Topology::Postgres, cfg!(feature = "postgres")),
@@ -192,7 +198,7 @@ impl Topology {
         self != Topology::Redlock
     }
 
-    /// Whether a quorum has each write, so that no fault excuses a forgotten lock.
+    /// Whether a quorum commits each write, in which case no fault excuses a lost lock.
     pub(crate) fn has_consensus(self) -> bool {
         matches!(
             self,
@@ -202,7 +208,7 @@ impl Topology {
 }
 
 impl Settings {
-    /// Where the journal of a run is kept, if it is.
+    /// Returns the folder in which to save the run's journal, if it should be saved.
     pub(crate) fn keeps(&self, is_good: bool) -> Option<PathBuf> {
         let of_failed =
             || (!is_good && self.plant.is_none()).then(|| "target/robustness.failed".into());
@@ -256,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topology_needs_its_feature() {
+    fn a_topology_is_rejected_without_its_cargo_feature() {
         let refusal = choice("etcd").err();
         assert_eq!(
             refusal.is_some_and(|text| text.contains("--features etcd")),
@@ -266,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_failed_run_is_kept() {
+    fn logs_are_only_kept_for_a_failed_run() {
         let settings = parsed(&[]).expect("the defaults");
         assert_eq!(
             (settings.keeps(true), settings.keeps(false)),

@@ -62,8 +62,7 @@ impl<'a> Window<'a> {
     }
 }
 
-/// Returns the timeline: one line for each beginning and end of a holder, and for each thing that
-/// failed.
+/// Returns the timeline, with one line for each holder's start and end, and one for each fault.
 pub(crate) fn render(violation: &Violation, checked: &Checked) -> String {
     let window = Window::of(violation, checked);
     let mut lines: Vec<(Timestamp, String)> = Vec::new();
@@ -135,7 +134,7 @@ mod tests {
     use crate::check::check;
 
     #[test]
-    fn a_violation_is_told_with_what_failed() {
+    fn a_timeline_shows_the_violation_and_nearby_faults() {
         let journal = "200000000 - fault Stop of 1 for 900 ms\n100000001 0.1 grant 0.1/1/k -\n";
         let holders = "100000000 start 0.1/1/k x k\n300000000 start 0.2/2/k x k\n400000000 step 0.1/1/k x k\n";
         let checked = check(journal, holders);

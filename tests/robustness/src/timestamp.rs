@@ -1,4 +1,4 @@
-//! The type of all points in time in the journal and in the log of holders.
+//! The timestamp type that the journal and the log of holders use.
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -6,8 +6,8 @@ use std::ops::{Add, Sub};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A reading of `CLOCK_MONOTONIC`. Unlike an `Instant`, it can be passed to another process of the
-/// machine. Its text is the number of nanoseconds.
+/// A reading of `CLOCK_MONOTONIC`. Unlike an `Instant`, it can be passed to another process on the
+/// same machine. It is formatted as a number of nanoseconds.
 ///
 /// `+` and `-` overflow as integers do. Use the saturating methods where a time may be
 /// [`Self::MAX`], or where the order of two times is unknown.

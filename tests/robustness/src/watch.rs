@@ -12,16 +12,16 @@ use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// The pause between two snapshots. Many of them fit into one lease.
+/// The pause between two snapshots. It is short, so that each lease is sampled many times.
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
-/// The pause between two lists. It is longer, because a list takes many requests.
+/// The pause between two listings. It is longer, because a listing takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest valid ttl, which is that of fencing tokens: an hour, plus a step of the server's
-/// clock from 5 s ahead to 5 s behind.
+/// The longest valid ttl, which fencing tokens use: an hour, plus a step of the server's clock from
+/// 5 s ahead to 5 s behind.
 const MAX_TTL_MILLIS: i64 = (60 * 60 + 11) * 1_000;
-/// A running mark is kept for its horizon on top of that. The horizon is a minute, and doubles once
-/// if a body runs for 20 s.
+/// The mark of a running call is retained for an additional period, called its horizon. The horizon
+/// is one minute, and doubles once if a body runs for 20 s.
 const MAX_HORIZON_MILLIS: i64 = 2 * 60 * 1_000;
 
 /// Takes an atomic snapshot of Redis. Returns the server's time, and an [`Entry`] for each key.
@@ -53,7 +53,7 @@ pub(crate) type Entry = (String, i64, Vec<String>);
 /// keys and doesn't rely on distlock.
 pub(crate) async fn watch(world: &World) {
     loop {
-        // The connection ends with the server.
+        // The connection fails when the server goes down, so reconnect.
         if let Some(backend) = world.backend() {
             backend.watch(world).await;
         } else if matches!(world.topology, Topology::Single | Topology::Bare) {
@@ -73,7 +73,7 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
         .await?;
     loop {
         let sent = Timestamp::now();
-        // A list fails during some faults. The manager reconnects by itself.
+        // Listing fails during some faults. The manager reconnects automatically.
         if let Ok(locks) = manager.list("").into_vec().await {
             let now = Timestamp::now();
             world.journal.note_at(now, "-", &format!("listed {sent}"));
@@ -93,8 +93,8 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
     }
 }
 
-/// The journal's line for a holder. An unknown owner may have any name, and must not break the
-/// line.
+/// Returns the journal line for a holder. An unknown owner may have any name, so whitespace is
+/// replaced to keep the line parseable.
 fn holder_line(key: &str, token: &str, owner: &str, until: Timestamp) -> String {
     format!(
         "stands {key} {token} {} {until}",
@@ -135,7 +135,7 @@ fn tagged(name: &str) -> String {
 
 /// Journals a snapshot of the store, which was requested at `sent`.
 pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry]) {
-    // The snapshot was taken before now, so expiries that count from now are upper bounds.
+    // The snapshot was taken before now, so expiries that are measured from now are upper bounds.
     let now = Timestamp::now();
     let lines = entries.iter().flat_map(|entry| lines(entry, time, now));
     for line in std::iter::once(format!("looked {sent}")).chain(lines) {
@@ -173,7 +173,7 @@ fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<Strin
         }
     };
     let mut add = |value: &str, until: Timestamp| {
-        // What follows the second slash says whether others wait.
+        // The part after the second slash indicates whether there are waiters.
         let mut parts = value.split('/');
         let (head, owner) = (
             parts.next().unwrap_or_default(),
@@ -189,7 +189,8 @@ fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<Strin
             for share in shares.chunks_exact(2) {
                 #[allow(clippy::cast_possible_truncation, reason = "milliseconds")]
                 let ends = share[1].parse().map_or(0, |score: f64| score as i64);
-                // `r:<value>` or `p<permits>:<value>`; what has no colon is no share.
+                // A share is `r:<value>` or `p<permits>:<value>`. A member without a colon isn't a
+                // share.
                 if let Some((_, value)) = share[0].split_once(':') {
                     add(value, until(ends - time));
                 }
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_names_are_read_as_tagged_ones() {
+    fn bare_key_names_are_converted_to_hash_tagged_names() {
         assert_eq!(tagged("lock:x:1"), "lock:{x:1}");
         assert_eq!(
             tagged("lock:distlock:{lock:x:1}x:1:fence"),
@@ -225,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_mark_is_kept_for_a_horizon_more() {
+    fn only_marks_may_exceed_the_maximum_ttl() {
         let is_endless = |key: &str, millis| {
             !journaled(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty()
         };

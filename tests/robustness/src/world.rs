@@ -30,7 +30,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// its process.
 const FAILOVER_DISCOVERY: Duration = Duration::from_secs(4);
 
-/// How many independent servers there are under Redlock.
+/// The number of independent servers for Redlock.
 const SERVERS: usize = 5;
 /// How many primaries a cluster has.
 const PRIMARIES: usize = 3;
@@ -40,13 +40,13 @@ pub(crate) struct World {
     pub(crate) journal: Journal,
     pub(crate) store: Server,
     /// The links that all clients share, on topologies where they discover the servers. Each server
-    /// then announces a proxy. Replicas and sentinels use that proxy, too ([`Server::link`]). The
-    /// user name separates their connections from the clients', so that each group can be
-    /// partitioned alone. A cluster bus has its own proxies.
+    /// then announces a proxy's address as its own. Replicas and sentinels use that proxy, too
+    /// ([`Server::link`]). The proxy tells their connections from the clients' by the user name, so
+    /// that each group can be partitioned separately. A cluster bus has its own proxies.
     shared: Vec<Proxy>,
     /// How many replicas have to confirm a lock. The seed determines it.
     pub(crate) acks: u32,
-    /// Whether servers and clients have clocks that can be set.
+    /// Whether the clocks of servers and clients can be changed.
     pub(crate) has_clock_faults: bool,
     servers: Servers,
     pub(crate) offsets: Offsets,
@@ -94,9 +94,9 @@ impl World {
             }
             Topology::Cluster => {
                 acks = u32::from(!seed.is_multiple_of(3));
-                // Set for good, so that a restarted node has it, too. With the default of 15 s it
-                // denies a replica its second vote for half a minute. By then the replica's data
-                // count as too old.
+                // Set this as a startup option, so that it also applies after a restart. With the
+                // default of 15 s, a node denies a replica a second vote for half a minute, and by
+                // then the replica's data is considered too old.
                 let options = options.linked().directive("cluster-node-timeout", "2000");
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
@@ -118,8 +118,9 @@ impl World {
         world
     }
 
-    /// Returns the cause and the start of the loss by which `old` was replaced, in a fault that
-    /// began at `began`. If the replica's lag is known, the loss starts with that lag.
+    /// Returns the cause and the start time of the loss when `old` was replaced during a fault that
+    /// began at `began`. If the replica's lag is known, the loss starts at the last replicated
+    /// write.
     pub(crate) async fn failover(
         &self,
         old: &Server,
@@ -140,7 +141,7 @@ impl World {
         (why, replicated.unwrap_or(began))
     }
 
-    /// Samples the replication offsets, where there are replicas. Never ends.
+    /// Samples the replication offsets if the topology has replicas. Never returns.
     pub(crate) async fn record_offsets(&self) {
         if self.has_replicas() {
             self.offsets.record(self.servers()).await;
@@ -159,7 +160,7 @@ impl World {
         }
     }
 
-    /// The store, unless it is Redis.
+    /// Returns the backend, or `None` if the store is Redis.
     pub(crate) fn backend(&self) -> Option<&dyn Backend> {
         if let Servers::Other(backend) = &self.servers {
             Some(&**backend)
@@ -168,7 +169,7 @@ impl World {
         }
     }
 
-    /// All Redis servers with locks.
+    /// Returns all Redis servers that store locks.
     pub(crate) fn servers(&self) -> &[Server] {
         match &self.servers {
             Servers::Plain(servers) => servers,
@@ -178,7 +179,8 @@ impl World {
         }
     }
 
-    /// Returns the shared links that a fault hits: all for victim 0, and otherwise one.
+    /// Returns the shared links that a fault hits. Victim 0 selects all links, and any other victim
+    /// selects one.
     pub(crate) fn shared(&self, victim: usize) -> &[Proxy] {
         if victim == 0 {
             &self.shared
@@ -187,8 +189,8 @@ impl World {
         }
     }
 
-    /// Starts one client's proxies, one for each server. Returns none if the clients share their
-    /// links.
+    /// Starts one client's proxies, one for each server. Returns an empty list if the clients share
+    /// their links.
     pub(crate) async fn links(&self) -> Vec<Proxy> {
         let mut links = Vec::new();
         match &self.servers {
@@ -254,10 +256,11 @@ impl World {
         }
     }
 
-    /// Returns a text by which a proxy recognizes lock requests.
+    /// Returns a string that a proxy can use to recognize lock requests.
     pub(crate) fn request_marker(&self) -> &'static str {
         match self.topology {
-            // A prepared statement has no SQL in it, but a token: a UUID of version 4.
+            // A request for a prepared statement contains no SQL, but it does contain a token,
+            // which is a version 4 UUID.
             Topology::Postgres | Topology::Zookeeper => "-4",
             Topology::Mysql => "COMMIT",
             // The proxy can't read TLS, so any request matches.
@@ -281,8 +284,8 @@ impl World {
         primaries
     }
 
-    /// The keys of the locks on one node of a cluster, and its hash slots. None where all servers
-    /// have all, or if the node doesn't tell its slots.
+    /// Returns the lock keys and the hash slots that one cluster node serves. The list is empty if
+    /// every server stores all keys, or if the node doesn't report its slots.
     pub(crate) async fn locks_of(&self, server: &Server) -> Vec<String> {
         let mut locks = Vec::new();
         if let Servers::Cluster(_) = &self.servers {
@@ -320,7 +323,8 @@ impl World {
             Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // A sentinel refuses during another failover, or without a healthy replica.
+                // A sentinel rejects this during another failover, or if there is no healthy
+                // replica.
                 let _ = guarded.sentinels[victim % guarded.sentinels.len()]
                     .query::<()>(&failover)
                     .await;
@@ -408,15 +412,15 @@ impl World {
                 .await;
             clients.is_ok_and(|clients| !clients.contains(&format!("user={} ", rights::USER)))
         };
-        // Clients have only a limited time to discover the failover.
+        // Limit the wait, because clients must discover the failover within a fixed time.
         let begin = std::time::Instant::now();
         while begin.elapsed() < scaled(FAILOVER_DISCOVERY) && !is_empty().await {
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Moves the slot of one of the locks to another primary, or that of the order that is to be
-    /// paid next.
+    /// Moves a hash slot to another primary: either the slot of one of the locks, or the slot of
+    /// the next order to be paid.
     pub(crate) async fn move_slot(&self, victim: usize, lasts: Duration) {
         let (Servers::Cluster(cluster), primaries) = (&self.servers, self.primaries().await) else {
             return;
@@ -503,8 +507,8 @@ impl World {
             if let Some(backend) = self.backend() {
                 left.extend(backend.entries().await);
             }
-            // The last fencing tokens, the saved results and the tokens of those who have left are
-            // kept for longer.
+            // The last fencing tokens, saved results and the tokens of departed callers are
+            // retained for longer.
             left.retain(|name| {
                 ![":fence", ":result", ":left"]
                     .iter()

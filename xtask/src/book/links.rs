@@ -1,6 +1,6 @@
 //! Maps the repository's files to the book's chapters.
 //!
-//! A *path* starts at the repository's root, and a *chapter* at the book's.
+//! A *path* is relative to the repository's root, and a *chapter* is relative to the book's root.
 
 /// Each attribute's name, and the path of its page.
 pub(super) const ATTRIBUTES: [(&str, &str); 3] = [
@@ -35,13 +35,14 @@ pub(super) fn is_in_manual(path: &str) -> bool {
     path.starts_with("docs/") || attribute_of(path).is_some()
 }
 
-/// Returns where the book has a file. `docs/docs-rs.html` does the same for the pages in `docs/`.
+/// Returns a file's location in the book. `docs/docs-rs.html` uses the same mapping for the pages
+/// in `docs/`.
 pub(super) fn chapter(path: &str) -> String {
     if let Some(name) = attribute_of(path) {
         return format!("attributes/{name}.md");
     }
 
-    // mdBook would rename a README by itself, but not the links to it.
+    // mdBook would rename a README automatically, but wouldn't update the links to it.
     let mut path = path.replace("README.md", "index.md");
     if path.ends_with('/') {
         path += "index.md";
@@ -53,7 +54,7 @@ pub(super) fn chapter(path: &str) -> String {
     }
 }
 
-/// Returns the relative link from a file to the root that its name starts at.
+/// Returns the relative link from `file` back to the root that its path is relative to.
 pub(super) fn to_root(file: &str) -> String {
     "../".repeat(file.matches('/').count())
 }

@@ -1,4 +1,4 @@
-//! Translates the text of a page for the site.
+//! Converts the text of a page for the site.
 
 use std::collections::BTreeSet;
 
@@ -7,17 +7,18 @@ use regex_lite::{Captures, Regex};
 use super::links::{chapter, is_in_manual, resolve, to_root};
 use crate::files::extension;
 
-/// A block of code. Patterns for prose try this first, so that they don't match inside code.
+/// Matches a fenced code block. The patterns for prose try this first, so that they don't match
+/// inside code.
 const FENCED: &str = r"(?ms:^(?<indent> *)```(?<tags>[^\n]*)(?<code>.*?^ *```))";
 
-/// A link or a picture. Its text may have brackets, as the name of an attribute does.
+/// Matches a link or an image. Its text may contain brackets, as attribute names do.
 const LINK: &str =
     r"(?<label>!?\[(?<text>(?:[^\[\]]|\[[^\]]*\])*)\])\((?<target>[^)#\s]*)(?<anchor>[^)\s]*)\)";
 
-/// How API docs name a page or a folder of the manual.
+/// Matches the way that the API docs refer to a page or a folder of the manual.
 const PAGE_NAME: &str = r"(?<name>(?<path>docs/(?:[\w/-]+(?:\.md|/))?)(?<anchor>(?:#[\w-]+)?))";
 
-/// A fence that begins with one of these tags has Rust code.
+/// A code block whose fence begins with one of these tags contains Rust.
 const RUST_TAGS: [&str; 6] = [
     "rust",
     "no_run",
@@ -69,8 +70,8 @@ pub(super) fn attribute(name: &str, path: &str, text: &str) -> String {
     format!("# `#[{name}]`\n\n{}", markdown(path, &text, |_| true))
 }
 
-/// Makes a chapter of a file outside the manual, such as an example. Its own links add no further
-/// chapters, because they would lead through the whole repository.
+/// Turns a file outside the manual, such as an example, into a chapter. The files that it links to
+/// don't become chapters, because that would pull in the whole repository.
 pub(super) fn linked_file(path: &str, text: &str, linked: &BTreeSet<String>) -> String {
     match extension(path) {
         "md" => markdown(path, text, |file| {
@@ -80,21 +81,22 @@ pub(super) fn linked_file(path: &str, text: &str, linked: &BTreeSet<String>) -> 
     }
 }
 
-/// Adds entries to the sidebar's last list, because mdBook allows no list after an appendix.
+/// Adds entries to the sidebar's last list, because mdBook doesn't allow a list after an appendix.
 pub(super) fn summary(text: &str, entries: &str) -> String {
     let last_entry = regex(r"(?m)^ *- .*\n").find_iter(text).last();
     let (lists, appendix) = text.split_at(last_entry.map_or(text.len(), |entry| entry.end()));
     [lists, entries, appendix].concat()
 }
 
-/// Links the manual's pages in rustdoc's HTML, which has the place `file` in the site.
+/// Turns the names of manual pages in rustdoc's HTML into links. `file` is the HTML page's location
+/// in the site.
 pub(super) fn api(file: &str, html: &str) -> String {
     let link = |page: &Captures<'_>| {
         let target = chapter(&page["path"]).replace(".md", ".html") + &page["anchor"];
         format!(r#"<a href="{}{target}">{}</a>"#, to_root(file), &page[0])
     };
 
-    // The pattern is slow in a debug build, and few lines name a page.
+    // The pattern is slow in a debug build, and few lines mention a page.
     let pattern = regex(&format!("<code>{PAGE_NAME}</code>"));
     let mut linked = String::new();
     for line in html.split_inclusive('\n') {

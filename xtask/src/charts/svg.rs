@@ -1,4 +1,5 @@
-//! A bar chart that grows downwards. It fits a phone, and has its own background for dark themes.
+//! A bar chart that grows downwards. It fits on a phone screen, and draws its own background so
+//! that it is readable in dark themes.
 
 pub(super) const BLUE: &str = "#2563b0";
 pub(super) const ORANGE: &str = "#c9660a";
@@ -32,7 +33,7 @@ impl Chart {
         self.text(MARGIN, "heading", text);
     }
 
-    /// Adds a paragraph, and wraps it, because SVG doesn't.
+    /// Adds a paragraph. We wrap the lines ourselves, because SVG doesn't wrap text.
     pub(super) fn note(&mut self, text: &str) {
         let mut lines: Vec<String> = Vec::new();
         for word in text.split_inclusive(' ') {
@@ -48,7 +49,7 @@ impl Chart {
         }
     }
 
-    /// Says what the two sides of `x` mean.
+    /// Labels the two sides of the axis at `x`.
     pub(super) fn axis(&mut self, x: f64, left: &str, right: &str) {
         self.y += 1.5 * LINE_HEIGHT;
         self.text(x - 8.0, "end", left);

@@ -1,12 +1,12 @@
 //! Turns the output of `cargo metadata` into the manifests of the workspace with the oldest
-//! dependencies. The strings and arrays of JSON are valid TOML, so they are written as they are.
+//! dependencies. JSON strings and arrays are valid TOML, so they are copied unchanged.
 
 use serde_json::{Value, json};
 
 use super::{LIBRARIES, is_library};
 
-/// The feature that turns on the tests of the command. No user's lock file decides what the command
-/// is built with.
+/// The feature that enables the CLI's tests. We leave it out, because a user's lock file doesn't
+/// affect how the CLI is built.
 const COMMAND_FEATURE: &str = "all-stores";
 
 pub(super) fn of_workspace(members: &[&str]) -> String {
@@ -52,7 +52,7 @@ fn target(target: &Value) -> String {
     format!("{table}\nname = {name}\npath = {path}")
 }
 
-/// Returns the table of a dependency. If `is_exact`, it allows only the minimum.
+/// Returns the TOML table for a dependency. If `is_exact` is set, it pins the minimum version.
 fn requirement(dependency: &Value, is_exact: bool) -> Result<String, String> {
     let name = text(dependency, "name");
     let source = if LIBRARIES.contains(&name) {
@@ -98,7 +98,7 @@ pub(super) fn list<'a>(object: &'a Value, key: &str) -> &'a [Value] {
 }
 
 #[test]
-fn a_minimum_has_three_numbers() {
+fn a_minimum_version_is_padded_to_three_components() {
     assert_eq!(minimum("^1").as_deref(), Ok("1.0.0"));
     assert_eq!(minimum("^0.7.15").as_deref(), Ok("0.7.15"));
     assert_eq!(minimum(">=0.14, <0.16").as_deref(), Ok("0.14.0"));

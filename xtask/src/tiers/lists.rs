@@ -1,7 +1,7 @@
 //! The tests that are assigned to a tier by name.
 //!
-//! An entry is either the full name of a test, or a module followed by `::`. The quick tier fails if
-//! an entry matches no test, so renaming a test can't silently move it to another tier.
+//! An entry is either the full name of a test, or a module followed by `::`. The quick tier fails
+//! if an entry matches no test, so renaming a test can't silently move it to another tier.
 
 use crate::programs::Program;
 use crate::run::Run;
@@ -58,7 +58,7 @@ const LONG_WAITS: &[&str] = &[
     "redis::names::",
 ];
 
-/// These tests have further cases with all features, so both tiers run them.
+/// These tests have additional cases when all features are enabled, so both tiers run them.
 pub(super) const DEPEND_ON_FEATURES: &[&str] = &[
     "builtin::redis::urls::tests::urls_are_read_as_people_paste_them",
     "builtin::registry::tests::a_store_whose_feature_is_off_names_it",
@@ -102,7 +102,7 @@ fn selects(entry: &str, test: &str) -> bool {
 }
 
 #[test]
-fn the_entry_of_a_renamed_test_or_module_is_stale() {
+fn entries_for_renamed_tests_or_modules_are_reported_as_stale() {
     let tests = ["jobs::load::turns", "marks::burst_again", "marks::hour"].map(str::to_owned);
     let entries = vec![
         "jobs::load::",

@@ -1,4 +1,4 @@
-//! A leader and its standbys while PostgreSQL can't remove old row versions.
+//! Measures a leader and its standbys while PostgreSQL can't remove old row versions.
 
 use tokio::time::sleep;
 

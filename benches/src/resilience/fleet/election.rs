@@ -1,4 +1,4 @@
-//! Replicas that campaign for one lock.
+//! Runs a leader election among replicas that campaign for one lock.
 
 use std::time::Instant;
 
@@ -16,7 +16,8 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Returns when one of the replicas leads. Dropping the election doesn't end their campaigns.
+    /// Starts an election, and waits until one of the replicas is the leader. Dropping the election
+    /// doesn't stop their campaigns.
     pub(super) async fn among(replicas: &[LockManager]) -> Election {
         let (elected, mut terms) = unbounded_channel();
         for locks in replicas {
@@ -36,7 +37,7 @@ impl Election {
 
     /// Shuts the leader down, and returns the seconds until the next term begins.
     pub(super) async fn hand_over(&mut self) -> f64 {
-        // An overloaded store may have cost a leader its lock.
+        // The leader may have changed, because an overloaded store can make a leader lose its lock.
         while let Ok(leader) = self.terms.try_recv() {
             self.leader = leader;
         }

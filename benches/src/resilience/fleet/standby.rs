@@ -1,4 +1,4 @@
-//! One replica on each store: idle, and as the standby of a leader.
+//! Measures one replica on each store, first while it is idle and then as a leader's standby.
 
 use std::fs;
 
@@ -48,7 +48,7 @@ async fn run(case: &str) -> String {
     sleep(seconds(15)).await;
     let idle = packet_rate(&store, 20).await;
 
-    // The forwarder's threads have the name of this process, so they don't count.
+    // The forwarder's threads have the same name as this process, so they aren't counted.
     let mut added = thread_names();
     added.retain(|name| !before.contains(name));
 
@@ -67,7 +67,7 @@ async fn run(case: &str) -> String {
     )
 }
 
-/// Counts for `window` seconds.
+/// Returns the number of packets per second, measured over `window` seconds.
 async fn packet_rate(store: &Store, window: u64) -> f64 {
     let count = || match store {
         Store::Files(_) => read_calls(),

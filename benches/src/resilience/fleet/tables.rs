@@ -1,4 +1,4 @@
-//! Work whose cost may grow with PostgreSQL's tables.
+//! Measures operations whose cost may grow with the size of PostgreSQL's tables.
 
 use std::error::Error;
 
@@ -67,7 +67,7 @@ async fn listings(case: &str) -> String {
     let (service, operator) = (&replicas[0], &replicas[1]);
     leave_doubts_and_jobs(service).await;
 
-    // One statement for all rows could time out on a busy machine.
+    // Insert in batches, because a single statement could time out on a busy machine.
     for part in 0..10 {
         let rows = format!(
             "INSERT INTO distlock_results (key, result, expires) \
@@ -84,7 +84,8 @@ async fn listings(case: &str) -> String {
         .join(" | ")
 }
 
-/// Shuts the lock manager down afterwards, so that its poll for triggers isn't counted.
+/// Creates in-doubt keys and jobs. It then shuts the lock manager down, so that its polling for
+/// triggers isn't counted.
 async fn leave_doubts_and_jobs(locks: &LockManager) {
     let day = seconds(86_400);
     for number in 0..ENTRIES {

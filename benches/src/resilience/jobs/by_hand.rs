@@ -1,4 +1,5 @@
-//! Jobs as `ShedLock` runs them: one request takes a lock, and one shortens it after the run.
+//! Runs jobs the way `ShedLock` does: one request acquires a lock, and another shortens it after
+//! the run.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +10,7 @@ use tokio::task::JoinSet;
 
 use super::{Round, Starts, sleep_until};
 
-/// The connections to PostgreSQL that all replicas have together.
+/// The total number of PostgreSQL connections across all replicas.
 const MAX_CONNECTIONS: usize = 20;
 
 const LOCK_AT_MOST: Duration = Duration::from_mins(10);
@@ -18,8 +19,8 @@ const LOCK_AT_MOST: Duration = Duration::from_mins(10);
 /// doesn't run the job again.
 const LOCK_AT_LEAST: Duration = Duration::from_mins(5);
 
-/// Returns the runs of `rounds` due times, after one that warms up. Each due time follows when the
-/// replicas have finished the one before. This deletes all keys in Redis.
+/// Returns the runs for `rounds` due times, after one warm-up round. Each due time is scheduled
+/// once the replicas have finished the previous one. This deletes all keys in Redis.
 pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32) -> Vec<Round> {
     let mut connections = Vec::new();
     for _ in 0..replicas {
@@ -27,7 +28,7 @@ pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32
     }
     let mut measured = Vec::new();
     for _ in 0..=rounds {
-        // All tasks have time to start and to fall asleep.
+        // Give all tasks time to start and go to sleep.
         let lead =
             Duration::from_millis(200) + Duration::from_micros(10 * (jobs * replicas) as u64);
         let due = SystemTime::now() + lead;
@@ -85,12 +86,12 @@ impl ByHand {
         }
     }
 
-    /// Ends all locks, so that the next round needn't wait for their expiry.
+    /// Releases all locks, so that the next round doesn't have to wait for them to expire.
     async fn unlock_all(&mut self) {
         match self {
             ByHand::Redis(connection) => cmd("FLUSHDB").exec_async(connection).await.unwrap(),
             ByHand::Postgres(pool) => {
-                // Autovacuum would have time for this between real due times.
+                // With real due times, autovacuum would have time to do this between runs.
                 for statement in ["UPDATE by_hand SET until = now()", "VACUUM by_hand"] {
                     sqlx::raw_sql(statement).execute(&*pool).await.unwrap();
                 }
@@ -98,7 +99,8 @@ impl ByHand {
         }
     }
 
-    /// Makes the job's lock last for `time`: if it `is_new` and free, or else if it is ours.
+    /// Sets the job's lock to expire after `time`, and returns whether that succeeded. With
+    /// `is_new`, the lock must be free. Otherwise it must already be held.
     async fn set(&mut self, job: usize, is_new: bool, time: Duration) -> bool {
         match self {
             ByHand::Redis(connection) => {

@@ -1,4 +1,4 @@
-//! More jobs are due than a replica or its link can carry.
+//! Measures what happens when more jobs are due than a replica or its network link can handle.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,7 +39,7 @@ const PERIOD: Duration = seconds(2);
 
 const ROUNDS: u32 = 10;
 
-/// The time from the start of the replica until the first due time that counts.
+/// The time from the start of the replica until the first due time that is measured.
 const WARM_UP: Duration = seconds(8);
 
 async fn run(case: &str) -> String {
@@ -72,7 +72,8 @@ async fn run(case: &str) -> String {
     )
 }
 
-/// Takes ordinary locks until `end`. Returns how many have failed, and the longest time of one.
+/// Acquires ordinary locks until `end`. Returns the number of failures, and the duration of the
+/// slowest call.
 async fn lock_until(locks: &LockManager, end: SystemTime) -> (usize, Duration) {
     let (mut failures, mut slowest) = (0, Duration::ZERO);
     while SystemTime::now() < end {

@@ -1,4 +1,4 @@
-//! A replica starts with many jobs, one of which is due at once.
+//! Measures the start-up of a replica with many jobs, one of which is due immediately.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -60,8 +60,8 @@ async fn run(case: &str) -> String {
     cells.join(" | ")
 }
 
-/// Starts a replica, and shuts it down again. Returns the time of its start-up, and the longest
-/// delay of a due time within that.
+/// Starts a replica, and shuts it down again. Returns how long the start-up took, and the longest
+/// delay of a due time during the start-up.
 async fn start_up(
     store: &Store,
     address: &str,
@@ -86,7 +86,7 @@ async fn start_up(
     is_registered.await;
     let (time, end) = (begin.elapsed(), SystemTime::now().max(due));
 
-    // A due time that was skipped has waited for the next run.
+    // For a skipped due time, measure the delay until the next run.
     let mut longest = Duration::ZERO;
     while due <= end {
         let (run_due, start) = starts.recv().await.unwrap();

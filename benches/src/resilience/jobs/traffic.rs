@@ -1,4 +1,4 @@
-//! What one run of a job costs its store.
+//! Measures the load that one run of a job puts on the store.
 
 use std::time::Duration;
 
@@ -44,7 +44,8 @@ async fn run(case: &str) -> String {
     }
     registered.reach(JOBS * replicas.len()).await;
 
-    // Two rounds warm up. The count begins and ends between two due times.
+    // The first two rounds are a warm-up. The measurement starts and ends halfway between two due
+    // times.
     let warm = next_due(PERIOD) + PERIOD;
     let last = warm + PERIOD * ROUNDS;
     sleep_until(warm + PERIOD / 2).await;

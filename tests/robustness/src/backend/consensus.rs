@@ -1,5 +1,5 @@
-//! etcd: how it is set up, and what breaks a quorum. No fault here is noted as a loss, so none
-//! excuses two holders, a falling token or a lost result.
+//! Setup for etcd, and faults for quorum-based stores. None of these faults is recorded as a loss,
+//! so none excuses two holders, a decreasing token or a lost result.
 
 use async_trait::async_trait;
 use harness::daemon::Daemon;
@@ -11,7 +11,7 @@ use super::Backend;
 use crate::plan::{Fault, FaultKind};
 use crate::world::World;
 
-/// Starts three members. Elections are quick, so that a fault outlasts them.
+/// Starts three members. The election timeout is short, so that elections finish during a fault.
 pub(super) async fn start_etcd() -> Etcd {
     Options {
         has_links: true,

@@ -1,9 +1,9 @@
-//! Kubernetes on three members of etcd.
+//! Kubernetes, backed by a three-member etcd cluster.
 //!
-//! The API server shares the processors with etcd and with the clients. Under that load, a write
-//! may take longer than the timeout of a release, although the probe thread still gets a processor.
-//! So a slow write counts as a stall. Two rules keep distlock from excusing itself that way: the
-//! probe uses plain HTTP, and no run passes in which distlock has sent too many requests.
+//! The API server shares the CPUs with etcd and the clients. Under that load, a write may take
+//! longer than the release timeout even though the probe thread still gets CPU time, so we treat a
+//! slow write as a stall. Two rules stop this from hiding distlock's own bugs: the probe uses plain
+//! HTTP, and a run always fails if distlock sent too many requests.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -22,10 +22,11 @@ use crate::world::World;
 
 const NAMESPACE: &str = "locks";
 
-/// The probe writes a `ConfigMap`, so that its requests don't count as those of distlock.
+/// The probe writes a `ConfigMap`, so that its requests aren't counted as distlock's.
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// A longer probe is a stall. It is a read and a write, as is the release of a dropped call.
+/// A probe that takes longer than this is a stall. Each probe does one read and one write, just
+/// like releasing the lock of a dropped call.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// The pause after a probe that wasn't slow.
@@ -33,7 +34,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Kubernetes {
     cluster: Cluster,
-    /// The requests that earlier processes of the API server have answered.
+    /// The number of requests that the API server handled before its last restart.
     requests_before_crashes: Cell<u64>,
 }
 
@@ -80,7 +81,7 @@ impl Backend for Kubernetes {
     async fn measure_stalls(&self, stalls: &mut Vec<Stall>) {
         let path = format!("{CONFIG_MAPS}/probe");
         loop {
-            // Either request fails during some faults.
+            // Both requests can fail during some faults.
             let from = Timestamp::now();
             if let Some(mut probe) = self.cluster.request("GET", &path, None).await {
                 probe["data"] = json!({ "time": from.to_string() });
@@ -102,7 +103,7 @@ impl Backend for Kubernetes {
 
     async fn entries(&self) -> Vec<String> {
         let leases = self.cluster.leases(NAMESPACE).await;
-        // A saved result keeps its Lease, which then has no holder.
+        // A Lease that stores a saved result still exists, but has no holder.
         let keys = leases
             .iter()
             .filter(|lease| {

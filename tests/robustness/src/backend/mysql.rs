@@ -1,5 +1,5 @@
-//! MariaDB or MySQL: how it is set up, and what breaks it. No fault here is noted as a loss, so
-//! none excuses two holders.
+//! Setup and faults for MariaDB and MySQL. None of these faults is recorded as a loss, so none
+//! excuses two holders.
 
 use async_trait::async_trait;
 use distlock::LockManager;

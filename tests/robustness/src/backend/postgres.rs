@@ -1,5 +1,5 @@
-//! PostgreSQL: its setup and its faults. No fault loses data, but a forward clock step ends leases
-//! early.
+//! Setup and faults for PostgreSQL. No fault loses data, but a forward clock step makes leases
+//! expire early.
 
 use async_trait::async_trait;
 use harness::eventually::eventually;
@@ -16,7 +16,7 @@ use crate::timestamp::Timestamp;
 use crate::watch::{Entry, PAUSE, note};
 use crate::world::World;
 
-/// The rights that the documentation names, and those that everybody has by default.
+/// The privileges that the documentation lists, plus those that every user has by default.
 const RIGHTS: [&str; 3] = [
     "SELECT, INSERT, UPDATE, DELETE ON distlock_locks, distlock_callers, distlock_results",
     "USAGE ON SCHEMA public",
@@ -25,9 +25,9 @@ const RIGHTS: [&str; 3] = [
 
 const TABLES: [&str; 3] = ["distlock_locks", "distlock_callers", "distlock_results"];
 
-/// Starts a server with the tables of distlock, and a user with no right more than it needs.
+/// Starts a server with distlock's tables and a user that has only the privileges it needs.
 pub(super) async fn start(has_clock_faults: bool) -> Postgres {
-    // The log of a run that fails tells which requests took long.
+    // Log slow statements, so that the log of a failed run shows which requests were slow.
     let options = Postgres::options().setting("log_min_duration_statement", "200");
     let options = if has_clock_faults {
         options.own_clock()
@@ -154,7 +154,7 @@ async fn run(server: &Postgres, sql: &str) {
 
 async fn poll_snapshots(world: &World, url: &str) -> Result<(), tokio_postgres::Error> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
-    // The task ends when the client is dropped.
+    // The task exits when the client is dropped.
     tokio::spawn(connection);
     let snapshot = client
         .prepare("SELECT name, millis, value FROM stands")

@@ -1,4 +1,4 @@
-//! ZooKeeper. It has the same faults as etcd, and none of them is noted as a loss.
+//! Setup for ZooKeeper. It uses the same faults as etcd, and none of them is recorded as a loss.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::world::World;
 
 const SESSION: Duration = Duration::from_secs(10);
 
-/// Starts three servers. Elections are quick, so that a fault outlasts them.
+/// Starts three servers. The timeouts are short, so that elections finish during a fault.
 pub(super) async fn start() -> ZooKeeper {
     let config = format!(
         "tickTime=500\nsyncLimit=4\ninitLimit=10\nmaxSessionTimeout={}",

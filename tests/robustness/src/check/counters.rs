@@ -1,7 +1,7 @@
 //! Checks that the lock alone prevents lost updates.
 //!
 //! An exclusive holder reads a counter, sleeps, and writes the value plus one, without a fencing
-//! token. The counters are on a Redis server that no fault touches.
+//! token. The counters are on a Redis server that is never hit by faults.
 //!
 //! Reads the `count`, `counted` and `lost` lines.
 //!
@@ -11,17 +11,17 @@
 //!
 //! # Excuses
 //!
-//! Both need a cause that began before the later increment was confirmed.
+//! Both excuses require that the cause began before the later increment was confirmed.
 //!
 //! - **A loss** may have let two holders overlap. It must have ended at most [`AFTER_LOSS`] before
-//!   the earlier increment began. Any loss counts, whatever its cause and its keys.
+//!   the earlier increment began. Any loss counts, regardless of its cause and its keys.
 //! - **An unconfirmed increment** of the same counter may have set the counter back: its body was
 //!   cancelled or killed, and its write arrived late. It must have begun at most [`MAX_IN_FLIGHT`]
 //!   before the earlier increment. It counts even if it never sent its write.
 //!
 //! # Blind spots
 //!
-//! The check sees two holders only if their increments interleave, and both are confirmed.
+//! The check only detects two holders if their increments interleave and both are confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,23 +32,24 @@ use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
 /// How long after a loss a stale holder may still increment. This is a generous bound for one
-/// lease, also if the lock is handed over within its process.
+/// lease, even if the lock is handed over within its process.
 const AFTER_LOSS: Duration = Duration::from_secs(2);
-/// How long after its start an unconfirmed increment may still reach the server. A pause of its
-/// process delays it, and lasts at most two ttls.
+/// How long after it starts an unconfirmed increment may still reach the server. Pausing its
+/// process delays the write, and a pause lasts at most two ttls.
 const MAX_IN_FLIGHT: Duration = Duration::from_secs(3);
 
 /// One read-modify-write of a counter.
 struct Increment<'a> {
     who: &'a str,
-    /// The stamp of its `count` line, which precedes the read.
+    /// The timestamp of the `count` line, which is written before the read.
     from: Timestamp,
-    /// When its write was confirmed, and the value. `None` without a `counted` line.
+    /// When the write was confirmed, and the value that it wrote. This is `None` if there is no
+    /// `counted` line.
     set: Option<(Timestamp, u64)>,
 }
 
-/// Compares each confirmed increment with the previous one that wrote the same value. `losses` has
-/// the `from` and `to` of each loss.
+/// Compares each confirmed increment with the previous one that wrote the same value. `losses`
+/// contains the `from` and `to` of each loss.
 pub(super) fn check(
     events: &[Event],
     losses: &[(Timestamp, Timestamp)],
@@ -100,7 +101,7 @@ pub(super) fn check(
 /// Returns the increments of each counter, in the order in which they began.
 fn increments(events: &[Event]) -> BTreeMap<&str, Vec<Increment<'_>>> {
     let mut all: BTreeMap<&str, Vec<Increment<'_>>> = BTreeMap::new();
-    // For each worker: the counter and the index of its increment in progress.
+    // Maps each worker to its current increment, as a counter name and an index.
     let mut counting: BTreeMap<&str, (&str, usize)> = BTreeMap::new();
     for event in events {
         match &event.what {

@@ -4,23 +4,24 @@
 //!
 //! # Rule
 //!
-//! Each second from the first due time that has begun to the last one that has begun or was skipped
-//! has a `began` line, or is among the skips of an `entry` line. Due times that came from a wrong
-//! clock don't count.
+//! Every second in the checked range must have a `began` line, or be covered by the skips of an
+//! `entry` line. The range runs from the first due time that began to the last one that began or
+//! was skipped. Due times that came from a wrong clock are ignored.
 //!
 //! # Excuses
 //!
-//! Each must fall into the *gap*: the time from the earlier run's start to the first read of the
-//! history after the later run's start.
+//! The cause must fall within the *gap*: the time from the earlier run's start to the first read of
+//! the history after the later run's start.
 //!
 //! - **The store may have lost the job's state**, so that the job waits for its next due time. A
-//!   failover or a restart from a snapshot counts only if the earlier run began within the lag.
-//! - **A replica's clock was wrong**, and the history reports an hour of due times as skipped.
-//!   Such an entry covers nothing outside its gap, or it would hide all other due times of the run.
+//!   failover or a restart from a snapshot counts only if the earlier run began within the
+//!   replication lag.
+//! - **A replica's clock was wrong**, and the history reports an hour of due times as skipped. Such
+//!   an entry only applies to its own gap. Otherwise it would mask every other due time of the run.
 //!
 //! # Blind spots
 //!
-//! The check doesn't see the due times before the first run, or whether a skip had a good reason.
+//! The check ignores due times before the first run, and can't tell whether a skip was justified.
 //! After the last fault, `run.rs` waits for a run or a skip, so that no gap stays open.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,15 +34,16 @@ use crate::history::{Event, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// What the journal has about the due times, which are seconds since 1970.
+/// What the journal records about the due times, which are in seconds since 1970.
 #[derive(Default)]
 struct DueTimes {
-    /// When each due time first began. A skip after the last run counts, too, to end the last gap.
+    /// When each due time first began. A skip after the last run is included too, to close the last
+    /// gap.
     began: BTreeMap<u64, Timestamp>,
-    /// The due times whose start the history has recorded. A client may be killed after that, and
-    /// before its `began` line.
+    /// The due times whose start is recorded in the history. A client may be killed after recording
+    /// the start but before writing its `began` line.
     started: BTreeSet<u64>,
-    /// The entries for skips, as their last due time and their count.
+    /// The skip entries, as pairs of the last skipped due time and the number of skips.
     skips: Vec<(u64, u64)>,
     /// When the watcher saw an entry that came from a wrong clock.
     wrong_clocks: Vec<Timestamp>,
@@ -49,7 +51,8 @@ struct DueTimes {
     reads: Vec<(Timestamp, Timestamp)>,
 }
 
-/// Returns how many due times were checked, and a violation for each gap that has unreported ones.
+/// Returns how many due times were checked, and a violation for each gap that contains unreported
+/// due times.
 pub(super) fn check(
     events: &[Event],
     failed: &Failed,
@@ -82,7 +85,7 @@ pub(super) fn check(
 impl DueTimes {
     fn of(events: &[Event]) -> DueTimes {
         let mut times = DueTimes::default();
-        // The stamp at which the true wall clock showed this second.
+        // A journal timestamp, and the second that the real wall clock showed at that moment.
         let mut clock = None;
         let mut skipped = BTreeMap::new();
         for Event { at, what, .. } in events {
@@ -125,8 +128,8 @@ impl DueTimes {
     fn is_skipped(&self, due: u64) -> bool {
         self.skips.iter().any(|&(last, count)| {
             let before = last.saturating_sub(count);
-            // A run enters the history when it ends. So the skips before and after it may share an
-            // entry, which doesn't count the run.
+            // A run is added to the history when it ends, so the skips before and after it may
+            // share an entry. That entry's count doesn't include the run.
             let has_run = (before + 1..last).any(|due| self.started.contains(&due));
             (before + u64::from(!has_run)..=last).contains(&due)
         })
@@ -136,7 +139,8 @@ impl DueTimes {
     fn excuse(&self, from: Timestamp, to: Timestamp, failed: &Failed) -> Option<&'static str> {
         let next_read = self.reads.iter().find(|(sent, _)| *sent > to);
         let end = next_read.map_or(to, |(_, at)| *at);
-        // A holder may learn of a loss a ttl later, so the earlier run may have begun after it.
+        // A holder may only notice a loss one ttl later, so the earlier run may have begun after
+        // the loss.
         let since = from.saturating_sub(ttl());
         let mut losses = failed.losses_between(JOB, since, end);
         if losses.any(|loss| loss.forgets_result(from)) {
@@ -155,7 +159,7 @@ mod tests {
     use crate::history::read;
     use crate::loss::{FAILOVER, STEP};
 
-    /// The due times 5000 and 5004 begin at 10 and 50. The history is read at 5 and 60.
+    /// Due times 5000 and 5004 begin at times 10 and 50. The history is read at times 5 and 60.
     fn is_wrong(more: &str) -> bool {
         let events = read(&format!(
             "5 - history 5 5000\n10 1.j began job:0@5000\n50 2.j began job:0@5004\n\
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_ends_the_last_gap() {
+    fn due_times_before_a_trailing_skip_are_checked() {
         let is_wrong = |count| {
             is_wrong(&format!(
                 "60 - entry skipped 5003 3\n70 - entry skipped 5009 {count}\n"
@@ -187,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interruption_is_no_report() {
+    fn an_interrupted_entry_does_not_count_as_a_skip() {
         assert!(is_wrong(
             "60 - entry interrupted 5001 1\n60 - entry skipped 5003 2\n"
         ));
@@ -201,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn triggers_and_runs_by_a_wrong_clock_open_no_gap() {
+    fn triggered_runs_and_runs_from_a_wrong_clock_are_ignored() {
         assert!(!is_wrong(
             "60 - entry skipped 5003 3\n70 1.j began job:0@8604\n80 1.j began job:0@1404\n\
              90 1.j began job:0@1000000000000\n"
@@ -215,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_loss_of_the_state_is_an_excuse() {
+    fn a_server_fault_excuses_a_gap_only_if_it_loses_the_job_state() {
         let after =
             |from: u64, why: &str| is_wrong(&format!("{from} - lost {from} 80 80 * {why}\n"));
         assert!(!after(30, "flush") && !after(58, "flush") && after(70, "flush"));

@@ -1,7 +1,7 @@
 //! Checks that at-most-once calls have at most one side effect for each key.
 //!
-//! Reads the `effect`, `paused` and `lost` lines. The calls are *charges*, and those with an even
-//! number have `recover`.
+//! Reads the `effect`, `paused` and `lost` lines. The calls are *charges*, and the even-numbered
+//! ones use `recover`.
 //!
 //! # Rule
 //!
@@ -9,21 +9,21 @@
 //!
 //! # Excuses
 //!
-//! Each explains why the first attempt's mark didn't stop the second attempt. A loss must overlap
-//! the time from the start of the first call to the start of the second body.
+//! Each excuse explains why the first attempt's mark didn't stop the second attempt. A loss must
+//! overlap the time from the start of the first call to the start of the second body.
 //!
 //! - **The store may have lost the mark or the result** (`Loss::forgets_result`). A success deletes
 //!   its mark, so nothing else remembers a lost result. A failover or a restart from a snapshot
 //!   counts only if the mark was written within the lag. If it has lost only the result, it has
-//!   also lost the mark's deletion, and must leave a doubt.
-//! - With `recover`: **the first effect came within a failover's lag.** The first body may then have
-//!   kept its lock on the old primary, while `settle` passed on the new one.
+//!   also lost the mark's deletion, so the key must end up in doubt.
+//! - With `recover`: **the first effect happened within a failover's lag.** The first body may then
+//!   have kept its lock on the old primary, while `settle` passed on the new one.
 //! - With `recover`: **a clock step made the mark look older than `settle`**, so that `recover`
 //!   searched too early. The step must have begun before the first effect was visible.
-//! - With `recover`: **the first client was paused right before its effect**, until `settle` had
-//!   passed after its lease. The second body must have started after that time.
+//! - With `recover`: **the first client was paused right before its effect**, until its lease had
+//!   expired and `settle` had passed. The second body must have started after that time.
 //!
-//! The report limits the share of the keys with an excused repeat.
+//! The report limits the share of keys that may have an excused repeat.
 //!
 //! # Blind spots
 //!
@@ -39,19 +39,21 @@ use crate::loss::{FAILOVER, Failed, Loss};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The findings of the check, apart from its violations.
+/// The results of the check, other than its violations.
 #[derive(Default)]
 pub(crate) struct Effects {
-    /// How many keys have had an effect.
+    /// The number of keys that had an effect.
     pub(crate) keys: usize,
-    /// Each excuse, with the keys whose repeat it has excused.
+    /// The keys with an excused repeat, grouped by excuse.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
-    /// For how many keys the clients have had an excused repeat, and for how many any effect.
+    /// The number of keys for which the clients had an excused repeat, and the number for which
+    /// they had any effect.
     ///
-    /// The calls at the end of a run don't count. They repeat every charge with `recover` that the
-    /// store has ever forgotten, which is half of all keys after one late `FLUSHALL`.
+    /// The calls at the end of a run aren't counted. They repeat every charge with `recover` that
+    /// the store has lost at any point, which is half of all keys after one late `FLUSHALL`.
     pub(crate) repeated: (usize, usize),
-    /// For how many of the clients' keys a failover would excuse a repeat, whether or not one came.
+    /// The number of the clients' keys for which a failover would excuse a repeat, whether or not a
+    /// repeat happened.
     pub(crate) within_lag: usize,
 }
 
@@ -68,12 +70,12 @@ impl Effects {
 /// The side effect of one attempt.
 struct Effect<'a> {
     who: &'a str,
-    /// The starts of the call and of its body. The store confirmed the mark between the two.
+    /// When the call started, and when its body started. The store confirmed the mark in between.
     since: Timestamp,
     marked: Timestamp,
     at: Timestamp,
-    /// From when on `recover` is sure to find the effect: [`LAG`] after it, or after its client's
-    /// pause.
+    /// When `recover` is guaranteed to find the effect: [`LAG`] after the effect, or once its
+    /// client's pause is over.
     visible: Timestamp,
     /// The lease's deadline plus `settle`, if the client was paused beyond that time.
     overdue: Option<Timestamp>,
@@ -123,7 +125,7 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
     (found, violations)
 }
 
-/// Returns the effects of each key, in the order of time.
+/// Returns the effects of each key, in chronological order.
 fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     let pause = |event: &Event| match event.what {
         What::Paused { effect, settled } => {
@@ -152,8 +154,8 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     all
 }
 
-/// Returns why the mark of `one` may not have stopped the body of `other`. The text gives times in
-/// milliseconds since `begin`.
+/// Returns why the mark of `one` may not have stopped the body of `other`. Times in the message are
+/// in milliseconds since `begin`.
 fn excuse(
     key: &str,
     one: &Effect<'_>,
@@ -197,8 +199,8 @@ mod tests {
 
     const MILLI: u64 = 1_000_000;
 
-    /// Returns the line of an effect at `at` ms, 10 ms after its body began and 20 ms after its
-    /// call.
+    /// Returns the journal line for an effect at `at` ms. The body began 10 ms earlier, and the
+    /// call 20 ms earlier.
     fn effect(who: &str, number: u32, at: u64) -> String {
         format!(
             "{} {who} effect charge:{number} {} {}\n",
@@ -213,7 +215,8 @@ mod tests {
         format!("{at} - lost {at} {at} {at} * {why}\n")
     }
 
-    /// Returns whether effects at 100 ms and 2 s are a violation: without `recover`, and with it.
+    /// Returns whether effects at 100 ms and 2 s are a violation, first without `recover` and then
+    /// with it.
     fn is_wrong(more: &str) -> [bool; 2] {
         [1, 2].map(|number| {
             let events = read(
@@ -235,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn a_second_effect_is_wrong() {
+    fn a_second_effect_is_a_violation() {
         assert_eq!(is_wrong(""), [true, true]);
         let events = read(&[effect("1.7", 1, 100), effect("1.7", 2, 200)].concat());
         assert!(check(&events, &Failed::default()).1.is_empty());
     }
 
     #[test]
-    fn only_a_loss_between_the_two_marks_excuses() {
+    fn only_a_loss_between_the_two_marks_excuses_a_repeat() {
         assert_eq!(is_wrong(&loss("flush", 1_000)), [false, false]);
         assert_eq!(is_wrong(&loss("flush", 70)), [true, true]);
         assert_eq!(is_wrong(&loss("flush", 1_995)), [true, true]);
@@ -251,21 +254,21 @@ mod tests {
     }
 
     #[test]
-    fn an_aged_mark_excuses_only_recover_before_the_effect_is_visible() {
+    fn a_clock_step_excuses_a_repeat_only_if_recover_cannot_see_the_effect_yet() {
         assert_eq!(is_wrong(&loss(STEP, 200)), [true, false]);
         assert_eq!(is_wrong(&loss(STEP, 500)), [true, true]);
     }
 
-    /// No renewal writes the mark, so a snapshot with the first write has all that a successor
-    /// needs.
+    /// Renewals don't rewrite the mark, so a snapshot with the first write contains everything that
+    /// the next holder needs.
     #[test]
-    fn a_restart_that_keeps_the_mark_excuses_nothing() {
+    fn a_restart_that_preserves_the_mark_is_not_an_excuse() {
         assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
     }
 
     /// The first mark is confirmed at 90 ms, and the failover is over at 1.5 s.
     #[test]
-    fn a_failover_excuses_only_what_came_within_the_lag() {
+    fn a_failover_only_excuses_attempts_within_the_replication_lag() {
         let after = |replicated: u64, why: &str| {
             let (from, to) = (replicated * MILLI, 1_500 * MILLI);
             is_wrong(&format!("{from} - lost {from} {to} {to} * {why}\n"))
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_share_of_repeats_counts_only_the_clients() {
+    fn the_repeat_rate_only_counts_effects_from_clients() {
         let journal = [
             effect("1.7", 1, 100),
             effect("1.7", 2, 150),
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_excuses_only_recover_after_settle() {
+    fn a_pause_excuses_a_repeat_only_with_recover_and_after_settle() {
         let paused = |who: &str, settled: u64| {
             format!(
                 "{} {who} paused {} {}\n",
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn one_loss_excuses_no_third_effect() {
+    fn one_loss_does_not_excuse_a_third_effect() {
         let events = read(
             &[
                 effect("1.7", 1, 100),

@@ -5,15 +5,15 @@
 //!
 //! # Rule
 //!
-//! A call ends with `LockError::Lost` at most [`SLACK`] before the last deadline that its body saw.
-//! The rule doesn't apply to a `Bounded` call that ends as `HeldTooLong`, because `max_hold` is
-//! meant to stop it.
+//! A call may fail with `LockError::Lost` at most [`SLACK`] before the last deadline that its body
+//! saw. The rule doesn't apply to a `Bounded` call that fails with `HeldTooLong`, because
+//! `max_hold` is meant to stop it.
 //!
 //! # Excuse
 //!
-//! The store has lost the lock, and has said so. The reason must be `Gone`, and a loss must overlap
-//! the time from the call's start, or its lock's earlier request, to the call's end. Any such loss
-//! counts, whatever its cause and its keys.
+//! The store lost the lock and reported that to the client. The reason must be `Gone`, and a loss
+//! must overlap the call. If the lock was requested before the call started, the interval starts at
+//! that request. Any such loss counts, regardless of its cause and its keys.
 //!
 //! # Blind spots
 //!
@@ -29,18 +29,18 @@ use crate::loss::Failed;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long before its deadline a call may end as lost, and still count as expired. This is an
-/// allowance for a busy machine.
+/// How long before its deadline a call may fail as lost and still be treated as expired. This
+/// allows for a busy machine.
 const SLACK: Duration = Duration::from_millis(50);
 
 /// A worker's latest call.
 struct Call<'a> {
     /// The call, as `<function> <number>`.
     what: &'a str,
-    /// The key of its latest `grant` line, for the violation's timeline.
+    /// The key from the call's latest `grant` line, which is used for the violation's timeline.
     key: &'a str,
-    /// The call's start, or its lock's request if that was earlier. An earlier call may have
-    /// requested the lock and handed it over.
+    /// When the call started, or when its lock was requested if that was earlier. An earlier call
+    /// may have requested the lock and handed it over.
     since: Timestamp,
     /// The last deadline that its body saw, or zero if it saw none.
     until: Timestamp,
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_not_lost_before_its_lease_ends() {
+    fn losing_a_lock_before_its_deadline_is_a_violation() {
         assert!(is_wrong("400 0.1 done lost Gone"));
         assert!(is_wrong("400 0.1 done lost Expired"));
         assert!(!is_wrong("510000000 0.1 done lost Expired"));
@@ -138,14 +138,14 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_excuses_only_the_reason_gone() {
+    fn a_loss_only_excuses_calls_that_fail_with_gone() {
         assert!(!is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Gone"
         ));
         assert!(is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Expired"
         ));
-        // A loss before both the call and its lock's request is no excuse.
+        // A loss before both the call and its lock's request isn't an excuse.
         let late = "900000000 0.1 call Tried 1\n900000010 0.1 believes t 1695000000\n900000020 0.1 done lost Gone\n";
         let events = read(&format!("5 - lost 5 6 6 * flush\n{late}"));
         assert!(

@@ -6,8 +6,8 @@
 //!
 //! # Rule
 //!
-//! When a hold starts, it must be compatible with all holds of its key that haven't made their last
-//! step yet.
+//! When a hold starts, it must be compatible with all holds of its key that haven't taken their
+//! last step yet.
 //!
 //! # Excuse
 //!
@@ -17,7 +17,7 @@
 //! 1. The holder requested its lock before the loss was over, and the loss began before the other
 //!    holder arrived.
 //! 2. The lock can't be shown to have survived the loss ([`survives`]).
-//! 3. The holder made its last step by [`Loss::ends`]: by its next renewal, or within one ttl if it
+//! 3. The holder took its last step by [`Loss::ends`]: by its next renewal, or within one ttl if it
 //!    has no renewals or another fault may delay them.
 //!
 //! The stale holder is usually the one that started first. It can also start second, if the grant's
@@ -25,8 +25,9 @@
 //!
 //! # Blind spots
 //!
-//! The check sees only when bodies ran. It misses a lock that was granted twice if the two bodies
-//! didn't overlap, and it ignores interrupted steps. `leases` compares holders with the store.
+//! The check only knows when bodies were running. It misses a lock that was granted twice if the
+//! two bodies didn't overlap, and it ignores interrupted steps. `leases` compares holders with the
+//! store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,17 +49,17 @@ struct Holder<'a> {
     leased: Option<&'a Leased>,
 }
 
-/// For how long after [`Holder::since`] a confirmed grant keeps the lock, even if a failover loses
-/// all renewals.
+/// How long after [`Holder::since`] a confirmed grant stays valid, even if a failover loses all
+/// renewals.
 ///
 /// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. This allows
 /// for a grant whose reply took a third of the ttl, and for a hand-over up to 250 ms after that.
 /// About 280 ms then remain.
 const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 
-/// For how long after the start of a hold a Redlock lock may be on a bare majority of the servers.
-/// The first renewal also sets it on the others. This allows one ttl for that renewal to be sent,
-/// and the command timeout for its reply.
+/// How long after the start of a hold a Redlock lock may exist on only a bare majority of the
+/// servers. The first renewal also sets it on the others. This allows one ttl for that renewal to
+/// be sent, and the command timeout for its reply.
 const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
 /// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
@@ -86,8 +87,8 @@ pub(super) fn check(
                 .filter(|before| !is_stale(before, hold.from, failed))
                 .copied()
                 .collect();
-            // The new holder may be the stale one. Then the loss must have begun before any of the
-            // remaining holders received its grant.
+            // The new holder may be the stale one. In that case, the loss must have begun before
+            // any of the remaining holders received its grant.
             let first = left
                 .iter()
                 .map(|before| granted(before, events))
@@ -105,8 +106,8 @@ pub(super) fn check(
 }
 
 /// Returns when the holder's client last received a grant of the key before the hold began, or
-/// `since` without such a line. A body that re-enters a lock, or gets it by a hand-over, starts
-/// much later than that.
+/// `since` if the journal has no such line. A body that re-enters a lock, or receives it in a
+/// hand-over, starts much later than that.
 fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
     let hold = holder.hold;
     let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
@@ -130,7 +131,7 @@ fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
 }
 
 /// Returns whether `holder` is stale, and so may overlap with a holder that arrived at `next`. The
-/// module's comment lists the conditions.
+/// module docs list the conditions.
 fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     let hold = holder.hold;
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
@@ -140,13 +141,14 @@ fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     })
 }
 
-/// Returns whether the holder's lock must still have been in force at `next`, in spite of `loss`.
-/// That is so in three cases:
+/// Returns whether the holder's lock must still have been valid at `next`, despite `loss`. This is
+/// true in three cases:
 ///
 /// - The new primary had confirmed the grant, and `next` is within [`MIN_GRANT_VALIDITY`] of the
 ///   request.
-/// - A snapshot or a replica has all writes from before the loss, and `next` is before a deadline
-///   that the body had seen by then. The server has the lock with at least that expiry.
+/// - A snapshot or a replica contains all writes from before the loss, and `next` is before a
+///   deadline that the body had seen by then. The server still stores the lock with at least that
+///   expiry.
 /// - One Redlock server's clock stepped more than [`REDLOCK_PROPAGATION`] after the hold began. The
 ///   other servers then still form a majority.
 fn survives(holder: &Holder<'_>, next: Timestamp, loss: &Loss) -> bool {
@@ -315,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_before_or_after_both_grants_excuses_nothing() {
+    fn a_loss_before_or_after_both_grants_is_not_an_excuse() {
         assert_eq!(checked(&OVERLAP, &[(50, 60)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(350, 360)]), (1, 0));
     }
@@ -397,12 +399,12 @@ mod tests {
         };
         assert_eq!(checked(&log(110), &[(200, 210)]), (0, 1));
         assert_eq!(checked(&log(110), &[]), (1, 0));
-        // `b` started after the loss, so it counts. But `b` and `c` fit into two permits.
+        // `b` started after the loss, so it counts. But two permits are enough for `b` and `c`.
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
-    /// Both request their locks before the loss. `b` runs for too long to be stale. So `a` must be
-    /// the stale one, and `b` must have received its grant after the loss.
+    /// Both holders request their locks before the loss. `b` runs for too long to be stale, so `a`
+    /// must be the stale one, and `b` must have received its grant after the loss.
     #[test]
     fn only_a_grant_after_the_loss_excuses_an_overlap() {
         let violations = |grants: &[(u64, &str)]| {
@@ -456,7 +458,7 @@ mod tests {
 
     /// Client `a` acquires the lock again after the loss, so its second holder isn't stale.
     #[test]
-    fn a_lock_acquired_after_a_loss_has_no_excuse() {
+    fn a_loss_does_not_excuse_a_lock_that_is_acquired_afterwards() {
         let log = [
             (100, "start a.1/1 x k"),
             (190, "step a.1/1 x k"),
@@ -468,7 +470,7 @@ mod tests {
         assert_eq!(checked(&log, &[(200, 210)]), (1, 0));
     }
 
-    /// A renewal is due after a third of the ttl (267 ms), and gets its reply within the command
+    /// A renewal is due after a third of the ttl (267 ms), and its reply arrives within the command
     /// timeout (400 ms). Without another fault, a stale holder must stop by then.
     #[test]
     fn a_loss_is_noticed_by_the_next_renewal() {

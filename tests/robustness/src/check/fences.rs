@@ -1,30 +1,30 @@
-//! Checks that the fencing tokens of a key rise from holder to holder.
+//! Checks that a key's fencing tokens increase from one holder to the next.
 //!
 //! Reads the log of holders, and the `grant`, `believes`, `lost` and `ahead` lines.
 //!
 //! # Rule
 //!
-//! An exclusive holder's fencing token is higher than that of each holder of the key that made its
+//! An exclusive holder's fencing token is higher than that of each holder of the key that took its
 //! last step before this one started. Two holders of one worker may have equal tokens, because a
-//! nested call has the token of its outer call.
+//! nested call reuses the token of its outer call.
 //!
 //! # Excuses
 //!
 //! - **The later holder is stale.** It requested its lock before a loss was over, and the earlier
 //!   holder started after that loss began. For example, its process has handed over a lock that it
-//!   didn't know to be lost. The low token is then correct: it lets a database refuse the stale
+//!   didn't know to be lost. The low token is then correct: it lets a database reject the stale
 //!   holder. The stale holder must start within one ttl and 50 ms of the loss.
 //! - **The store lost a token that was ahead of its clock.** The server then derives the next token
-//!   from its clock, which is lower. This needs a clock that was ahead before the earlier holder
-//!   ended, and a loss other than a clock step between the earlier holder's request and the later
-//!   holder's start. The later holder must start before the clock has caught up
+//!   from its clock, which is lower. This excuse requires a clock that was ahead before the earlier
+//!   holder ended, and a loss other than a clock step between the earlier holder's request and the
+//!   later holder's start. The later holder must start before the clock has caught up
 //!   (`Ahead::caught_up`).
 //!
 //! # Blind spots
 //!
-//! The check doesn't compare overlapping holders, or holders without a fencing token. It takes any
-//! two holders of one worker as nested, so it misses a token that repeats in that worker's next
-//! call.
+//! The check doesn't compare overlapping holders, or holders without a fencing token. It assumes
+//! that any two holders of one worker are nested, so it misses a token that repeats in that
+//! worker's next call.
 
 use std::collections::BTreeMap;
 
@@ -43,14 +43,14 @@ struct FencedHold<'a> {
     token: u64,
 }
 
-/// The findings of the check.
+/// The results of the check.
 pub(super) struct Compared {
     pub(super) violations: Vec<Violation>,
-    /// How many holders had a token that was too low, with an excuse.
+    /// The number of holders whose token was too low but excused.
     pub(super) late: usize,
-    /// How many holders had a predecessor that had ended.
+    /// The number of holders that started after an earlier holder had finished.
     pub(super) pairs: usize,
-    /// For how many of those pairs an excuse applied, whether or not the token was too low.
+    /// The number of those pairs to which an excuse applied, whether or not the token was too low.
     pub(super) exempt: usize,
 }
 
@@ -96,18 +96,19 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
 }
 
 /// Returns whether the pair breaks the rule: `before` had ended when `now` started, and its token
-/// is higher, or equal although it belongs to another worker.
+/// is either higher, or equal even though the holders belong to different workers.
 fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
     let is_nested = worker(before.hold) == worker(now.hold);
     before.hold.to < now.hold.from
         && (before.token > now.token || before.token == now.token && !is_nested)
 }
 
-/// Returns whether one of the module's two excuses allows `now` a token that isn't above that of
-/// `before`.
+/// Returns whether one of the module's two excuses allows the token of `now` to be no higher than
+/// the token of `before`.
 fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
-    // A stale holder may start at any time within its lease, so `ends` gets `is_renewed = false`.
+    // A stale holder may start at any time within its lease, so we pass `is_renewed = false` to
+    // `ends`.
     let mut late = failed.losses_between(key, now.since, before.hold.from);
     if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, failed)) {
         return true;
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_rise() {
+    fn fencing_tokens_must_increase() {
         let log = "10 start 0.1/1 x k\n20 step 0.1/1 x k\n30 start 0.2/2 x k\n40 step 0.2/2 x k\n";
         let of = |second| {
             checked(
@@ -203,13 +204,14 @@ mod tests {
             checked(&journal, log, &[loss("flush", at)])
         };
         assert_eq!(of(1_500_000_000, 900_000_005), (0, 1));
-        // No excuse if the loss follows the other holder's start, or precedes the request.
+        // A loss isn't an excuse if it happens after the other holder started, or before the
+        // request.
         assert_eq!(of(1_500_000_000, 900_000_015), (1, 0));
         assert_eq!(of(1_700_000_000, 900_000_005), (1, 0));
     }
 
     #[test]
-    fn tokens_may_fall_after_a_loss_if_the_clock_was_ahead() {
+    fn tokens_may_decrease_after_a_loss_if_the_clock_was_ahead() {
         let log =
             "100 start 0.1/1 x k\n200 step 0.1/1 x k\n300 start 1.2/2 x k\n400 step 1.2/2 x k\n";
         let journal = "100 0.1 grant 0.1/1 7\n300 1.2 grant 1.2/2 6\n";
@@ -220,9 +222,10 @@ mod tests {
         assert_eq!(checked(&ahead, log, &[loss("flush", 350)]), (1, 0));
     }
 
-    /// Both holders start after the clock step and the flush, and the second one a minute later.
+    /// Both holders start after the clock step and the flush, and the second holder starts a minute
+    /// later.
     #[test]
-    fn an_old_loss_excuses_no_token() {
+    fn an_old_loss_does_not_excuse_a_lower_token() {
         const SECOND: u64 = 1_000_000_000;
         let losses = [loss("step of the clock", SECOND), loss("flush", 2 * SECOND)];
         let at = |second: u64, millis: u64| second * SECOND + millis * 1_000_000;

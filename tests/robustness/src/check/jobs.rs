@@ -12,14 +12,16 @@
 //! - **The store may have lost the due time's lock or its outcome.** The loss must overlap the time
 //!   from one ttl before the finished run began to the start of the repeat. A loss that began after
 //!   the save counts only if it can destroy a result (`Loss::forgets_result`).
-//! - **A fault kept the outcome from the store.** No `saved` line lies between the finish and the
-//!   repeat, and a fault hit the finished run's client between the starts of the two runs.
+//! - **A fault stopped the outcome from reaching the store.** No `saved` line lies between the
+//!   finish and the repeat, and a fault hit the finished run's client between the starts of the two
+//!   runs.
 //! - **The machine stalled for longer than the lease could spare** ([`LEASE_MARGIN`]), from one ttl
-//!   before the finish to the repeat. No `saved` line lies between these two.
+//!   before the finish to the repeat. There must be no `saved` line between the finish and the
+//!   repeat.
 //!
 //! # Blind spots
 //!
-//! On a cluster, a loss on any node counts.
+//! On a cluster, a loss on any node counts as an excuse, even if that node doesn't store the job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,8 +33,8 @@ use crate::loss::Failed;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long a stall may delay the save of an outcome before the lease ends. A renewed lease has at
-/// least 533 ms left, and the save may take 350 ms, as a release may.
+/// How long a stall may delay the save of an outcome before the lease expires. A renewed lease has
+/// at least 533 ms left, and the save may take up to 350 ms, like a release.
 const LEASE_MARGIN: Duration = Duration::from_millis(183);
 
 /// A run that has finished.
@@ -40,7 +42,7 @@ struct Finished<'a> {
     who: &'a str,
     began: Timestamp,
     at: Timestamp,
-    /// When the store first confirmed an outcome of its due time, after the run had finished.
+    /// When the store first confirmed an outcome for this due time after the run had finished.
     saved: Option<Timestamp>,
 }
 
@@ -90,7 +92,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-/// Returns why the due time of `earlier` may begin again at the time `again`.
+/// Returns the excuse, if any, for running the due time of `earlier` again at time `again`.
 fn excuse(
     key: &str,
     earlier: &Finished<'_>,
@@ -100,7 +102,7 @@ fn excuse(
     // Without a confirmed save, any loss up to the repeat may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
     // A holder may learn of a loss a ttl later, so a run can begin under a lock that is already
-    // lost. A loss before the save lets a second replica get the lock of the due time.
+    // lost. A loss before the save lets a second replica acquire the due time's lock.
     let mut losses = failed.losses_between(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);
@@ -123,7 +125,7 @@ mod tests {
 
     const SAVED: &str = "30 1 saved job:0@7 t\n";
 
-    /// Client 1 finishes a due time at 20, and client 2 begins it at 50.
+    /// Client 1 finishes a due time at time 20, and client 2 begins the same due time at time 50.
     fn is_wrong(more: &str) -> bool {
         let events = read(&format!(
             "10 1.j began job:0@7\n20 1.j finished job:0@7\n50 2.j began job:0@7\n{more}"
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unfinished_or_other_due_time_may_run() {
+    fn an_unfinished_or_different_due_time_may_run() {
         let events = read(
             "10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n",
         );
@@ -152,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_excuses_only_an_unsaved_outcome_of_its_client() {
+    fn a_client_fault_only_excuses_that_clients_unsaved_outcome() {
         assert!(!is_wrong("25 - broken 1 25 26\n"));
         assert!(is_wrong("25 - broken 2 25 26\n"));
         assert!(is_wrong(&format!("{SAVED}25 - broken 1 25 26\n")));
@@ -171,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_excuses_only_if_it_takes_the_lock_or_the_outcome() {
+    fn a_loss_excuses_a_repeat_only_if_it_destroys_the_lock_or_outcome() {
         let after =
             |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
         assert!(!after(40, "flush") && !after(15, STEP));

@@ -9,23 +9,24 @@
 //! For each snapshot that was requested after a hold began, and answered at least [`ONE_STEP`]
 //! before its last step:
 //!
-//! 1. The snapshot has the holder's lock: an entry of the key with the holder's token, or else any
-//!    entry of the key that the holder's client owns.
+//! 1. The snapshot contains the holder's lock: an entry of the key with the holder's token, or else
+//!    any entry of the key that the holder's client owns.
 //! 2. Each deadline that the body had seen before the snapshot was requested is less than
 //!    [`ROUNDING`] after that entry's expiry.
 //!
 //! # Excuse
 //!
-//! A loss of the key lies between the lock's request and the snapshot, and the holder needn't have
-//! noticed it yet. That holds until `Loss::ends`: the next renewal, or one ttl if the lock has no
-//! renewals or another fault may delay them. Unlike in `exclusion`, a loss of any cause counts.
+//! A loss of the key happened between the lock's request and the snapshot, and the holder may not
+//! have noticed it yet. This applies until `Loss::ends`: the next renewal, or one ttl if the lock
+//! isn't renewed or another fault may delay its renewals. Unlike in `exclusion`, a loss counts
+//! regardless of its cause.
 //!
 //! # Blind spots
 //!
 //! Only a single Redis server and PostgreSQL have snapshots, so the check does nothing on the other
-//! topologies. It sees nothing between two snapshots, or of a holder without a `believes` line. An
-//! expiry counts from the snapshot's reply, so a slow reply hides an expiry that is too early by
-//! less than its delay.
+//! topologies. It can't see what happens between two snapshots, and it skips holders without a
+//! `believes` line. Expiry times are measured from the snapshot's reply, so a slow reply hides an
+//! expiry that is too early by less than its delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,8 +40,8 @@ use crate::timestamp::Timestamp;
 /// The tolerance for expiry times, which the store and the watcher round to milliseconds.
 const ROUNDING: Duration = Duration::from_millis(5);
 
-/// An upper bound on the time from the check of a lease to the stamp of the step. A step that takes
-/// longer is interrupted, and doesn't extend its hold.
+/// An upper bound on the time between checking a lease and timestamping the step. A step that takes
+/// longer is treated as interrupted, and doesn't extend its hold.
 const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
@@ -54,7 +55,7 @@ struct Snapshot<'a> {
 struct StoredLock<'a> {
     token: &'a str,
     owner: &'a str,
-    /// An upper bound of its expiry.
+    /// An upper bound on the lock's expiry time.
     until: Timestamp,
 }
 
@@ -73,9 +74,9 @@ pub(super) fn check(
         let Some(leased) = leased.get(&*hold.token) else {
             continue;
         };
-        // The lock must be in a snapshot only if it was granted before, and the lease was still
-        // valid afterwards. The hold's start proves the first, and a step `ONE_STEP` later the
-        // second.
+        // The lock only has to appear in a snapshot if it was granted before the snapshot, and the
+        // lease was still valid afterwards. The hold's start proves the former, and a step
+        // `ONE_STEP` later proves the latter.
         let first = snapshots.partition_point(|snapshot| snapshot.sent < hold.from);
         let during = snapshots[first..]
             .iter()
@@ -175,7 +176,7 @@ fn broken_rule(snapshot: &Snapshot<'_>, hold: &Hold, leased: &Leased) -> Option<
     ))
 }
 
-/// Returns whether the store may have lost the holder's lock by `at`, and the holder needn't have
+/// Returns whether the store may have lost the holder's lock by `at`, and the holder may not have
 /// noticed yet.
 fn is_stale(hold: &Hold, leased: &Leased, at: Timestamp, failed: &Failed) -> bool {
     let mut losses = failed.losses_between(&hold.key, leased.since.min(hold.from), at);
@@ -187,8 +188,8 @@ mod tests {
     use super::*;
     use crate::history::{holds, leased, read};
 
-    /// A body of client 7 runs from 10 to 100 ms, with a deadline at 800 ms. `seen` has the entries
-    /// of a snapshot at 40 ms, and any losses.
+    /// A body of client 7 runs from 10 to 100 ms, with a deadline at 800 ms. `seen` contains the
+    /// entries of a snapshot at 40 ms, and any losses.
     fn is_wrong(seen: &str) -> bool {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
@@ -205,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_ends_before_the_lock_does() {
+    fn a_lease_must_not_outlive_the_stored_lock() {
         assert!(!is_wrong("40000000 - stands k t client-7 800000000\n"));
         assert!(is_wrong("40000000 - stands k t client-7 790000000\n"));
     }
@@ -234,7 +235,7 @@ mod tests {
         assert!(!is_wrong(
             "20000000 - lost 20000000 21000000 21000000 * flush\n"
         ));
-        // A loss before the request, or after the snapshot, is no excuse.
+        // A loss before the request, or after the snapshot, isn't an excuse.
         assert!(is_wrong("2000000 - lost 2000000 3000000 3000000 * flush\n"));
         assert!(is_wrong(
             "50000000 - lost 50000000 51000000 51000000 * flush\n"

@@ -2,16 +2,15 @@
 //! after its call, however that call ends.
 //!
 //! Reads the `call`, `done`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost`, `broken` and
-//! `stall` lines. Any line of a client also shows that the client is running.
+//! `stall` lines. Any line written by a client also shows that the client is running.
 //!
 //! # Rules
 //!
 //! 1. No `endless` line exists.
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key, and that is in progress or ended at most
-//!    [`RELEASE_GRACE`] before the watcher's request. The lock of a mark may also stay for
-//!    `RELEASE_GRACE` after the watcher first saw it. The time in which the machine has stalled
-//!    doesn't count.
+//!    [`RELEASE_GRACE`] before the watcher's request. The lock on a mark may also stay for
+//!    `RELEASE_GRACE` after the watcher first saw it. Time during machine stalls doesn't count.
 //!
 //! # Excuses
 //!
@@ -19,16 +18,16 @@
 //!
 //! - **A fault** may have blocked the release, or a loss may have undone it. It must overlap the
 //!   time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer. If the lock
-//!   has more than a ttl left, the last [`CLOCK_STEP_LOOKBACK`] counts. Nothing limits how long the
-//!   lock then stays.
+//!   has more than one ttl left, we look back by [`CLOCK_STEP_LOOKBACK`] instead. There is no limit
+//!   on how long an excused lock may stay.
 //! - **The client is silent**: it has written no line for [`MAX_SILENCE`], so it may not be getting
-//!   a processor. This lasts as long as the silence.
+//!   any CPU time. This excuse applies for as long as the client stays silent.
 //! - **The release was slow, and so was the watcher**, both within the last `RELEASE_GRACE`. The
 //!   report allows this for 1 lock in 100.
 //!
 //! # Blind spots
 //!
-//! The check matches locks to calls by client and key, and not by token. So a client's next call
+//! The check matches locks to calls by client and key rather than by token, so a client's next call
 //! for the key hides a leftover lock. The job's locks always count as needed. Only snapshots yield
 //! `endless` lines, so rule 1 covers only a single Redis server and PostgreSQL.
 
@@ -48,38 +47,38 @@ use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
-/// How long a lock may outlast its call on a busy machine. A dropped call doesn't wait for its
-/// release.
+/// How long a lock may remain after its call has ended, on a busy machine. A dropped call doesn't
+/// wait for its release.
 const RELEASE_GRACE: Duration = Duration::from_millis(350);
-/// A client that has written no line for this long counts as stalled.
+/// A client that hasn't written a line for this long is treated as stalled.
 const MAX_SILENCE: Duration = Duration::from_millis(250);
-/// A gap between two of the watcher's replies shows an overloaded machine if it is longer than this
-/// many of the watcher's pauses.
+/// The machine is considered overloaded if the gap between two of the watcher's replies exceeds
+/// this multiple of its polling interval.
 const OVERLOAD_FACTOR: u32 = 3;
-/// How far back a fault counts for a lock with more than a ttl left. Such a lock was set before the
-/// server's clock went back, by up to 10 s, and stays that much longer.
+/// How far back to look for a fault if a lock has more than one ttl left. Such a lock was set
+/// before the server's clock stepped back by up to 10 s, so it stays that much longer.
 const CLOCK_STEP_LOOKBACK: Duration = Duration::from_secs(12);
 
-/// The excuse for a slow release. The report limits its count.
+/// The excuse for a slow release. The report limits how often it may be used.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
 
-/// The findings of the check.
+/// The results of the check.
 pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
     pub(super) seen: usize,
-    /// How many of these stayed too long, and were excused by a slow release.
+    /// How many of those locks stayed too long but were excused by a slow release.
     pub(super) slow: usize,
 }
 
 /// The calls of one client.
 #[derive(Default)]
 struct Calls<'a> {
-    /// The call in progress of each worker, as `<function> <number>`.
+    /// Each worker's current call, as `<function> <number>`.
     open: BTreeMap<&'a str, &'a str>,
-    /// The calls that have ended, with the stamps of their ends, in that order.
+    /// The finished calls with their end times, sorted by end time.
     done: Vec<(Timestamp, &'a str)>,
-    /// The stamp of the client's latest line.
+    /// The timestamp of the client's latest line.
     last_activity: Timestamp,
 }
 
@@ -99,7 +98,7 @@ impl Calls<'_> {
     }
 }
 
-/// Checks each entry that the watcher has seen. Reports each token, and each `endless` text, at
+/// Checks each entry that the watcher has seen. Reports each token, and each `endless` entry, at
 /// most once.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
     let mut check = Check::default();
@@ -119,15 +118,16 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     }
 }
 
-/// The state of the check for leftover locks, while it reads the events in their order.
+/// The state of the leftover check while it processes the events in order.
 #[derive(Default)]
 struct Check<'a> {
     clients: BTreeMap<String, Calls<'a>>,
-    /// The violations, by token or by the name of an endless entry.
+    /// The violations, by token or by the name of an entry that doesn't expire in time.
     violations: BTreeMap<&'a str, Violation>,
     /// The keys and tokens that each excuse has covered.
     by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
-    /// For each key and token: the lock's `Leftover::first`, and the stamp of its first sighting.
+    /// For each key and token: the lock's `Leftover::first`, and the timestamp of its first
+    /// sighting.
     first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
     /// When the watcher sent its latest request.
     requested: Timestamp,
@@ -149,8 +149,8 @@ impl<'a> Check<'a> {
                 calls.done.extend(ended.map(|what| (event.at, what)));
             }
             What::Snapshot(sent) => (self.new_since, self.requested) = (*sent, *sent),
-            // Lists may fail for some time after a fault, so a lock that the fault left behind is
-            // first seen much later. So a new lock counts from the previous list.
+            // Listing may fail for a while after a fault, so a lock that the fault left behind may
+            // only show up much later. We therefore date a new lock from the previous listing.
             What::Listed(sent) => (self.new_since, self.requested) = (self.requested, *sent),
             What::Endless(name) => {
                 let what = format!("on the server stands {name}, which expires too late or never");
@@ -164,7 +164,7 @@ impl<'a> Check<'a> {
         self.clients.entry(owner_of(&event.who)).or_default()
     }
 
-    /// Returns the lock that `event` shows, unless a recent call of its client needs it.
+    /// Returns the lock in `event`, unless one of its client's recent calls needs it.
     fn leftover(&mut self, event: &'a Event, failed: &Failed) -> Option<Leftover<'a>> {
         let What::StoredLock {
             key,
@@ -178,8 +178,8 @@ impl<'a> Check<'a> {
         let sighting = self.first.entry((key, token));
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
         let recently = failed.before(self.requested, scaled(RELEASE_GRACE));
-        // Under contention, the coordination stores lock a mark to change it. The watchdog may do
-        // that long after the call, so the age of such a lock counts.
+        // Under contention, the coordination stores lock a mark in order to change it. The watchdog
+        // may do that long after the call has ended, so we judge such a lock by its age instead.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
         let calls = self.clients.get(owner);
         let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
@@ -194,7 +194,7 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Records the excuse for a leftover lock, or else a violation.
+    /// Records an excuse for a leftover lock, or a violation if there is no excuse.
     fn judge(&mut self, lock: &Leftover<'a>, events: &[Event], failed: &Failed) {
         let Leftover {
             key, token, owner, ..
@@ -230,11 +230,12 @@ struct Leftover<'a> {
     key: &'a str,
     token: &'a str,
     owner: &'a str,
-    /// When the watcher requested the first snapshot with this lock, or the last list without it.
+    /// When the watcher requested the first snapshot that contained this lock, or the last listing
+    /// that didn't.
     first: Timestamp,
-    /// When the watcher sent the request of this sighting.
+    /// When the watcher sent the request that returned this lock.
     requested: Timestamp,
-    /// When the watcher had the reply.
+    /// When the watcher received the reply.
     at: Timestamp,
     /// When the lock expires.
     until: Timestamp,
@@ -289,8 +290,9 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<Timest
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
-/// Returns whether one of the watcher's replies came late during `time`. The watcher is another
-/// process and releases nothing, so a release that hangs in the client can't excuse itself.
+/// Returns whether one of the watcher's replies arrived late during `time`. The watcher runs in
+/// another process and never releases locks, so a release that hangs in the client can't trigger
+/// this excuse.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
     let reply = |event: &Event| match event.what {
         What::Snapshot(_) => Some((event.at, PAUSE)),
@@ -306,7 +308,7 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
 
 /// Returns whether a call, given as `<function> <number>`, may need `key`.
 ///
-/// The journal has only the first key of a `Both..` call, so that call may need any key of its
+/// The journal records only the first key of a `Both..` call, so that call may need any key of its
 /// kind. A call or a key in an unknown format always matches.
 fn may_need(call: &str, key: &str) -> bool {
     let (Some((function, number)), Some((kind, of_key))) =
@@ -318,8 +320,8 @@ fn may_need(call: &str, key: &str) -> bool {
     let is_kind = match kind {
         "x" => is_any(&EXCLUSIVE),
         "rw" => is_any(&READERS_AND_WRITERS),
-        // The scheduler is one call that lasts as long as its client. So only the end of a run
-        // shows a leftover lock of a job.
+        // The scheduler is a single call that runs for as long as its client does, so a job's
+        // leftover lock can only be detected at the end of a run.
         "job" => return function == "Scheduled",
         "order" if is_any(&POSTING) => {
             return number.parse().is_ok_and(|order| lock_key(order) == key);
@@ -368,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_long_after_its_call_is_a_violation() {
+    fn a_lock_that_remains_long_after_its_call_is_a_violation() {
         assert!(seen_late(""));
         assert!(!is_wrong(
             "10 7.1 call Tried 1\n600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"
@@ -385,8 +387,8 @@ mod tests {
         assert_eq!(["client-7", "client-8", ""].map(seen), [false, true, true]);
     }
 
-    /// A call ends at 50 ms. Its lock is in a list that is requested at `sent` ms, and answered at
-    /// 1.9 s.
+    /// A call ends at 50 ms. Its lock appears in a listing that is requested at `sent` ms, and
+    /// answered at 1.9 s.
     fn is_listed_late(sent: u64, more: &str) -> bool {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
         is_wrong(&format!(
@@ -395,13 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_lock_counts_from_the_start_of_the_list() {
+    fn a_listed_lock_is_judged_by_when_the_listing_was_requested() {
         assert!(is_listed_late(1_890, ""));
         assert!(!is_listed_late(40, ""));
     }
 
     #[test]
-    fn a_fault_excuses_a_listed_lock_only_since_the_last_list_without_it() {
+    fn a_fault_does_not_excuse_a_lock_that_was_absent_from_a_later_listing() {
         let fault = "45000000 - broken server 40000000 45000000\n";
         assert!(!is_listed_late(
             1_890,
@@ -438,9 +440,9 @@ mod tests {
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
     }
 
-    /// The lock is 540 ms old, which is 190 ms too much.
+    /// The lock is 540 ms old, which is 190 ms over the limit.
     #[test]
-    fn a_stall_excuses_only_its_own_length() {
+    fn a_stall_extends_the_grace_period_only_by_its_own_length() {
         let stall = |from: u64, to: u64| format!("{to}000000 - stall {from}000000 {to}000000\n");
         assert!(seen_late(&stall(300, 360)) && seen_late(&stall(300, 480)));
         assert!(!seen_late(&stall(300, 500)));
@@ -458,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_release_excuses_only_its_lock_and_its_time() {
+    fn a_slow_release_only_excuses_the_same_lock_at_the_same_time() {
         let seen_late = |more| seen_late_with_snapshots(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
@@ -474,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_release_on_a_fast_server_excuses_nothing() {
+    fn a_slow_release_is_not_an_excuse_if_the_server_is_fast() {
         assert!(seen_late_with_snapshots(
             12,
             "460000000 7 slow t 60000000\n"
@@ -496,13 +498,13 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_of_a_charge_has_no_extra_time() {
+    fn a_charge_lock_gets_only_the_normal_grace_period() {
         let is_left = |at| is_wrong(&charge_seen_at("charge:1", &[at]));
         assert!(!is_left(300) && is_left(500));
     }
 
     #[test]
-    fn the_lock_of_a_mark_counts_from_its_first_sighting() {
+    fn the_grace_period_of_a_mark_lock_starts_when_it_is_first_seen() {
         let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }

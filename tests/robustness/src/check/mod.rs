@@ -4,14 +4,14 @@
 //! faults. Each module here states its rule, its excuses, and what it can't see.
 //!
 //! - `exclusion`: conflicting holders of a key don't overlap.
-//! - `fences`: the fencing tokens of a key rise from holder to holder.
+//! - `fences`: the fencing tokens of a key increase from one holder to the next.
 //! - `registers`: reads and fenced writes are linearizable.
-//! - `counters`: increments that only the lock protects lose no update.
-//! - `leases`: the store has each running body's lock, at least until the lease's deadline.
-//! - `left`: each entry in the store expires, and no lock outlasts the calls that need it.
+//! - `counters`: increments that are protected only by the lock never lose an update.
+//! - `leases`: the store holds each running body's lock, at least until the lease's deadline.
+//! - `left`: each entry in the store expires, and no lock outlives the calls that need it.
 //! - `ends`: no call reports a lost lock before its lease's deadline.
 //! - `results`: once a result is saved, the function doesn't run again, and all callers get it.
-//! - `effects`: an at-most-once call has no second effect.
+//! - `effects`: an at-most-once call never has its side effect twice.
 //! - `jobs`: a due time doesn't run again once it has finished.
 //! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and no due
 //!   time begins after a later one.
@@ -21,19 +21,19 @@
 //!
 //! # Deadlines
 //!
-//! This module itself checks that no body makes a step after its lease's deadline. A body writes a
+//! This module itself checks that no body takes a step after its lease's deadline. A body writes a
 //! `late` line if it runs more than 5 ms after that deadline, and each such line is a violation.
 //!
-//! No lease can stop a process that is paused between the check of its lease and its next action.
-//! So a step that comes more than 5 ms after the start of its poll is *interrupted*. It writes no
-//! `late` line, and doesn't extend its hold.
+//! A lease can't stop a process that is paused between checking the lease and acting on it. For
+//! that reason, a step that happens more than 5 ms after its poll started is treated as
+//! *interrupted*. It writes no `late` line, and doesn't extend its hold.
 //!
 //! # Excuses
 //!
 //! An *excuse* is a case that breaks a rule, but that the guarantees allow, mostly because a server
 //! has lost data. [`Excuses`] counts them for the report.
 //!
-//! The durations in all comments are those of time scale 1, where the ttl is 800 ms.
+//! All durations in these comments assume time scale 1, where the ttl is 800 ms.
 
 mod exclusion;
 mod fences;
@@ -56,8 +56,8 @@ use crate::history::{Event, Hold, What, holds, leased, read};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// A guarantee, named after the module that checks it. `takeovers` and `due_times` report as
-/// `Jobs`, and this module as `Deadlines`.
+/// A guarantee, named after the module that checks it. `takeovers` and `due_times` report their
+/// violations as `Jobs`, and this module reports its own as `Deadlines`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Promise {
     Exclusion,
@@ -73,7 +73,7 @@ pub(crate) enum Promise {
     Deadlines,
 }
 
-/// A breach of a guarantee that nothing excuses.
+/// A violation of a guarantee, for which no excuse applies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) promise: Promise,
@@ -84,7 +84,7 @@ pub(crate) struct Violation {
     pub(crate) at: Timestamp,
 }
 
-/// The parsed history of a run, and the findings of all checks.
+/// The parsed history of a run, and the results of all checks.
 pub(crate) struct Checked {
     pub(crate) events: Vec<Event>,
     pub(crate) holds: Vec<Hold>,
@@ -92,24 +92,24 @@ pub(crate) struct Checked {
     pub(crate) exempt: Exempt,
     /// How many writes and reads of registers were checked.
     pub(crate) operations: usize,
-    /// How many pairs of a hold and a snapshot of the store were compared.
+    /// The number of comparisons between a hold and a snapshot of the store.
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of those locks outlasted their calls, and were excused by a slow release.
+    /// How many of those locks outlived their calls, and were excused by a slow release.
     pub(crate) slow: usize,
     /// How many calls ended with `LockError::Lost`.
     pub(crate) lost: usize,
-    /// For how many keys the result of a call was saved.
+    /// The number of keys with a saved result.
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
     /// How many due times of the job were checked.
     pub(crate) due_times: usize,
-    /// All violations, in the order of time.
+    /// All violations, in chronological order.
     pub(crate) violations: Vec<Violation>,
 }
 
-/// The number of excused cases, by the description of each excuse.
+/// The number of excused cases, keyed by the excuse's description.
 #[derive(Debug, Default)]
 pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
 
@@ -130,13 +130,13 @@ impl Excuses {
 pub(crate) struct Exempt {
     /// The share of the time in which two holders could be excused. See [`Failed::share_of_time`].
     pub(crate) time: f64,
-    /// The pairs of consecutive holders whose fencing tokens were allowed to fall, and all such
-    /// pairs.
+    /// The number of consecutive holder pairs whose fencing tokens were allowed to decrease, and
+    /// the total number of pairs.
     pub(crate) pairs: (usize, usize),
 }
 
 impl Exempt {
-    /// Returns whether the exempt time or the exempt pairs exceed this share.
+    /// Returns whether the share of exempt time or of exempt pairs exceeds `share`.
     pub(crate) fn is_above(&self, share: f64) -> bool {
         let (exempt, pairs) = self.pairs;
         #[allow(clippy::cast_precision_loss, reason = "some thousands")]
@@ -217,14 +217,14 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
 
 /// Returns whether a run has no violation once its `stall` lines are added.
 ///
-/// A stall extends time limits by its own length: those for a release, for saving an outcome and
-/// for noticing a loss. It never excuses two holders of a lock that the store has kept.
+/// A stall extends time limits by its own length: the limits for releasing a lock, for saving an
+/// outcome and for noticing a loss. It never excuses two holders of a lock that the store has kept.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
     check(&[journal, stalls].concat(), holders).passes()
 }
 
 impl Checked {
-    /// Returns whether there is no violation, and few releases were slow.
+    /// Returns whether the run had no violations and not too many slow releases.
     pub(crate) fn passes(&self) -> bool {
         self.violations.is_empty() && !self.has_too_many_slow_releases()
     }
@@ -242,7 +242,7 @@ fn client(hold: &Hold) -> &str {
     hold.token.split('.').next().unwrap_or_default()
 }
 
-/// Returns the worker in a holder's name.
+/// Extracts the worker from a holder's name.
 fn worker(holder: &str) -> &str {
     holder.split('/').next().unwrap_or_default()
 }
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_explains_only_a_delay_at_its_time() {
+    fn a_stall_only_excuses_delays_that_overlap_it() {
         let stall = |from: u64| format!("{from} - stall {from} {}\n", from + 250_000_000);
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";

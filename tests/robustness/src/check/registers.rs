@@ -1,30 +1,31 @@
 //! Checks that fencing tokens protect data: reads and fenced writes are linearizable, and no write
 //! with a stale token is accepted.
 //!
-//! Bodies write with `FencingToken::REDIS_SET` to a Redis server that no fault touches. Workers
-//! also read without a lock. Each key gets a new register each second (`<key>@<second>`), which
-//! keeps the histories short enough to search. All registers of a key share one last token.
+//! Bodies write with `FencingToken::REDIS_SET` to a Redis server that is never hit by faults.
+//! Workers also read without a lock. Each key gets a new register each second (`<key>@<second>`),
+//! which keeps the histories short enough to search. All registers of a key share one last token.
 //!
 //! Reads the `write`, `wrote`, `read` and `was` lines.
 //!
 //! # Rules
 //!
 //! 1. The operations on a register have a total order in which each takes effect between its
-//!    request and its reply, and gets the reply that the model [`Register`] gives. An operation
+//!    request and its reply, and returns the same reply as the [`Register`] model. An operation
 //!    without a reply may take effect at any time after its request, or never.
-//! 2. An accepted write's token is at least that of each write to the key whose acceptance was
-//!    journaled before this write was sent. This rule spans all registers of the key.
+//! 2. An accepted write's token must be at least as high as the token of every write to the key
+//!    that was known to be accepted before this write was sent. This rule spans all registers of
+//!    the key.
 //!
 //! # Excuses
 //!
-//! No fault excuses a violation. But the model knows only its own register's tokens. So a refusal
-//! always counts as correct if a higher token was sent to another register of the key before the
-//! reply ([`Reply::Superseded`]). The report doesn't count these refusals.
+//! No fault excuses a violation. But the model knows only its own register's tokens, so a rejected
+//! write is always considered correct if a higher token was sent to another register of the key
+//! before the reply ([`Reply::Superseded`]). The report doesn't count these rejections.
 //!
 //! # Blind spots
 //!
-//! The script refuses a low token even if the lock has issued it wrongly. So this check says
-//! nothing about the order of the lock's tokens, which `fences` checks.
+//! The script rejects a low token even if the lock issued it by mistake, so this check says nothing
+//! about the order of the lock's tokens. `fences` checks that.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,8 @@ enum Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Reply {
     Wrote(bool),
-    /// A refusal that a higher token in a write to another register of the key may explain.
+    /// A rejected write that may be explained by a higher token that was sent to another register
+    /// of the same key.
     Superseded,
     Was(u64),
 }
@@ -91,9 +93,9 @@ impl Register {
 
 /// Checks both rules. Returns the number of writes and reads, and the violations.
 pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
-    // For each register: its operations, and the stamp of the first one.
+    // Maps each register to its operations and the timestamp of the first one.
     let mut histories: BTreeMap<&str, (Vec<Operation>, Timestamp)> = BTreeMap::new();
-    // For each worker: its last request, until the reply arrives.
+    // Maps each worker to its request that is still waiting for a reply.
     let mut pending: BTreeMap<&str, Pending<'_>> = BTreeMap::new();
     let mut tokens = Tokens::default();
     let (mut count, mut violations) = (0, Vec::new());
@@ -169,8 +171,8 @@ pub(super) fn check(events: &[Event]) -> (usize, Vec<Violation>) {
 /// Returns whether the operations have a valid order (Wing and Gong's algorithm). They must be
 /// sorted by `sent`.
 ///
-/// An operation may come first if no other was answered before it was sent. One without a reply may
-/// also be left out.
+/// An operation may come first if no other operation was answered before it was sent. An operation
+/// without a reply may also be left out.
 fn is_linearizable(register: &Register, operations: &[&Operation]) -> bool {
     let answers = operations
         .iter()
@@ -271,7 +273,7 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// Returns the key in a register's name.
+/// Extracts the key from a register's name.
 fn key_of(register: &str) -> &str {
     register.split('@').next().unwrap_or_default()
 }
@@ -309,21 +311,21 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_operations_take_any_one_order() {
+    fn concurrent_writes_may_apply_in_any_order_but_reads_must_agree() {
         let writes = "1 a write k@1 5 10\n2 b write k@1 5 11\n3 a wrote 1\n4 b wrote 1\n5 c read k@1\n6 c was 10\n";
         assert!(!is_wrong(writes));
         assert!(is_wrong(&format!("{writes}7 c read k@1\n8 c was 11\n")));
     }
 
     #[test]
-    fn a_write_without_an_answer_may_have_been_made_or_not() {
+    fn an_unanswered_write_may_or_may_not_have_been_applied() {
         assert!(!is_wrong("1 a write k@1 5 10\n3 b read k@1\n4 b was 10\n"));
         assert!(!is_wrong("1 a write k@1 5 10\n3 b read k@1\n4 b was 0\n"));
     }
 
     /// Each second has its own register, but all registers of a key share the last token.
     #[test]
-    fn a_stale_token_is_stale_for_all_registers_of_its_key() {
+    fn tokens_are_compared_across_all_registers_of_a_key() {
         assert!(is_wrong(
             "1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 1\n"
         ));

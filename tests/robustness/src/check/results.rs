@@ -2,21 +2,22 @@
 //! result is saved, and all callers get the saved one.
 //!
 //! Reads the log of holders, and the `call`, `grant`, `believes`, `saved`, `settled`, `got` and
-//! `lost` lines. An order's result is the token under which it was computed, so each result names
-//! its run.
+//! `lost` lines. An order's result is the token under which it was computed, so each result
+//! identifies its run.
 //!
 //! # Rule
 //!
 //! A result is known to be saved after its `saved` line, or once a caller in another process has
-//! got it. From then on, no run with another token begins, is saved, or has its result returned.
-//! Before that, the function may run any number of times.
+//! received it. From then on, no run with another token begins, is saved, or has its result
+//! returned. Before that, the function may run any number of times.
 //!
 //! # Excuses
 //!
 //! - **The other run was overtaken**: it had lost its lock before the result was saved. It may
-//!   still begin, or return its result within its own process, but must not save it. One cause is a
-//!   loss between its lock's request and the save. The other is that its lease expired before the
-//!   save. That excuses only further calls of its process that began before its `settled` line.
+//!   still begin, or return its result within its own process, but must not save it. Either a loss
+//!   happened between its lock's request and the save, or its lease expired before the save. An
+//!   expired lease only excuses additional calls in the same process that began before its
+//!   `settled` line.
 //! - **The store may have lost the result** (`Loss::forgets_result`). The loss must overlap the
 //!   time from the earlier of the two runs' requests to the event in question. Once a run with a
 //!   later request has saved its result, the rule applies to that result. A failover counts only if
@@ -24,9 +25,9 @@
 //!
 //! # Blind spots
 //!
-//! The check misses a save whose reply was lost, until another process gets that result. Runs that
-//! share a token through a hand-over count as one run. Charges and the job have no `got` lines, so
-//! the check doesn't see what they return.
+//! The check misses a save whose reply was lost, until another process receives that result. Runs
+//! that share a token through a hand-over count as one run. Charges and the job have no `got`
+//! lines, so the check doesn't see what they return.
 
 use std::collections::BTreeMap;
 
@@ -35,17 +36,18 @@ use crate::history::{Event, Hold, Leased, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// An event of a key: a run began, or its result was saved or returned.
+/// Something that happened to a key: a run began, or its result was saved or returned.
 struct RunEvent<'a> {
     at: Timestamp,
     /// The token of the run.
     token: &'a str,
-    /// The words for this event in a violation's description.
+    /// How this event is described in a violation.
     what: &'static str,
     /// Whether this event proves that the run's result was saved.
     is_saved: bool,
-    /// Whether a call other than the run's own got the result, and began before the run's `settled`
-    /// line. The run's process may then still have been trying to save the result.
+    /// Whether the result was returned to a call other than the one that ran the function, and that
+    /// call began before the run's `settled` line. In that case, the run's process may still have
+    /// been trying to save the result.
     is_pending: bool,
 }
 
@@ -54,7 +56,7 @@ struct Run<'a> {
     worker: &'a str,
     /// When its lock was requested.
     since: Timestamp,
-    /// The stamp of its first `believes` line.
+    /// The timestamp of its first `believes` line.
     began: Timestamp,
     /// The latest deadline that its body saw.
     until: Timestamp,
@@ -99,7 +101,7 @@ pub(super) fn check(
     (saved, wrong.collect())
 }
 
-/// Returns the events of each key that has a `saved` or `got` line, in the order of time.
+/// Returns the events of each key that has a `saved` or `got` line, in chronological order.
 fn acts<'a>(
     holds: &'a [Hold],
     events: &'a [Event],
@@ -118,7 +120,7 @@ fn acts<'a>(
                 called.insert(&event.who, event.at);
                 continue;
             }
-            // A release before the body began says nothing about the body's result.
+            // A release from before the body began doesn't settle the body's result.
             What::Settled { token }
                 if runs.get(&**token).is_some_and(|run| run.began < event.at) =>
             {
@@ -134,7 +136,7 @@ fn acts<'a>(
                 let is_own = run.is_some_and(|run| run.worker == event.who && called < run.began);
                 let is_pending = !is_own && settled.get(&**token).is_none_or(|at| called <= *at);
                 // A process shares a result among its callers before it's saved. Another process
-                // can only have a saved one.
+                // can only receive a saved result.
                 let is_shared = run.is_none_or(|run| process(run.worker) == process(&event.who));
                 (key, token, "was returned", !is_shared, is_pending)
             }
@@ -182,7 +184,7 @@ fn wrong(
     let mut saved: Option<&RunEvent<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
-            // Either run may have saved first, and lost its result. So the search starts at the
+            // Either run may have saved first and then lost its result, so the search starts at the
             // earlier request.
             let mut losses = failed.losses_between(key, since(saved).min(since(act)), act.at);
             if is_overtaken(key, act, saved, runs, failed) {
@@ -202,7 +204,7 @@ fn wrong(
                 });
             }
         }
-        // The line of an older run may come late, and must not replace a newer result.
+        // An older run's line may be written late, and must not replace a newer result.
         if act.is_saved && saved.is_none_or(|saved| since(saved) <= since(act)) {
             saved = Some(act);
         }
@@ -211,7 +213,7 @@ fn wrong(
 }
 
 /// Returns whether the run of `act` had lost its lock before `saved`, by a loss or by expiry. That
-/// run can't have saved its result, so only its own process may have it.
+/// run can't have saved its result, so only its own process may return it.
 fn is_overtaken(
     key: &str,
     act: &RunEvent<'_>,
@@ -237,8 +239,8 @@ mod tests {
     use super::*;
     use crate::history::{holds, leased, read};
 
-    /// Worker 1.5 runs the function from 900 ms on, and its result is saved at 950 ms. Returns
-    /// whether the further lines cause a violation.
+    /// Worker 1.5 runs the function starting at 900 ms, and its result is saved at 950 ms. Returns
+    /// whether the additional lines cause a violation.
     fn is_wrong(journal: &str, holders: &str) -> bool {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
@@ -254,9 +256,9 @@ mod tests {
         !violations.is_empty()
     }
 
-    /// Redis was away for longer than the ttl, so the result came too late.
+    /// Redis was down for longer than the ttl, so the result arrived too late to be saved.
     #[test]
-    fn a_result_that_only_its_own_process_has_is_not_saved() {
+    fn a_result_returned_only_within_its_process_does_not_count_as_saved() {
         let (journal, holders) = again(2_000_000_000);
         let journal = |caller: &str| {
             format!(
@@ -279,7 +281,7 @@ mod tests {
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
     }
 
-    /// Returns the journal and the log of holders of another run, which worker 2.5 requests and
+    /// Returns the journal and the holder log for a second run, which worker 2.5 requests and
     /// begins at `at`.
     fn again(at: u64) -> (String, String) {
         let until = at + 790_000_000;
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_function_does_not_run_again() {
+    fn running_again_after_a_saved_result_is_a_violation() {
         let (journal, holders) = again(1_000_000_000);
         assert!(is_wrong(&journal, &holders));
     }
@@ -314,7 +316,7 @@ mod tests {
         ));
     }
 
-    /// The server's clock was set forward. So the lock ended early, and another call got it.
+    /// The server's clock was set forward, so the lock expired early and another call acquired it.
     #[test]
     fn a_run_that_was_overtaken_returns_its_own_result() {
         let (journal, holders) = again(890_000_000);
@@ -326,7 +328,7 @@ mod tests {
         ));
     }
 
-    /// The store was away for longer than the ttl. The process still tries to save its result.
+    /// The store was down for longer than the ttl. The process is still trying to save its result.
     #[test]
     fn only_the_process_of_an_expired_run_returns_its_result() {
         let after = |until: u64, caller: &str| {
@@ -342,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_result_is_only_for_further_calls_until_it_is_settled() {
+    fn an_expired_run_may_share_its_result_with_other_calls_until_settled() {
         let after = |journal: &str| {
             let run = "90000000 2.5 call pay\n100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b 890000000\n";
             is_wrong(
@@ -356,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn no_result_replaces_another() {
+    fn overwriting_a_saved_result_is_a_violation() {
         let (journal, holders) = again(890_000_000);
         assert!(is_wrong(
             &format!("{journal}960000000 2 saved k b\n"),

@@ -10,10 +10,10 @@
 //! # Excuses
 //!
 //! - **The store may have lost the job's state or its lock** between the two runs. A failover or a
-//!   restart from a snapshot counts only if the earlier run began within the lag.
-//! - For rule 2: **one of the runs came from a wrong clock.** The job must not stay stuck after such
-//!   a run. The faults step a client's clock by an hour, and the job is due every few seconds. So
-//!   this applies only if the two due times are more than [`WRONG_CLOCK_SECS`] apart.
+//!   restart from a snapshot counts only if the earlier run began within the replication lag.
+//! - For rule 2: **one of the runs came from a wrong clock.** The job must not stay stuck after
+//!   such a run. The faults step a client's clock by an hour, and the job is due every few seconds,
+//!   so this excuse applies only if the two due times are more than [`WRONG_CLOCK_SECS`] apart.
 
 use std::collections::BTreeSet;
 
@@ -23,17 +23,17 @@ use crate::history::{Event, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// The number of digits of a due time in seconds. The time of a trigger has more.
+/// The number of digits in a due time, which is in seconds. A trigger's time has more digits.
 const DUE_DIGITS: usize = 10;
 
-/// The distance between two consecutive due times that only a wrong clock explains.
+/// Only a wrong clock can explain a gap this large between two consecutive due times.
 pub(super) const WRONG_CLOCK_SECS: u64 = 3_000;
 
 /// The key of a run, and when it began.
 type Begun<'a> = (&'a str, Timestamp);
 
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
-    // The run that has begun last, and the scheduled run that has begun last.
+    // The most recently started run, and the most recently started scheduled run.
     let mut last: Option<Begun<'_>> = None;
     let mut last_scheduled: Option<Begun<'_>> = None;
     let mut ended = BTreeSet::<&str>::new();
@@ -55,7 +55,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
         } else {
             None
         };
-        // Due times have the same number of digits, so their keys sort as they do.
+        // All due times have the same number of digits, so their keys sort chronologically.
         let mut overtaken = overtaken.filter(|(other, _)| *other > key);
         let is_of_wrong_clock =
             |(other, _): &mut Begun<'_>| due(other) > due(key) + WRONG_CLOCK_SECS;
@@ -69,7 +69,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             let Some((other, began)) = earlier else {
                 continue;
             };
-            // A holder may learn of a loss a ttl later.
+            // A holder may only notice a loss one ttl later.
             let since = began.saturating_sub(ttl());
             let mut losses = failed.losses_between(key, since, *at);
             if losses.any(|loss| !loss.keeps_earlier_writes() || loss.from < began) {
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use crate::history::read;
 
-    /// Client 1 begins the due time 7 at 10, and client 2 begins `next` at 50.
+    /// Client 1 begins due time 7 at time 10, and client 2 begins `next` at time 50.
     fn is_wrong(next: &str, more: &str) -> bool {
         let events = read(&format!(
             "10 1.j began job:0@7\n50 2.j began job:0@{next}\n{more}"
@@ -116,7 +116,7 @@ mod tests {
     const FINISHED: &str = "20 1.j finished job:0@7\n";
 
     #[test]
-    fn a_begun_run_ends_or_is_skipped_before_another_one() {
+    fn a_run_must_finish_or_be_skipped_before_the_next_one_begins() {
         assert!(is_wrong("8", "") && is_wrong("1000000000000", ""));
         assert!(is_wrong("8", "60 1 skipped job:0@7\n"));
         assert!(!is_wrong("8", FINISHED) && !is_wrong("8", "40 2 skipped job:0@7\n"));
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn no_due_time_follows_a_later_one() {
+    fn due_times_must_run_in_order() {
         assert!(is_wrong("6", FINISHED));
         assert!(!is_wrong("1000000000000", FINISHED));
     }

@@ -23,19 +23,20 @@ pub(super) struct Worker {
     pub(super) locks: LockManager,
     pub(super) store: MultiplexedConnection,
     pub(super) journal: Arc<Journal>,
-    /// The folder with the log of holders and the effects.
+    /// The folder that contains the holder log and the effects.
     pub(super) folder: PathBuf,
     /// The violations that the client itself has detected.
     pub(super) complaints: Arc<Mutex<Vec<String>>>,
 }
 
-/// How much a body does.
+/// Describes the work that a body does.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
     pub(super) steps: u32,
-    /// Whether it writes to the register of its key.
+    /// Whether the body writes to its key's register.
     pub(super) writes: bool,
-    /// Whether it checks its lease before each step, because a loss doesn't cancel it.
+    /// Whether the body checks its lease before each step. This is for bodies that aren't cancelled
+    /// when the lock is lost.
     pub(super) checks_lease: bool,
 }
 
@@ -51,7 +52,7 @@ impl Worker {
             .push(what.to_owned());
     }
 
-    /// The body of a call under one or several locks. Each of its steps is written down.
+    /// The body of a call that holds one or more locks. It logs each of its steps.
     pub(super) async fn work(
         &self,
         kind: Kind,
@@ -74,7 +75,7 @@ impl Worker {
         }
         let mut deadline = self.journal_lease(lease, keys, Timestamp::ZERO);
         for step in 0..work.steps {
-            // The pace of the steps.
+            // This sleep sets the pace of the steps.
             tokio::time::sleep(scaled_millis(3)).await;
             if work.checks_lease {
                 lease.ensure_held()?;
@@ -86,8 +87,8 @@ impl Worker {
             if let Some(fence) = fence.filter(|_| work.writes && step % 8 == 0) {
                 self.write(keys[0], fence).await;
             }
-            // A body that checks its own lease isn't cancelled during an increment, so it makes
-            // none.
+            // A body that checks its own lease wouldn't be cancelled in the middle of an increment,
+            // so it skips increments.
             if kind == Kind::Exclusive && work.writes && !work.checks_lease && step % 8 == 4 {
                 self.increment(keys[0]).await;
             }
@@ -95,7 +96,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Journals the lease's deadline if it has moved, and a `late` line if the body has outlasted
+    /// Journals the lease's deadline if it has moved, and a `late` line if the body has run past
     /// it. Returns the deadline. `deadline` is the previous result, or zero at first.
     fn journal_lease(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
         // Read the clock first, so that a pause here makes the lease look shorter, and never
@@ -103,15 +104,15 @@ impl Worker {
         let (now, remaining) = (Timestamp::now(), lease.remaining());
         if !remaining.is_zero() {
             let until = now + remaining;
-            // It has been renewed, or has just begun.
+            // The lease was just renewed or acquired.
             if until > deadline + ONE_POLL {
                 self.journal
                     .note(&self.name, &format!("believes {} {until}", lease.token()));
             }
             return until.max(deadline);
         }
-        // The watchdog's thread may find a loss before the body first checks its lease. Lateness
-        // then counts from that check.
+        // The watchdog's thread may detect a loss before the body first checks its lease. In that
+        // case, lateness is measured from that check.
         let deadline = if deadline == Timestamp::ZERO {
             now
         } else {

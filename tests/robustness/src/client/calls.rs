@@ -25,25 +25,27 @@ use crate::timestamp::Timestamp;
 
 /// The number of permits of each semaphore.
 pub(crate) const PERMITS: u32 = 3;
-/// The number of keys of each kind. Calls for shared locks use only two of them, mostly the first.
+/// The number of keys of each kind. Shared-lock calls use only two of the keys, and mostly the
+/// first.
 pub(crate) const KEYS: u32 = 5;
 
 /// How many of the exclusive keys the long-running task uses.
 const LONG_HELD: u32 = 3;
 
-/// How long all customers pay the same order.
+/// How long all customers keep paying the same order before they move on to the next.
 const ORDER_PERIOD: Duration = Duration::from_millis(100);
-/// How many orders back a call may go to repeat an earlier one.
+/// A call may repeat any of this many earlier orders.
 const EARLIER_ORDERS: u32 = 100;
-/// How many charges back half of the calls look. They meet doubts from before and after `settle`.
+/// Half of the charge calls repeat one of this many recent charges, so they find in-doubt keys both
+/// before and after `settle` has passed.
 const EARLIER_CHARGES: u32 = 20;
 
-/// The order that all customers pay now.
+/// Returns the order that all customers are currently paying.
 pub(crate) fn current_order() -> u32 {
     u32::try_from(Timestamp::now().periods(scaled(ORDER_PERIOD))).unwrap_or_default()
 }
 
-/// What a task calls next.
+/// The kinds of calls that a task can make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Call {
     Tried,
@@ -74,8 +76,8 @@ pub(crate) enum Call {
 
 /// The calls of the long-running task.
 const LONG_RUNNING: [Call; 2] = [Call::Tried, Call::Waited];
-/// The kinds of exclusive calls. Those with two locks succeed less often, so they are listed more
-/// often. So is `Blocking`, which every run needs.
+/// The kinds of exclusive calls. Calls with two locks succeed less often, so they are listed twice.
+/// `Blocking` is listed twice because every run must cover it.
 pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Tried,
     Call::Waited,
@@ -111,15 +113,15 @@ pub(crate) const PERMITTED: [Call; 4] = [
     Call::PermitTried,
     Call::PermitNested,
 ];
-/// The idempotent ones. Each order has a key of its own.
+/// The idempotent calls. Each order has its own key.
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
-/// The at-most-once ones. Their keys have the numbers of orders.
+/// The at-most-once calls. Their keys contain order numbers.
 pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
-/// The HTTP requests. They have the numbers of orders, too.
+/// The HTTP requests. They also use order numbers.
 pub(crate) const POSTING: [Call; 1] = [Call::Posted];
 
 impl Call {
-    /// Whether dropping the call stops its body. The history has no place for a body that outlasts
+    /// Whether dropping the call stops its body. The history can't represent a body that outlives
     /// its call.
     fn is_cancellable(self) -> bool {
         !matches!(self, Call::Blocking | Call::Posted)
@@ -135,8 +137,8 @@ impl Call {
     }
 }
 
-/// Returns the calls of the task with this number. Task 0 holds its locks for long, so that nearly
-/// every fault hits a lease.
+/// Returns the calls of the task with this number. Task 0 holds its locks for a long time, so that
+/// nearly every fault hits a lease.
 fn call_mix(task: usize, only_exclusive: bool) -> &'static [Call] {
     match task {
         0 => &LONG_RUNNING,
@@ -165,7 +167,7 @@ pub(super) async fn call_on(
         }
         let Some(call) = calls.pop() else { return };
         call_once(&worker, &mut random, call, task == 0).await;
-        // Between two calls of a task others get their chance.
+        // Pause between calls to give other tasks a chance.
         tokio::time::sleep(scaled_millis(random.u64(..20))).await;
     }
 }
@@ -238,11 +240,11 @@ fn keys(random: &mut Rng, call: Call, is_long_running: bool, preferred_key: u32)
     [key, (key + random.u32(1..KEYS)) % KEYS]
 }
 
-/// A number of steps that outlasts the limit of each bounded call. A step takes at least 3 ms.
+/// Enough steps to exceed the time limit of every bounded call. A step takes at least 3 ms.
 const OVERLONG_STEPS: u32 = 400;
 
-/// Picks the number of a body's steps. Some bodies outlast a ttl or two, so that their leases must
-/// be renewed or expire.
+/// Picks how many steps a body takes. Some bodies run for more than one or two ttls, so their
+/// leases must either be renewed or expire.
 fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
     let is_long = random.u8(..8) == 0;
     match call {
@@ -254,11 +256,12 @@ fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
             }
         }
         Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
-        // Long enough for renewals, and for a fault to end the lease while the mark is running.
+        // Long enough to need renewals, and for a fault to end the lease while the mark still says
+        // that the call is running.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // Siblings together should last about as long as one body, and two locks should be held
-        // only briefly.
+        // The sibling calls should together take about as long as one body, and two locks should
+        // only be held briefly.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {

@@ -1,8 +1,8 @@
-//! At-most-once calls: customers whose card is charged at a provider. Charges with an even number
-//! have `recover`.
+//! At-most-once calls, modeled as customers whose cards are charged by a payment provider.
+//! Even-numbered charges use `recover`.
 //!
-//! The provider is a folder that no fault touches, with a journal for each key. An effect is one
-//! line there, so a kill can't split it.
+//! The provider is a folder that is never hit by faults, with one journal for each key. Each effect
+//! is a single line, so killing a client can't leave half an effect.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ use crate::scale::{scaled, scaled_millis};
 use crate::timestamp::Timestamp;
 
 const SETTLE: Duration = Duration::from_millis(400);
-/// For how long the provider hides an effect from `recover`. A call that doesn't wait for `settle`
+/// How long the provider hides an effect from `recover`. A call that doesn't wait for `settle`
 /// repeats the effect.
 pub(crate) const LAG: Duration = Duration::from_millis(300);
 
@@ -31,8 +31,8 @@ pub(crate) fn has_recover(number: u32) -> bool {
     number.is_multiple_of(2)
 }
 
-/// Makes one call, whose body may fail in any way. The errors of the body are no errors of the
-/// lock.
+/// Makes one call, whose body may fail in various ways. Errors from the body aren't reported as
+/// lock errors.
 pub(super) async fn charge(
     worker: &Worker,
     number: u32,
@@ -109,7 +109,7 @@ pub(crate) async fn finish(
             };
             return Err(format!("`{}` can't finish: {why}", customer.key));
         }
-        // Between two calls.
+        // Pause before retrying.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -146,14 +146,14 @@ impl From<LockError> for ChargeError {
 /// What the body of a call does.
 struct Plan<'a> {
     work: Option<(&'a Worker, Work)>,
-    /// Whether the effect comes before the work, where faults and impatient callers can stop the
-    /// body after it.
+    /// Whether the effect happens before the work. If it does, a fault or an impatient caller can
+    /// stop the body after the effect.
     is_early: bool,
     has_effect: bool,
     error: Option<ChargeError>,
 }
 
-/// One call for a key.
+/// A customer who makes one call for a key.
 #[derive(Clone)]
 struct Customer<'a> {
     name: &'a str,
@@ -175,7 +175,7 @@ impl<'a> Customer<'a> {
         }
     }
 
-    /// Returns the receipt, which names the call that had the effect.
+    /// Returns the receipt, which identifies the call that had the effect.
     async fn run(&self, plan: Plan<'_>, lease: &Lease) -> Result<String, ChargeError> {
         let marked = Timestamp::now();
         if plan.has_effect && plan.is_early {
@@ -202,7 +202,7 @@ impl<'a> Customer<'a> {
 
     fn take_effect(&self, lease: &Lease, marked: Timestamp) -> Result<(), LockError> {
         let provider = Journal::open(&self.effects());
-        // The clock is read first, so the stamp lies within the lease.
+        // Read the clock first, so that the timestamp falls within the lease.
         let (at, remaining) = (Timestamp::now(), lease.remaining());
         lease.ensure_held()?;
         provider.note_at(

@@ -1,4 +1,4 @@
-//! The calls for exclusive locks: annotated functions, and one with a guard.
+//! The calls for exclusive locks. Most use annotated functions, and one uses a guard.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), 
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    // Both calls have one worker's name, so the journal couldn't tell their writes apart.
+    // Both calls use the same worker name, so the journal couldn't tell their writes apart.
     let work = Work {
         writes: false,
         ..work
@@ -77,7 +77,7 @@ pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<()
     one.and(other)
 }
 
-/// Checks that a nested call with `reentrant = false` is refused at once.
+/// Checks that a nested call with `reentrant = false` is rejected immediately.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -101,7 +101,7 @@ async fn non_reentrant(worker: &Worker, key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Keeps running after a loss, but makes no further step. Sets `ended` when the body completes.
+/// Keeps running after a loss, but takes no more steps. Sets `ended` when the body completes.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), on_lost = finish, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -124,7 +124,7 @@ pub(super) async fn finished(
         )
         .await;
     if held.is_err() {
-        // A wrong cancellation would take effect at this await point.
+        // If the body were wrongly cancelled, that would happen at this await point.
         tokio::time::sleep(scaled_millis(20)).await;
     }
     ended.store(true, Ordering::Relaxed);
@@ -142,7 +142,7 @@ pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(),
         .await
 }
 
-/// Runs a body without the watchdog, so it must end within its first lease.
+/// Runs a body without the watchdog, so it must finish within its first lease.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), watchdog = false, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -193,7 +193,7 @@ pub(super) async fn both_tried(
         .await
 }
 
-/// Calls a synchronous function on a thread of its own.
+/// Calls a synchronous function on its own thread.
 pub(super) async fn on_thread(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let worker = worker.clone();
     tokio::task::spawn_blocking(move || blocking(&worker, key, work))
@@ -221,8 +221,8 @@ fn blocking(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     )))
 }
 
-/// Holds the lock with a guard, and then releases or drops it. A guard cancels nothing, so the body
-/// checks its lease before each step.
+/// Holds the lock with a guard, and then releases or drops it. A guard doesn't cancel the body, so
+/// the body has to check its lease before each step.
 pub(super) async fn guarded(
     worker: &Worker,
     key: u32,

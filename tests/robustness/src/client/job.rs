@@ -1,4 +1,4 @@
-//! A scheduled job, of which each client is a replica.
+//! A scheduled job. Every client runs a replica of it.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,21 +10,22 @@ use serde_json::Value;
 use super::bodies::{Work, Worker};
 use crate::timestamp::Timestamp;
 
-/// The job's own lock. The lock of a due time is `<JOB>@<seconds>`, and that of a trigger is
-/// `<JOB>@<milliseconds>`.
+/// The key of the job's own lock. Each due time uses the lock `<JOB>@<seconds>`, and each trigger
+/// uses `<JOB>@<milliseconds>`.
 pub(crate) const JOB: &str = "job:0";
 
 /// Runs the job each second, until the lock manager shuts down.
 pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     worker.journal.note(&worker.name, "call Scheduled 0");
     let job = |run| {
-        // Some runs outlast the next due time, and their lease.
+        // Some runs last past the next due time, and longer than their initial lease.
         let steps = if random.u8(..5) == 0 {
             random.u32(300..500)
         } else {
             random.u32(2..60)
         };
-        // A run may be dropped without a line in the journal, so each has a name of its own.
+        // A run may be dropped without writing a journal line, so each run needs its own worker
+        // name.
         run_once(
             Worker {
                 name: format!("{}-{}", worker.name, Timestamp::now()),
@@ -43,14 +44,14 @@ pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     }
 }
 
-/// Now and then triggers the job or pauses it for a second, until the lock manager shuts down.
+/// Occasionally triggers the job or pauses it for a second, until the lock manager shuts down.
 pub(super) async fn operate(locks: LockManager, mut random: Rng) {
     while locks
         .sleep(Duration::from_millis(random.u64(2_000..20_000)))
         .await
         .is_ok()
     {
-        // Under faults, both may fail. The checks hold whether or not they have had an effect.
+        // Either request may fail during a fault. The checks apply whether or not it took effect.
         let _ = if random.bool() {
             locks.trigger_job(JOB).await.map(drop)
         } else {
@@ -59,7 +60,8 @@ pub(super) async fn operate(locks: LockManager, mut random: Rng) {
     }
 }
 
-/// Returns the keys of the runs that a write of the job's state adds to its history as skipped.
+/// Compares the job's old and new state, and returns the keys of the runs that are newly marked as
+/// skipped.
 pub(super) fn new_skips(old: Option<&str>, new: &str) -> Vec<String> {
     let skips = |record: &str| -> Vec<String> {
         let record: Value = serde_json::from_str(record).unwrap_or_default();
@@ -81,7 +83,7 @@ async fn run_once(worker: Worker, run: JobRun, steps: u32) -> Result<(), LockErr
     } else {
         format!("{JOB}@{}", due.as_secs())
     };
-    // The clock is read first, so the stamp lies within the lease.
+    // Read the clock first, so that the timestamp falls within the lease.
     let began = Timestamp::now();
     run.lease.ensure_held()?;
     worker

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Threads, open files, and memory.
+/// The process's thread count, open file count and memory usage.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resources {
     threads: usize,
@@ -17,18 +17,18 @@ pub(super) fn tasks() -> usize {
         .num_alive_tasks()
 }
 
-/// Waits for the connections' tasks to end. Describes the leak if more tasks than `before` remain.
+/// Waits for the connections' tasks to exit. Describes the leak if more tasks than `before` remain.
 pub(super) async fn left_running(before: usize) -> Option<String> {
     let begin = Instant::now();
     while tasks() > before && begin.elapsed() < grace_period() {
-        // The pause between two polls.
+        // Pause before polling again.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let now = tasks();
     (now > before).then(|| format!("{now} tasks, and {before} before"))
 }
 
-/// Waits for the library's threads to end. Describes each resource that still exceeds `before`.
+/// Waits for the library's threads to exit. Describes each resource that still exceeds `before`.
 pub(super) fn left_over(before: &Resources) -> Vec<String> {
     let begin = Instant::now();
     loop {
@@ -36,17 +36,17 @@ pub(super) fn left_over(before: &Resources) -> Vec<String> {
         if more.is_empty() || begin.elapsed() > grace_period() {
             return more;
         }
-        // The pause between two polls.
+        // Pause before polling again.
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Returns for how long tasks and threads may outlast a shutdown.
+/// Returns how long tasks and threads may keep running after a shutdown.
 fn grace_period() -> Duration {
     Duration::from_secs(10).max(4 * super::ttl())
 }
 
-/// The allowed growth of memory, because an allocator caches freed pages.
+/// How much memory usage may grow. Some growth is normal, because the allocator caches freed pages.
 const MAX_GROWTH_KILOBYTES: usize = 64 * 1024;
 
 impl Resources {

@@ -1,5 +1,5 @@
-//! A client process: a few tasks that call annotated functions of all kinds, one after the other,
-//! until they are told to stop.
+//! A client process. It runs a few tasks that keep calling annotated functions of every kind until
+//! they are told to stop.
 
 pub(crate) mod calls;
 mod exclusive;
@@ -31,12 +31,12 @@ use crate::journal::Journal;
 use crate::scale::{self, scaled_millis};
 use crate::settings::{Plant, Topology};
 
-/// Returns the ttl of all locks. It is shorter than many faults, so that leases do end.
+/// Returns the ttl of all locks. It is shorter than many faults, so that leases really do expire.
 pub(crate) fn ttl() -> Duration {
     scaled_millis(800)
 }
 
-/// Returns for how long a call waits for its lock.
+/// Returns how long a call waits for its lock.
 fn wait() -> Duration {
     scaled_millis(3_000)
 }
@@ -49,14 +49,14 @@ fn backoff(max_millis: u64) -> Backoff {
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// How many more there are where results can be saved. Two make idempotent calls, one makes
-/// at-most-once calls, and one sends HTTP requests.
+/// The number of additional tasks on stores that can save results. Two make idempotent calls, one
+/// makes at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
 /// The suffix that turns a key into the key of its mark.
 pub(crate) const MARK: &str = "%distlock.mark";
 
-/// The configuration of a client process, which it gets as its arguments.
+/// The configuration of a client process, which is passed as command-line arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientConfig {
     pub(crate) locks: String,
@@ -68,7 +68,7 @@ pub(crate) struct ClientConfig {
     /// How many replicas have to confirm a lock.
     pub(crate) acks: u32,
     pub(crate) scale: u32,
-    /// How many threads run its tasks.
+    /// The number of threads that run the client's tasks.
     pub(crate) threads: u32,
     pub(crate) topology: Topology,
     pub(crate) plant: Option<Plant>,
@@ -132,15 +132,16 @@ impl ClientConfig {
     }
 }
 
-/// Plays the role of a client.
+/// Runs this process as a client.
 pub(crate) fn play(arguments: &[String]) {
     let config = ClientConfig::parse(arguments);
     scale::set(config.scale);
     let threads = config.threads;
     let runtime = || runtime(threads);
-    // The first runtime opens files for signals that stay open as long as the process lives.
+    // The first runtime opens file descriptors for signal handling, which stay open until the
+    // process exits.
     drop(runtime());
-    // So does the reactor of the ZooKeeper client, which also has a thread.
+    // The ZooKeeper client's reactor does the same, and also starts a thread.
     #[cfg(feature = "zookeeper")]
     if config.locks.starts_with("zookeeper") {
         drop(async_io::Async::<std::os::unix::net::UnixStream>::pair());
@@ -162,7 +163,8 @@ fn runtime(threads: u32) -> Runtime {
     builder.enable_all().build().expect("a runtime")
 }
 
-/// Runs the workload, and emits the violations that it has detected. Returns any leak of tasks.
+/// Runs the workload, and emits the violations that it has detected. Returns a description of any
+/// leaked tasks.
 async fn work(config: ClientConfig) -> Option<String> {
     let before = leaks::tasks();
     emit("complaints", call_all(config).await.join("; "));
@@ -173,7 +175,8 @@ async fn call_all(config: ClientConfig) -> Vec<String> {
     let stopping = Arc::new(AtomicBool::new(false));
     let locks = connect(&config).await;
     let store = redis::Client::open(config.store.as_str()).expect("a URL");
-    // No fault hits this server, but a pause of this process would cause a timeout.
+    // Disable the timeout. No fault hits this server, but pausing this process would still trigger
+    // it.
     let patient = AsyncConnectionConfig::new().set_response_timeout(None);
     let store = store
         .get_multiplexed_async_connection_with_config(&patient)

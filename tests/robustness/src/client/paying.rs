@@ -1,5 +1,5 @@
-//! Idempotent calls: customers who pay the same order at the same time. The receipt is the token of
-//! the lock under which it was paid.
+//! Idempotent calls, modeled as customers who pay the same order at the same time. The receipt is
+//! the token of the lock under which the order was paid.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use harness::holders::Kind;
 use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
 
-/// How long results are kept. It outlasts any run, and nothing on the servers expires later.
+/// How long results are retained. This is longer than any run, and nothing on the servers expires
+/// later.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
 /// Pays an order. A saved result belongs to one function, so the customers of an order either all
@@ -54,7 +55,7 @@ async fn charge(
     Ok(lease.token().to_owned())
 }
 
-/// Writes down the receipt that a caller has got.
+/// Records the receipt that a caller received in the journal.
 pub(super) fn receive(
     worker: &Worker,
     order: u32,

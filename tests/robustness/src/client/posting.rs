@@ -1,5 +1,5 @@
-//! HTTP requests with an `Idempotency-Key`, through the tower layer. The response is a receipt, and
-//! is checked like that of a paid order.
+//! Sends HTTP requests with an `Idempotency-Key` through the tower layer. Each response is a
+//! receipt, which is checked like the receipt of a paid order.
 
 use std::fmt::Write;
 
@@ -18,8 +18,8 @@ use super::wait;
 
 const SCOPE: &str = "customer";
 
-/// Sends the request for an order, and journals the receipt. For an odd order, a duplicate gets 409
-/// and doesn't wait.
+/// Sends the request for an order, and journals the receipt. For odd-numbered orders, a duplicate
+/// request fails with 409 instead of waiting.
 pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), LockError> {
     let layer =
         IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);

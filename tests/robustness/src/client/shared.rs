@@ -85,7 +85,7 @@ pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Resul
         .await
 }
 
-/// Retries only twice, so that it is refused when all permits are taken.
+/// Retries only twice, so that it fails as busy when all permits are taken.
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, retry = 2, backoff = backoff(20), lease = lease,
     manager = worker.locks.clone()

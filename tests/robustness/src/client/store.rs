@@ -1,5 +1,5 @@
-//! A client's store wrapper, which journals the requests. It may have a planted fault, which the
-//! run has to find.
+//! A client's store wrapper, which records requests in the journal. It may contain a planted bug,
+//! which the run must then detect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +18,8 @@ use crate::scale::scaled;
 use crate::settings::Plant;
 use crate::timestamp::Timestamp;
 
-/// Passes everything on to another store, except for what the fault changes. Journals grants, saved
-/// results and slow releases.
+/// Forwards every request to the real store, unless the planted fault changes it. Records grants,
+/// saved results and slow releases in the journal.
 #[derive(Debug)]
 pub(super) struct ClientStore {
     pub(super) store: Arc<dyn Store>,
@@ -29,23 +29,25 @@ pub(super) struct ClientStore {
     pub(super) planted: Option<Planted>,
 }
 
-/// The timeout of a planted fault's own request. A healthy server answers sooner.
+/// The timeout for the requests that a planted fault sends itself. A healthy server responds well
+/// within it.
 const PLANT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A release that takes longer is journaled.
+/// Releases that take longer than this are recorded in the journal.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// A planted fault, which tests the checks themselves.
 #[derive(Debug)]
 pub(super) struct Planted {
     pub(super) plant: Plant,
-    /// The URL of the server with the locks, for faults that no store would carry out.
+    /// The URL of the lock server. Some faults use it to send commands that no real store would
+    /// send.
     pub(super) server: String,
 }
 
 impl Planted {
-    /// Deletes locks, whoever holds them by now. Those with a result stay. Otherwise no result
-    /// would ever be saved.
+    /// Deletes locks regardless of who holds them now. It skips locks that have a result to save,
+    /// because otherwise no result would ever be saved.
     async fn delete(&self, locks: &[Lock<'_>]) {
         for Lock { key, .. } in locks.iter().filter(|lock| lock.save.is_none()) {
             let sql =
@@ -55,7 +57,7 @@ impl Planted {
         }
     }
 
-    /// Saves results, whoever holds the locks by now.
+    /// Saves results regardless of who holds the locks now.
     async fn save(&self, locks: &[Lock<'_>]) {
         for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
@@ -72,7 +74,7 @@ impl Planted {
         }
     }
 
-    /// Sends a command to Redis, or else SQL to PostgreSQL. Ignores errors, because the real
+    /// Sends `command` to Redis, or `sql` to PostgreSQL. Errors are ignored, because the real
     /// store's request reports them.
     #[cfg_attr(
         not(feature = "postgres"),
@@ -138,7 +140,8 @@ impl ClientStore {
         }
     }
 
-    /// Journals a release after which the lock may still be in the store, or may yet get there.
+    /// Journals a release after which the lock may still be in the store, or may still be set by a
+    /// delayed request.
     fn note_if_open(
         &self,
         lock: &Lock<'_>,
@@ -251,7 +254,8 @@ impl Store for ClientStore {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        // Journaled before the request, because the client may be killed before the reply.
+        // Record this before sending the request, because the client may be killed before the reply
+        // arrives.
         for key in job::new_skips(old, new) {
             self.journal.note(&self.client, &format!("skipped {key}"));
         }
@@ -272,8 +276,8 @@ mod tests {
     use super::*;
     use crate::history::{Event, What, read};
 
-    /// Without these lines, the check of results would accept too much, and that of exclusion too
-    /// little.
+    /// Without these journal lines, the results check would be too lenient, and the exclusion check
+    /// too strict.
     #[tokio::test]
     async fn grants_and_releases_are_journaled() {
         let file = tempfile::NamedTempFile::new().unwrap();

@@ -1,4 +1,4 @@
-//! All faults of a run together, and what the checks ask about them.
+//! Collects all faults of a run, and answers the checks' queries about them.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ pub(crate) struct Failed {
     pub(crate) losses: Vec<Loss>,
     pub(crate) broken: Vec<Broken>,
     pub(crate) ahead: Vec<Ahead>,
-    /// The stalls in the order of time. They don't overlap.
+    /// The stalls in chronological order. They don't overlap.
     pub(crate) stalls: Vec<Stall>,
 }
 
@@ -41,12 +41,12 @@ impl Failed {
             .any(|broken| broken.hits(client) && broken.from <= to && from <= broken.recovered_at())
     }
 
-    /// Returns for how long the machine has stalled between `from` and `to`.
+    /// Returns the total time for which the machine stalled between `from` and `to`.
     pub(crate) fn stalled(&self, from: Timestamp, to: Timestamp) -> Duration {
         self.stalls.iter().map(|stall| stall.within(from, to)).sum()
     }
 
-    /// Returns the end of a time limit that begins at `from`, and stands still during stalls.
+    /// Returns the end of a time limit that starts at `from`, not counting time spent in stalls.
     pub(crate) fn deadline(&self, from: Timestamp, limit: Duration) -> Timestamp {
         let mut deadline = from.saturating_add(limit);
         for stall in &self.stalls {
@@ -57,7 +57,7 @@ impl Failed {
         deadline
     }
 
-    /// Returns the start of a time limit that ends at `to`, and stands still during stalls.
+    /// Returns the start of a time limit that ends at `to`, not counting time spent in stalls.
     pub(crate) fn before(&self, to: Timestamp, limit: Duration) -> Timestamp {
         let mut start = to.saturating_sub(limit);
         for stall in self.stalls.iter().rev() {
@@ -72,7 +72,7 @@ impl Failed {
     /// fixed keys (`x:`, `rw:` and `p:`).
     ///
     /// A loss counts from [`Loss::from`] to [`Loss::ends`] for a renewed lock, and overlapping
-    /// losses count once. Faults of single clients don't extend it here. The whole time lasts from
+    /// losses count once. Faults of single clients don't extend it here. The total time runs from
     /// the first event to the last `fault` line.
     pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
         let (Some(begin), Some(end)) =
@@ -102,8 +102,8 @@ impl Failed {
         exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// Returns the losses that may have destroyed an entry of `key` that was requested at `since`,
-    /// so that it was missing at `next`.
+    /// Returns the losses that could explain why an entry of `key`, which was requested at `since`,
+    /// was missing at `next`.
     pub(crate) fn losses_between<'a>(
         &'a self,
         key: &'a str,
@@ -212,9 +212,9 @@ mod tests {
         assert!(!is_forgotten(failed(&[]), 210, 300) && !is_forgotten(failed(&[]), 100, 199));
     }
 
-    /// The slots were measured with `CLUSTER KEYSLOT`.
+    /// The slot numbers come from `CLUSTER KEYSLOT`.
     #[test]
-    fn a_charge_is_lost_only_with_the_slot_of_its_key_or_of_its_mark() {
+    fn a_loss_affects_a_charge_only_through_its_key_slot_or_mark_slot() {
         let concerns = |slots: &str| {
             let keys = vec!["x:1".to_owned(), slots.to_owned()];
             Loss { keys, ..loss() }.concerns("charge:1")
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_limit_stands_still_during_stalls() {
+    fn time_limits_exclude_stalled_time() {
         let failed = Failed::of(&read("20 - stall 10 20\n70 - stall 40 70\n"));
         let (at, nanos) = (Timestamp::from_nanos, Duration::from_nanos);
         let deadlines = [(0, 10), (0, 11), (15, 10), (0, 31), (70, 5)];
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_delays_the_notice_of_a_loss_by_its_length_up_to_the_lease() {
+    fn a_stall_extends_loss_detection_but_not_past_the_lease() {
         let ends = |millis: u64| {
             let line = format!(
                 "1 - stall {} {}\n",

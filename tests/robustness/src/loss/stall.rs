@@ -1,11 +1,11 @@
-//! Stalls of the machine, which extend the time limits of the checks.
+//! Machine stalls, which extend the checks' time limits.
 
 use std::time::Duration;
 
 use crate::timestamp::Timestamp;
 
-/// An interval in which the machine gave no processor to a thread that needed one, or in which
-/// Kubernetes was too slow with a plain write.
+/// An interval in which a runnable thread got no CPU time, or in which Kubernetes took too long for
+/// a plain write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stall {
     pub(crate) from: Timestamp,
@@ -13,7 +13,7 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
-    /// Formats the stall as a journal line, without the stamp and the writer.
+    /// Formats the stall as a journal line, without the timestamp and the writer.
     pub(crate) fn line(self) -> String {
         format!("stall {} {}", self.from, self.to)
     }
@@ -27,7 +27,7 @@ impl Stall {
         })
     }
 
-    /// Sorts stalls, and joins those that overlap, so that no time counts twice.
+    /// Sorts stalls, and merges those that overlap, so that no time is counted twice.
     pub(crate) fn merge(mut stalls: Vec<Stall>) -> Vec<Stall> {
         stalls.sort_by_key(|stall| stall.from);
         stalls.dedup_by(|next, merged| {
