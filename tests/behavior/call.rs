@@ -1,4 +1,4 @@
-//! Calls whose progress the test controls, and their outcomes.
+//! Helpers that start calls, control their progress and check their outcomes.
 
 use std::fmt::Debug;
 
@@ -24,7 +24,7 @@ pub(crate) fn pay(request: LockRequest, work: Work<'_>) -> Work<'_> {
     request.idempotent(TTL).run(work).boxed()
 }
 
-/// Runs assertions under a lock, and fails unless the call succeeds.
+/// Runs assertions while holding a lock. Panics if the call fails.
 pub(crate) async fn under(request: LockRequest, work: impl Future<Output = ()>) {
     request
         .run(work.map(Ok::<(), LockError>).boxed_local())
@@ -37,19 +37,19 @@ pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     request.acquire().boxed().await.unwrap()
 }
 
-/// Starts a waiter. It is in the queue of its lock manager when this returns.
+/// Starts a waiter. When this returns, the waiter is in its lock manager's local queue.
 pub(crate) async fn waiter(request: LockRequest) -> JoinHandle<LockGuard> {
     start(hold(request.wait(LONG)).boxed()).await
 }
 
-/// Spawns a call, and lets it take its first step.
+/// Spawns a call and yields, so that the call is polled for the first time.
 pub(crate) async fn start<T: Send + 'static>(call: BoxFuture<'static, T>) -> JoinHandle<T> {
     let task = tokio::spawn(call);
     tokio::task::yield_now().await;
     task
 }
 
-/// Polls a call until an event. The call must not end before.
+/// Polls `call` until `event` completes. Panics if the call finishes first.
 pub(crate) async fn poll_until(call: impl Future, event: impl Future) {
     tokio::select! {
         biased;
@@ -58,7 +58,7 @@ pub(crate) async fn poll_until(call: impl Future, event: impl Future) {
     }
 }
 
-/// Returns the holder for whom a request is refused.
+/// Asserts that the lock is busy, and returns its current holder.
 pub(crate) async fn refused(request: LockRequest) -> String {
     match request.acquire().boxed().await {
         Err(LockError::Busy { holder, .. }) => holder,
@@ -149,7 +149,7 @@ impl Call {
     }
 }
 
-/// The options `mode` and `permits` as one value, for tables.
+/// Combines the `mode` and `permits` options in one value, for table-driven tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Plain,
@@ -175,7 +175,7 @@ impl Mode {
     }
 }
 
-/// Has a request wait if `turn` is even, and retry if it is odd.
+/// Configures a request to wait if `turn` is even, and to retry if it is odd.
 pub(crate) fn wait_or_retry(request: LockRequest, turn: usize) -> LockRequest {
     if turn.is_multiple_of(2) {
         request.wait(LONG)

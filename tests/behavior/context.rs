@@ -1,4 +1,4 @@
-//! What a test gets: an empty namespace of a store, and lock managers for it.
+//! The context of a test: an empty namespace in a store, and lock managers that use it.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use crate::call::Mode;
 use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start, unshared};
 use crate::spy::Spy;
 
-/// The default ttl. It outlasts every test, so a lock that is free was released.
+/// The default ttl. It is longer than any test, so a free lock must have been released.
 pub(crate) const TTL: Duration = Duration::from_secs(600);
 
 /// The ttl in tests that wait for a real renewal.
 pub(crate) const SHORT_TTL: Duration = Duration::from_secs(8);
 
-/// A timeout that only turns a hang into a failure.
+/// A generous timeout, whose only purpose is to turn a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 const MAX_TEST_TIME: Duration = LONG.saturating_mul(2);
@@ -25,14 +25,15 @@ const MAX_TEST_TIME: Duration = LONG.saturating_mul(2);
 pub(crate) struct Context {
     /// Annotated functions use this lock manager. Its owner is `ours`.
     pub(crate) locks: LockManager,
-    /// Stands for another process. Its owner is `other`.
+    /// Simulates another process. Its owner is `other`.
     pub(crate) other: LockManager,
     pub(crate) namespace: String,
     capabilities: &'static [Capability],
     managers: RefCell<Vec<LockManager>>,
     pub(crate) fixture: Arc<dyn Fixture>,
     start: Arc<Start>,
-    /// When the test counts as hanging. `None` while it starts servers, which has its own limit.
+    /// The time after which the test is considered hung. `None` while the test starts servers,
+    /// because that has its own timeout.
     deadline: Cell<Option<Instant>>,
 }
 
@@ -46,7 +47,8 @@ impl Context {
         Context::of(namespace, fixture, capabilities, start).await
     }
 
-    /// Starts other servers of this store, and returns the same namespace there.
+    /// Starts a separate set of servers for this store, and returns a context with the same
+    /// namespace on them.
     pub(crate) async fn on_other_servers(&self) -> Context {
         self.deadline.set(None);
         let fixture = (self.start)(Route::Direct).await;
@@ -86,12 +88,12 @@ impl Context {
         }
     }
 
-    /// Gives the next phase of a long test the whole time until it counts as hanging.
+    /// Resets the hang timeout, so that the next phase of a long test has the full time available.
     pub(crate) fn restart_deadline(&self) {
         self.deadline.set(Some(Instant::now() + MAX_TEST_TIME));
     }
 
-    /// Returns when the test has taken too long.
+    /// Completes once the test has exceeded its deadline.
     pub(crate) async fn hangs(&self) {
         while self.deadline.get().is_none_or(|end| Instant::now() < end) {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -102,7 +104,7 @@ impl Context {
         self.capabilities.contains(&capability)
     }
 
-    /// The modes that the store has.
+    /// Returns the lock modes that the store supports.
     pub(crate) fn modes(&self) -> Vec<Mode> {
         Mode::ALL
             .into_iter()
@@ -114,7 +116,7 @@ impl Context {
         with_defaults(self.fixture.builder(&self.namespace))
     }
 
-    /// Returns a builder for the namespace that uses another URL.
+    /// Returns a builder that connects to this namespace through a different URL.
     pub(crate) fn builder_at(&self, url: &str) -> LockManagerBuilder {
         let (_, prefix) = self.fixture.address(&self.namespace).unwrap();
         with_defaults(connect_to(url, prefix.as_deref()))
@@ -124,13 +126,13 @@ impl Context {
         self.fixture.address(&self.namespace).unwrap().0
     }
 
-    /// Connects one more lock manager.
+    /// Connects an additional lock manager.
     pub(crate) async fn manager(&self) -> LockManager {
         self.build(self.builder()).await
     }
 
-    /// Connects a lock manager whose requests time out, for outages. Its calls need `wait` to get
-    /// through on a slow machine.
+    /// Connects a lock manager with a short command timeout, for outage tests. Its calls need
+    /// `wait` to succeed on a slow machine.
     pub(crate) async fn impatient(&self) -> LockManager {
         self.build(self.builder().command_timeout(Duration::from_millis(500)))
             .await
@@ -197,7 +199,7 @@ impl Context {
         .await;
     }
 
-    /// Ends every test. Only results may stay in the store.
+    /// Runs at the end of every test, and asserts that only saved results remain in the store.
     pub(crate) async fn assert_nothing_is_left(&self) {
         let is_lock =
             |(_, entry): &(String, Entry)| !matches!(entry, Entry::Waiter | Entry::Result);
@@ -208,8 +210,8 @@ impl Context {
         })
         .await;
         assert!(!left.iter().any(is_lock), "locks are left: {left:?}");
-        // A queue entry soon expires, so polling for its end would prove nothing. A shutdown awaits
-        // the pending releases.
+        // Queue entries expire quickly, so polling until they are gone would prove nothing.
+        // Instead, shut the managers down, which waits for their pending releases.
         join_all(
             self.managers
                 .take()
@@ -245,7 +247,7 @@ pub(crate) async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
             begin.elapsed() < LONG,
             "after {LONG:?}, still waiting for {what}"
         );
-        // The pause grows, so that a long wait costs little CPU.
+        // Back off gradually, so that a long wait uses little CPU.
         tokio::time::sleep((begin.elapsed() / 4).min(Duration::from_millis(100))).await;
     }
 }

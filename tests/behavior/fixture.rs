@@ -1,4 +1,5 @@
-//! What the suite needs of a store: its servers, a view of its data, and faults.
+//! The suite's interface to a store: starting its servers, inspecting its data and injecting
+//! faults.
 
 mod memory;
 mod file;
@@ -28,26 +29,26 @@ pub(crate) use self::memory::Memory;
 pub(crate) use self::redis::Redis;
 use crate::context::connect_to;
 
-/// What a store may have, and a test may need.
+/// An optional feature of a store that a test may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capability {
-    /// A FIFO queue for the waiters of all processes.
+    /// A FIFO queue shared by the waiters of all processes.
     Queue,
     /// Read-write locks and semaphores.
     Shared,
     Fencing,
     /// Saved results of idempotent calls.
     Results,
-    /// See [`Servers`]. A test that needs them gets its own.
+    /// See [`Servers`]. A test that requires this capability runs on dedicated servers.
     Servers,
-    /// The part of [`Servers`] that other tests don't notice: faults of the network, and changes
-    /// within the namespace. A test that needs no more may share its servers.
+    /// The subset of [`Servers`] that doesn't affect other tests: network faults, and changes
+    /// inside the test's namespace. A test that needs only this may run on shared servers.
     Proxies,
-    /// Other processes can reach it.
+    /// Other processes can connect to the store by URL.
     Url,
 }
 
-/// How lock managers reach the servers. Only faults need a proxy.
+/// How lock managers connect to the servers. A proxy is only needed to inject faults.
 #[derive(Clone, Copy)]
 pub(crate) enum Route {
     Direct,
@@ -55,7 +56,7 @@ pub(crate) enum Route {
 }
 
 impl Route {
-    /// Starts the proxies, if any, and returns the addresses for lock managers.
+    /// Starts the proxies, if any, and returns the addresses that lock managers should connect to.
     async fn to(self, addresses: Vec<String>) -> (Vec<Proxy>, String) {
         if matches!(self, Route::Direct) {
             return (Vec::new(), addresses.join(","));
@@ -88,32 +89,33 @@ pub(crate) trait Fixture: Send + Sync + 'static {
         connect_to(&url, prefix.as_deref())
     }
 
-    /// Lists the entries with their keys. Fencing counters and reservations are left out, since
-    /// they outlive their callers.
+    /// Lists the entries with their keys. Skips fencing counters and reservations, because they
+    /// outlive the callers that created them.
     async fn entries(&self, namespace: &str) -> Vec<(String, Entry)>;
 
-    /// Ends the leases of all holders of a key, and tells nobody.
+    /// Expires the leases of all holders of a key, without notifying anyone.
     async fn expire(&self, namespace: &str, key: &str);
 
-    /// Makes everything expire that would within [`AGE`]. A server that deletes expired objects by
-    /// itself needs nothing here.
+    /// Expires everything that is due to expire within [`AGE`]. Not needed for servers that delete
+    /// expired objects automatically.
     async fn age(&self, _namespace: &str) {}
 
-    /// Lists all that the servers hold, by their own tools. Leaves out what a server deletes by
-    /// itself within [`AGE`], and what has a fixed bound. No other test may use the servers.
+    /// Lists everything stored on the servers, using their native tools. Skips objects that a
+    /// server deletes automatically within [`AGE`], and objects whose number has a fixed limit. The
+    /// servers must not be shared with other tests.
     async fn inventory(&self, namespace: &str) -> Vec<Object>;
 
     fn servers(&self) -> Option<&dyn Servers>;
 
-    /// Returns the same servers behind new proxies, or `None` if a test with proxies needs servers
-    /// of its own. Redis's topologies announce the addresses of their proxies, and on the SQL stores
-    /// a test counts the sessions of the whole server.
+    /// Returns the same servers behind new proxies, or `None` if a test that uses proxies needs
+    /// dedicated servers. That applies to Redis, whose topologies announce the addresses of their
+    /// proxies, and to the SQL stores, where tests count all sessions on the server.
     async fn behind_new_proxies(&self) -> Option<Arc<dyn Fixture>> {
         None
     }
 }
 
-/// Returns `servers` for a fault, and panics if that would hit other tests.
+/// Returns `servers` so that a fault can be injected. Panics if other tests share them.
 pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
     assert_eq!(
         Arc::strong_count(servers),
@@ -123,14 +125,15 @@ pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
     servers
 }
 
-/// The time that [`Fixture::age`] lets pass. It outlasts fencing tokens and the runs of a job.
+/// How much time [`Fixture::age`] simulates. This is longer than stores retain fencing tokens and
+/// job runs.
 const AGE: Duration = Duration::from_secs(2 * 3_600);
 
-/// Something that a server holds, such as a row or a watch.
+/// An object on a server, such as a row or a watch.
 #[derive(Debug)]
 pub(crate) struct Object {
     pub(crate) kind: &'static str,
-    /// Contains the key, if the object belongs to one.
+    /// The object's name, which includes the lock key if the object belongs to one.
     pub(crate) name: String,
 }
 
@@ -140,7 +143,7 @@ impl Object {
         names.into_iter().map(object).collect()
     }
 
-    /// Returns objects of which the server tells only the number.
+    /// Creates unnamed objects, for cases where the server only reports a count.
     fn counted(kind: &'static str, count: u64) -> Vec<Object> {
         Object::named(kind, (0..count).map(|_| String::new()))
     }
@@ -151,7 +154,7 @@ pub(crate) enum Entry {
     Holder,
     Waiter,
     Result,
-    /// A lock on too few servers for a quorum.
+    /// A lock that is held on too few servers to form a quorum.
     Minority,
     Unknown,
 }
@@ -160,16 +163,16 @@ impl Entry {
     fn named(name: &str) -> Entry {
         match name {
             "holds" => Entry::Holder,
-            // An expired waiter counts too. Otherwise, one that is left behind would show for only
-            // a second.
+            // Count expired waiters too. Otherwise, a leaked waiter would only be visible for a
+            // second.
             "waits" | "waited" => Entry::Waiter,
             "result" => Entry::Result,
             _ => Entry::Unknown,
         }
     }
 
-    /// Reads a node of etcd, ZooKeeper or Kubernetes. A reservation is left out: its ttl is its
-    /// time to take the lock.
+    /// Parses an etcd, ZooKeeper or Kubernetes node. Skips reservations, which can be recognized
+    /// because their wait time equals their ttl.
     fn of_node(data: &[u8]) -> Option<Entry> {
         let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else {
             return Some(Entry::Unknown);
@@ -181,13 +184,13 @@ impl Entry {
     }
 }
 
-/// The servers of a store. A fault hits all of them.
+/// The servers of a store. Each fault affects all of them.
 #[async_trait]
 pub(crate) trait Servers: Sync {
     /// The proxies between lock managers and servers. The fixture's own requests bypass them.
     fn proxies(&self) -> Vec<&Proxy>;
 
-    /// How many connections of clients the servers have.
+    /// Returns the number of client connections to the servers.
     async fn connections(&self) -> usize {
         self.proxies()
             .iter()
@@ -195,7 +198,7 @@ pub(crate) trait Servers: Sync {
             .sum()
     }
 
-    /// Makes every request for a key wait, if the store can do that, until the result is dropped.
+    /// Blocks all requests for a key until the returned value is dropped, if the store supports it.
     async fn block(&self, _namespace: &str, _key: &str) -> Box<dyn Send> {
         Box::new(())
     }
@@ -204,32 +207,32 @@ pub(crate) trait Servers: Sync {
 
     fn thaw(&self);
 
-    /// Makes the servers refuse writes, as a former primary does. Servers without replicas of that
-    /// kind only accept connections from now on.
+    /// Makes the servers reject writes, like a demoted primary. Servers without read-only replicas
+    /// are frozen instead, so they accept connections but never reply.
     async fn demote(&self) {
         self.freeze();
     }
 
-    /// Kills the servers, and starts them with their data.
+    /// Kills the servers and restarts them with their data intact.
     async fn restart(&self);
 
     async fn set_last_fencing_token(&self, namespace: &str, key: &str, token: u64);
 
-    /// Returns each right that the store may need, with a URL that has all rights but this one. The
-    /// first has all rights. Keys begin with `k`.
+    /// Returns each permission that the store may need, paired with a URL that has every permission
+    /// except that one. The first URL has all required permissions. Keys must start with `k`.
     async fn restrict(&self, namespace: &str) -> Vec<(String, String)>;
 
-    /// Undoes what [`restrict`](Self::restrict) has done to the other users.
+    /// Reverts any effect that [`restrict`](Self::restrict) had on other users.
     async fn unrestrict(&self) {}
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outage {
-    /// The servers are paused. They run all requests afterwards.
+    /// The servers are paused. They process all pending requests when they resume.
     Freeze,
     /// Connections stay open, and requests never arrive.
     Silence,
-    /// Requests arrive, and answers never do.
+    /// Requests reach the servers, but the replies are lost.
     LostAnswers,
     /// Connections are closed, and new ones refused.
     Refusal,

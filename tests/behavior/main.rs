@@ -87,8 +87,8 @@ fn stores() -> Vec<Store> {
     stores
 }
 
-/// With `BEHAVIOR_SAMPLE=true`, a variant of a store runs only these tests: each kind of request,
-/// an outage and a restart.
+/// With `BEHAVIOR_SAMPLE=true`, store variants run only these tests. They cover each kind of
+/// request, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::capabilities",
@@ -121,8 +121,8 @@ const SAMPLE: &[&str] = &[
     "command::migrate_and_doctor",
 ];
 
-/// The tests of the engine, by the beginnings of their names. With `BEHAVIOR_SAMPLE=true`, only
-/// memory and Redis run all of them.
+/// Name prefixes of the tests that exercise the engine. With `BEHAVIOR_SAMPLE=true`, only the
+/// memory and Redis stores run all of them.
 const ENGINE: &[&str] = &[
     "nesting::",
     "on_drop::",
@@ -136,7 +136,7 @@ const ENGINE: &[&str] = &[
 
 /// The tests of [`ENGINE`] that the other stores still run, because they depend on the store.
 const ENGINE_SAMPLE: &[&str] = &[
-    // A store has its own connections, tasks or threads.
+    // Each store manages its own connections, tasks or threads.
     "runtimes::lease_outlives_ended_and_blocked_runtimes",
     "runtimes::guard_is_dropped_without_a_runtime",
     "runtimes::ended_runtime_releases_its_locks",
@@ -145,8 +145,8 @@ const ENGINE_SAMPLE: &[&str] = &[
     "runtimes::many_runtimes_share_few_connections",
     "blocking::excludes_async_calls_from_any_thread",
     "release::shutdown_frees_only_its_own_locks",
-    // Each sends a request that is rare elsewhere: for a further token, to save under a held lock,
-    // or to keep a position.
+    // These send requests that few other tests do: to fetch another fencing token, to save a result
+    // under a lock that is already held, or to keep a queue position.
     "reentrancy::nested_tokens_are_ordered",
     "reentrancy::lost_lock_gets_no_token",
     "reentrancy::result_under_held_or_added_key",
@@ -156,11 +156,11 @@ const ENGINE_SAMPLE: &[&str] = &[
 /// The modules with tests that wait for half a minute or more.
 const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
 
-/// These tests listen on 127.0.0.2 and replace `getaddrinfo`, so other systems ignore them.
+/// These tests listen on 127.0.0.2 and override `getaddrinfo`, so they only run on Linux.
 const NEEDS_LINUX: &str = "names::";
 
-/// Most tests wait, so far more of them fit side by side than there are cores. [`admission`] keeps
-/// the load down.
+/// Tests spend most of their time waiting, so we can run far more in parallel than there are cores.
+/// [`admission`] limits the load.
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
@@ -183,7 +183,7 @@ fn main() -> ExitCode {
         );
     }
     let mut stores = stores();
-    // A filter can't select a store together with its variants.
+    // A name filter can't select a store together with its variants, so use a variable.
     if let Ok(family) = std::env::var("BEHAVIOR_STORE") {
         stores.retain(|store| store.family == family);
         assert!(
@@ -195,7 +195,7 @@ fn main() -> ExitCode {
         eprintln!("the tests in `{NEEDS_LINUX}` need Linux, so they can't run");
     }
     let trials = schedule(stores);
-    // The build comes first, because it may take longer than a test's timeout.
+    // Build the binary up front, because the build may take longer than a test's timeout.
     #[cfg(feature = "all-stores")]
     if !arguments.list
         && trials
@@ -216,8 +216,9 @@ fn is_set(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|value| value == "true")
 }
 
-/// Spreads each store's tests evenly over the run, and starts each store at another test. That
-/// spreads the load. The tests that wait longest start early, so that the run doesn't end with them.
+/// Balances the load by spreading each store's tests evenly over the run, and by starting each
+/// store at a different test. Tests with long waits start early, so that they don't hold up the end
+/// of the run.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
@@ -239,10 +240,11 @@ struct Store {
     name: &'static str,
     capabilities: &'static [Capability],
     is_missing: bool,
-    /// The store of which this is another topology or server, or else its own name.
+    /// The store that this one is a variant of, with a different topology or server. If it isn't a
+    /// variant, this is its own name.
     family: &'static str,
     start: Arc<Start>,
-    /// These servers start with the store's first test, and end with its last.
+    /// The shared servers. They start with the store's first test and stop after its last.
     shared: OnceCell<Arc<dyn Fixture>>,
 }
 
@@ -310,7 +312,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        // A build without features needs no server. A feature asks for its servers.
+        // A build without features doesn't need a server, but an enabled feature requires its
+        // servers in CI.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored = self.is_missing && !is_required
             || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)
@@ -318,7 +321,7 @@ impl Store {
                 .needs
                 .iter()
                 .all(|need| self.capabilities.contains(need));
-        // The thread's name tells whose panic is in the output.
+        // Name the thread, so that a panic message shows which test it came from.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {
             thread

@@ -1,5 +1,5 @@
-//! A stand-in for DNS. This program defines `getaddrinfo` itself, so the standard library calls
-//! that one. It answers for the names below `locks.test`, and passes all others on to the system.
+//! A fake DNS resolver. This program defines its own `getaddrinfo`, which the standard library then
+//! calls. It resolves names under `locks.test`, and forwards all others to the system.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
@@ -13,7 +13,7 @@ static NAMES: Mutex<BTreeMap<String, Answers>> = Mutex::new(BTreeMap::new());
 #[derive(Default)]
 struct Answers {
     addresses: Vec<Ipv4Addr>,
-    /// Whether each lookup gets all addresses.
+    /// Whether each lookup returns all addresses instead of just one.
     are_together: bool,
     lookups: usize,
 }
@@ -28,7 +28,7 @@ impl Answers {
     }
 }
 
-/// A host name whose answers a test controls.
+/// A host name whose DNS records are controlled by a test.
 pub(crate) struct Name(pub(crate) String);
 
 impl Name {
@@ -38,7 +38,8 @@ impl Name {
         name
     }
 
-    /// Each lookup gets one of these addresses, in turn. Without any, the resolver is down.
+    /// Makes lookups return these addresses one at a time, in rotation. An empty list simulates a
+    /// resolver outage.
     pub(crate) fn answer(&self, addresses: &[Ipv4Addr]) {
         let answers = Answers {
             addresses: addresses.to_vec(),
@@ -47,7 +48,7 @@ impl Name {
         NAMES.lock().unwrap().insert(self.0.clone(), answers);
     }
 
-    /// Each lookup gets all these addresses, in this order.
+    /// Makes each lookup return all of these addresses, in this order.
     pub(crate) fn answer_with_all(&self, addresses: &[Ipv4Addr]) {
         let answers = Answers {
             addresses: addresses.to_vec(),

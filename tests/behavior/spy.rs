@@ -1,4 +1,4 @@
-//! A store around another one, which counts, holds and drops requests.
+//! A store wrapper that counts, delays and drops requests.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,12 +20,12 @@ pub(crate) struct Spy {
     pub(crate) inner: Arc<dyn Store>,
     requests: Mutex<Vec<&'static str>>,
     callers: Mutex<Callers>,
-    /// The key of each request that a waiter has made by itself.
+    /// The key of each request that a waiter has sent on its own initiative.
     asks: Mutex<Vec<String>>,
     fault: watch::Sender<Option<Fault>>,
 }
 
-/// By key and token.
+/// The callers, indexed by key and token.
 type Callers = BTreeMap<(String, String), Caller>;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(crate) enum Caller {
     Waits {
         is_asking: bool,
     },
-    /// The store has asked for the release to be repeated.
+    /// The store reported that the release must be sent again.
     Unsettled,
     Released,
     Other,
@@ -42,10 +42,10 @@ pub(crate) enum Caller {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     HoldRequests,
-    /// Holds only the requests of this method.
+    /// Holds only the requests to this method.
     HoldRequestsTo(&'static str),
     HoldAnswers,
-    /// Only those to this method.
+    /// Holds only the replies to this method.
     HoldAnswersTo(&'static str),
     DropRequests,
     DropNextAnswer,
@@ -62,8 +62,8 @@ impl Spy {
         })
     }
 
-    /// The methods that were called so far, such as `acquire`. A release that the store wants
-    /// repeated counts once.
+    /// Returns the methods called so far, such as `acquire`. A release is listed only once, even if
+    /// the store asked for it to be repeated.
     pub(crate) fn requests(&self) -> Vec<&'static str> {
         self.requests
             .lock()
@@ -74,12 +74,12 @@ impl Spy {
             .collect()
     }
 
-    /// Counts all requests so far, with each repeat of a release.
+    /// Counts all requests so far, including repeated releases.
     pub(crate) fn request_count(&self) -> usize {
         self.requests.lock().unwrap().len()
     }
 
-    /// How often the waiters for a key, or for any, have asked by themselves.
+    /// Returns how often waiters have polled the store, either for one key or for all keys.
     pub(crate) fn asks(&self, key: Option<&str>) -> usize {
         self.asks
             .lock()
@@ -93,8 +93,8 @@ impl Spy {
         self.callers.lock().unwrap().clone()
     }
 
-    /// Returns when a caller is in the queue, and has no request in flight. Such a request could
-    /// still bring it a full lease.
+    /// Waits until a caller is queued and has no request in flight. An in-flight request could
+    /// still be granted a full lease.
     pub(crate) async fn until_queued(&self, key: &str) {
         let is_queued = |(id, caller): (&(String, String), &Caller)| {
             id.0 == key && *caller == Caller::Waits { is_asking: false }
@@ -105,7 +105,7 @@ impl Spy {
         .await;
     }
 
-    /// Waits for a release, which an expiry doesn't satisfy.
+    /// Waits until the key is explicitly released. An expiry doesn't count.
     pub(crate) async fn until_released(&self, key: &str) {
         let is_released = |(id, caller): (&(String, String), &Caller)| {
             id.0 == key && matches!(caller, Caller::Released | Caller::Unsettled)
@@ -117,7 +117,7 @@ impl Spy {
         self.fault.send_replace(Some(fault));
     }
 
-    /// Ends the fault. What was held goes on.
+    /// Clears the fault, and lets any held requests and replies through.
     pub(crate) fn heal(&self) {
         self.fault.send_replace(None);
     }
@@ -144,7 +144,7 @@ impl Spy {
         Ok(answer)
     }
 
-    /// Returns the fault that follows.
+    /// Waits until `fault` is no longer active, and returns the fault that replaced it, if any.
     async fn wait_out(&self, fault: Fault) -> Option<Fault> {
         *self
             .fault

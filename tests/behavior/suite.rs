@@ -1,9 +1,9 @@
 //! The tests. Each is an `async fn(&Context)`, and is listed in its module with the capabilities
 //! that it needs.
 //!
-//! A slow machine may only slow a test. So a test forces expiry, waits for events, and asserts
-//! order, counts and lower bounds. It needn't check that its locks are released in the end: the
-//! runner does.
+//! A slow machine may slow a test down, but must never fail it. Tests therefore force expiry, wait
+//! for events, and assert only on ordering, counts and lower bounds. They don't need to check that
+//! their locks are released at the end, because the runner does that.
 
 #![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
 

@@ -17,8 +17,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The provider lists each charge within this time. It is above the ttl, or else the wait for a
-/// crashed call's lock would cover it.
+/// The provider lists each charge within this time. It is longer than the ttl, because otherwise
+/// waiting for a crashed call's lock would already cover it.
 const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
@@ -38,7 +38,7 @@ impl From<LockError> for PayError {
     }
 }
 
-/// What an attempt does after it has worked for some time.
+/// The outcome of an attempt, after it has worked for a while.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Answer {
     Receipt,
@@ -57,12 +57,13 @@ const ANSWERS: [Answer; 4] = [
 #[derive(Clone)]
 struct World {
     link: Link,
-    /// From when on the provider lists each charge.
+    /// The time at which each charge appears in the provider's list.
     charges: Arc<Mutex<Vec<Instant>>>,
 }
 
 impl World {
-    /// `carries_marks` says whether the store creates and deletes marks with the lock's requests.
+    /// `carries_marks` controls whether the store creates and deletes marks as part of acquiring
+    /// and releasing the lock.
     fn new(carries_marks: bool) -> World {
         let server = Server::new(Process::new(0, 0.0));
         server.carries_marks.store(carries_marks, Ordering::Relaxed);
@@ -131,8 +132,8 @@ impl World {
             .await
     }
 
-    /// Makes a call in a process that crashes after some steps. Returns whether the call has ended
-    /// before.
+    /// Makes a call in a process that crashes after the given number of steps. Returns whether the
+    /// call finished before the crash.
     async fn pay_until_crash(&self, steps: u64, work: Duration, answer: Answer) -> bool {
         let process = Process::new(1, 0.0);
         process.crash_after(steps);
@@ -165,7 +166,8 @@ impl World {
         )
     }
 
-    /// A healthy process must be able to finish the payment with one call.
+    /// Asserts that a healthy process can finish the payment with one call, and that the customer
+    /// is charged exactly once.
     async fn assert_charged_once(&self, case: &str) {
         let world = World {
             link: Link {
@@ -185,17 +187,17 @@ impl World {
 }
 
 #[test]
-fn a_crash_at_each_step_of_call_and_recovery_charges_once() {
+fn charges_once_despite_a_crash_at_any_step_of_the_call_or_recovery() {
     crash_at_each_step(true);
 }
 
 #[test]
-fn a_crash_at_each_step_charges_once_if_marks_take_their_own_requests() {
+fn charges_once_despite_a_crash_at_any_step_with_separate_mark_requests() {
     crash_at_each_step(false);
 }
 
-/// The first call outlasts its `ttl`, and one of them also rewrites its mark. The second one
-/// recovers, and may run the body.
+/// The first call runs for longer than its `ttl`, and in one case long enough to rewrite its mark.
+/// The second call recovers, and may run the body.
 fn crash_at_each_step(carries_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
@@ -214,8 +216,8 @@ fn crash_at_each_step(carries_marks: bool) {
                     .await;
                 ended
             });
-            // Many steps change nothing outside of their process. Recovery is swept once for each
-            // state that a crash can leave.
+            // Many steps have no effect outside their process, so test recovery only once for each
+            // distinct state that a crash can leave.
             let mut is_swept = !states.insert(state);
             let mut second = 0;
             while !is_swept {
@@ -239,14 +241,15 @@ fn crash_at_each_step(carries_marks: bool) {
             }
         }
     }
-    // A deletion that takes its own request comes after the call has returned.
+    // If deleting the mark takes a separate request, the mark is still there when the result is
+    // saved.
     let result = if carries_marks {
         "Some(None)), (0, None))"
     } else {
         "Some(None)), (0, Some("
     };
-    // The crashes have left a first and a second horizon, an ended and a cleared mark, and a
-    // result.
+    // Check that the crashes covered each state: a mark with its initial horizon, one with an
+    // extended horizon, an ended mark, a cleared mark, and a result.
     for part in [":60000,", ":120000,", "ended", "(0, Some(None)))", result] {
         assert!(
             states.iter().any(|state| state.contains(part)),
@@ -256,7 +259,7 @@ fn crash_at_each_step(carries_marks: bool) {
 }
 
 #[test]
-fn random_faults_charge_once() {
+fn charges_once_under_random_faults() {
     let millis = |most| Duration::from_millis(fastrand::u64(..most));
     for seed in 0..300 {
         run(seed, async || {
@@ -283,7 +286,8 @@ fn random_faults_charge_once() {
     }
 }
 
-/// The body outlasts two horizons, and charges in its last step before the crash.
+/// The longer runs extend the mark's horizon at least twice. The body charges in its last step
+/// before the crash.
 #[test]
 fn a_long_body_is_not_repeated_before_settle() {
     for seconds in [19, 21, 59, 61, 150, 400] {
@@ -306,9 +310,9 @@ fn a_long_body_is_not_repeated_before_settle() {
     }
 }
 
-/// The store loses only the lock, so the first call runs on until its next renewal.
+/// The store loses only the lock, so the first call keeps running until its next renewal.
 #[test]
-fn a_successor_waits_for_the_lease_of_a_lost_lock() {
+fn the_next_holder_waits_until_the_lost_lease_would_have_expired() {
     run(0, async || {
         let world = World::new(true);
         let work = TTL / 10;
@@ -334,7 +338,8 @@ fn a_successor_waits_for_the_lease_of_a_lost_lock() {
     });
 }
 
-/// Nothing stops this body, so `settle` must count from its end, and not from that of its lease.
+/// Nothing cancels this body, so `settle` must be measured from when the body finishes, and not
+/// from when its lease expires.
 #[test]
 fn a_body_that_outlives_its_lease_is_not_repeated() {
     run(0, async || {
@@ -353,16 +358,16 @@ fn a_body_that_outlives_its_lease_is_not_repeated() {
     });
 }
 
-/// The first process is frozen before it reads its grant. Meanwhile, a second one replaces its mark,
-/// and charges.
+/// The first process is frozen before it reads the reply that grants the lock. Meanwhile, a second
+/// process replaces its mark and makes the charge.
 #[test]
-fn a_retry_does_not_rely_on_the_mark_of_its_late_grant() {
+fn a_retry_does_not_trust_the_mark_from_a_stale_acquisition() {
     run(0, async || {
         let world = World::new(true);
         let frozen = Process::new(1, 0.0);
         let payer = world.clone();
         let first = frozen.spawn(async move {
-            // A call with `wait` would ask again with a new token, and so with a new mark.
+            // Avoid `wait`, because it would retry with a new token and therefore a new mark.
             let request = payer.request().await.wait(Duration::ZERO).retry(3);
             payer.pay_by(request, Duration::ZERO, Answer::Receipt).await
         });

@@ -1,11 +1,12 @@
-//! Payments and an operator's commands, with a fault at each request in turn.
+//! Runs payments and operator commands while injecting a fault into each request in turn.
 //!
-//! A scenario first runs without a fault, to count its requests. Then it runs once for each request
-//! that is lost, unanswered or late. A late request is tried after each of the requests that follow
-//! it. A read has no effect, so it is only lost.
+//! A scenario first runs without faults, to count its requests. It then runs again for each request
+//! and each fault: the request is lost, its reply is lost, or it arrives late. A late request is
+//! delivered after each of the following requests in turn. Reads have no side effects, so they are
+//! only tested as lost.
 //!
-//! A scenario checks the answers as it goes, and returns how many charges the order must have in
-//! the end. [`World::audit`] then checks the charges, the result, the locks and the mark.
+//! A scenario checks the responses as it goes, and returns the number of charges that the order
+//! must end up with. [`World::audit`] then checks the charges, the result, the locks and the mark.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -27,7 +28,7 @@ use super::run;
 use crate::store::is_cleared_mark;
 use crate::{Doubt, LockError, Recovery};
 
-/// How many failed cases a test describes.
+/// The maximum number of failed cases that a test prints.
 const MAX_SHOWN: usize = 12;
 
 #[test]
@@ -60,7 +61,7 @@ fn a_long_payment_keeps_its_lock_and_its_mark() {
 }
 
 #[test]
-fn a_declined_payment_leaves_no_doubt() {
+fn a_declined_payment_does_not_leave_the_key_in_doubt() {
     sweep(LateMark::IsRefused, async |world| {
         let declined = world.pay(Payer::Waits, Body::IsDeclined).await;
         expect("the declined payment", declined?, None)?;
@@ -80,11 +81,12 @@ fn a_declined_payment_can_be_repeated() {
     }
 }
 
-/// The outage outlasts the call and its lease, so the mark has to be ended without the lock.
+/// The outage lasts longer than the call and its lease, so the mark has to be cleaned up without
+/// holding the lock.
 #[test]
 fn an_outage_after_any_request_leaves_no_mark() {
     let scenario = async |world: &World| {
-        // The call fails if the outage begins before its body.
+        // The call fails if the outage starts before its body runs.
         drop(world.pay(Payer::GivesUp, Body::Charges).await);
         Ok(world.last_charge().unwrap_or(0))
     };
@@ -112,7 +114,7 @@ fn a_retry_recovers_from_a_crash() {
 }
 
 #[test]
-fn resolve_ends_a_doubt() {
+fn resolve_saves_a_result_for_an_in_doubt_key() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
             world.leave_in_doubt(body).await?;
@@ -125,7 +127,7 @@ fn resolve_ends_a_doubt() {
 
 /// The operator corrects a wrong receipt, or enters the right one twice.
 #[test]
-fn resolve_replaces_its_own_result() {
+fn resolve_can_overwrite_an_earlier_resolve() {
     for first in [7, 1] {
         sweep(LateMark::MayStay, async |world| {
             world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
@@ -151,7 +153,7 @@ fn forget_allows_one_more_charge() {
 }
 
 #[test]
-fn forget_doubt_allows_the_first_charge() {
+fn forget_doubt_lets_an_uncharged_payment_run_again() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         let forget = world.operate(async |locks| locks.forget_doubt(&doubt).await);
@@ -172,7 +174,7 @@ fn recover_saves_the_charge_that_it_finds() {
 }
 
 #[test]
-fn recover_allows_the_first_charge_after_settle() {
+fn recover_lets_an_uncharged_payment_run_again_after_settle() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -181,9 +183,9 @@ fn recover_allows_the_first_charge_after_settle() {
     });
 }
 
-/// The job searches for another order's charge. Only the retry knows its own order.
+/// The recovery job looks up the wrong order's charge. Only the retry looks up the right one.
 #[test]
-fn recover_allows_no_second_charge_after_a_wrong_lookup() {
+fn a_wrong_lookup_in_recover_does_not_cause_a_second_charge() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
             let doubt = world.leave_in_doubt(body).await?;
@@ -195,7 +197,7 @@ fn recover_allows_no_second_charge_after_a_wrong_lookup() {
 }
 
 #[test]
-fn recover_allows_a_retry_that_finds_nothing_either() {
+fn a_retry_charges_if_neither_lookup_finds_a_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -204,9 +206,10 @@ fn recover_allows_a_retry_that_finds_nothing_either() {
     });
 }
 
-/// The order has a result, the mark of an ended attempt, or that of a crashed one.
+/// The order has either a saved result, a mark from a failed attempt, or a mark from a crashed
+/// attempt.
 #[test]
-fn another_amount_gets_no_receipt() {
+fn a_different_amount_is_rejected() {
     for body in [
         Body::Charges,
         Body::TimesOutAfterCharge,
@@ -227,7 +230,7 @@ fn another_amount_gets_no_receipt() {
 }
 
 #[test]
-fn another_amount_gets_no_receipt_after_a_lookup() {
+fn a_different_amount_is_still_rejected_after_a_lookup() {
     for recovery in [Recovery::NotDone, Recovery::Found(1)] {
         sweep(LateMark::MayStay, async |world| {
             let doubt = world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
@@ -241,7 +244,7 @@ fn another_amount_gets_no_receipt_after_a_lookup() {
 }
 
 #[test]
-fn another_amount_is_charged_if_the_first_was_not() {
+fn a_different_amount_is_accepted_if_the_first_was_never_charged() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -251,7 +254,7 @@ fn another_amount_is_charged_if_the_first_was_not() {
     });
 }
 
-/// The operator gives up, but a request of the command may still change the mark.
+/// The operator gives up, but a delayed request from the command may still change the mark.
 #[test]
 fn a_retry_recovers_after_a_failed_lookup() {
     sweep(LateMark::MayStay, async |world| {
@@ -273,8 +276,8 @@ async fn resolve(world: &World, receipt: u32) -> Checked<()> {
     resolve.await?.expect("`resolve`", true, true)
 }
 
-/// Calls `LockManager::recover` until it is no longer too early. If `NotDone` is expected, the
-/// look-up finds nothing, whatever was charged.
+/// Calls `LockManager::recover`, and calls it again after `settle` if it was too early. If
+/// `NotDone` is expected, the lookup finds nothing, even if there was a charge.
 async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Checked<()> {
     let found = match expected {
         Recovery::NotDone => None,
@@ -293,12 +296,12 @@ async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Check
         .expect("`recover`", expected, Recovery::Changed)
 }
 
-/// What becomes of a mark's first write that arrives after its attempt.
+/// The expected outcome if the write that creates a mark arrives after its attempt has finished.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LateMark {
-    /// The scenario has only one attempt, which has to guard against its own write.
+    /// The scenario has only one attempt, which must prevent its own late write from taking effect.
     IsRefused,
-    /// It may cause the false doubt that the guarantees list.
+    /// The write may wrongly leave the key in doubt, as the guarantees page describes.
     MayStay,
 }
 
@@ -316,7 +319,8 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
         for (request, may_write) in faultless.requests.into_iter().enumerate() {
             for fault in faults(may_write) {
                 let played = play(Some((request, fault)));
-                // Too few requests have followed, so this one was as good as lost.
+                // Too few requests followed for this one to be delivered, which is the same as
+                // losing it.
                 if matches!(fault, Fault::Late(_)) && played.change.is_none() {
                     break;
                 }
@@ -345,7 +349,7 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
     );
 }
 
-/// Returns the faults of one request. For a write, they never end.
+/// Returns the faults to inject into one request. For a write, the iterator is infinite.
 fn faults(may_write: bool) -> impl Iterator<Item = Fault> {
     let of_writes = once(Fault::Unanswered).chain((1..).map(Fault::Late));
     once(Fault::Lost).chain(of_writes.take_while(move |_| may_write))
@@ -356,7 +360,8 @@ struct Played {
     checked: Checked<()>,
     /// For each request, whether it may write.
     requests: Vec<bool>,
-    /// The mark before and after the request with the fault, if the store has applied that.
+    /// The mark before and after the faulty request, or `None` if the store never applied the
+    /// request.
     change: Option<[Option<String>; 2]>,
 }
 

@@ -1,4 +1,4 @@
-//! Replicas of a scheduled job. The world begins at a midnight of UTC.
+//! Simulated replicas of a scheduled job. The simulation starts at midnight UTC.
 
 mod crashes;
 mod interruptions;
@@ -35,11 +35,11 @@ const HOUR: Duration = Duration::from_secs(3_600);
 struct World {
     server: Arc<Server>,
     runs: Arc<Mutex<Vec<Run>>>,
-    /// The share of the requests and answers that are late.
+    /// The fraction of requests and replies that are delayed.
     late: f64,
 }
 
-/// Its times are ages of the world.
+/// One run of the job. All times are relative to the start of the simulation.
 #[derive(Clone, Debug)]
 struct Run {
     due: Duration,
@@ -64,8 +64,8 @@ impl World {
         }
     }
 
-    /// Starts a replica whose clock is `ahead` by some seconds. Each run takes a step a second for
-    /// `time`, and then `ends`.
+    /// Starts a replica whose clock is `ahead` seconds fast. Each run takes one step per second for
+    /// the given time, and then returns the result of `ends`.
     async fn start(
         &self,
         name: usize,
@@ -88,7 +88,7 @@ impl World {
         Replica { process, locks }
     }
 
-    /// Starts a process with a lock manager, and without a job.
+    /// Starts a process that has a lock manager but no job.
     async fn process(&self, name: usize, ahead: i64) -> Replica {
         let process = Process::new(name, 0.000_01);
         set_clock(&process, ahead);
@@ -119,7 +119,7 @@ impl World {
         status.await.unwrap().expect("the job has a state")
     }
 
-    /// The history, the oldest entry first: each due time in minutes, with its outcome.
+    /// Returns the history, oldest entry first, as pairs of due time in minutes and outcome.
     async fn history(&self) -> Vec<(u64, JobOutcome)> {
         let entry = |run: &JobRunStatus| (since_beginning(run.due).as_secs() / 60, run.outcome);
         self.status()
@@ -183,7 +183,7 @@ async fn until(time: Duration) {
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);
 const WORK: Duration = Duration::from_secs(20);
 
-/// Clocks are wrong by up to this many seconds.
+/// The maximum clock skew, in seconds.
 const SKEW: i64 = 600;
 
 async fn replica(world: &World, name: usize) -> Replica {
@@ -197,7 +197,8 @@ async fn replica(world: &World, name: usize) -> Replica {
         .await
 }
 
-/// Makes one fault during a run. Returns whether it may repeat that run.
+/// Injects one random fault during a run. Returns whether the fault may cause the run to be
+/// repeated.
 async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
     let index = if fastrand::bool() {
         runner
@@ -217,7 +218,8 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
         }
         2 => {
             world.server.cut(time);
-            // Two thirds of a ttl are certain to be left, and a renewal needs some of that.
+            // At least two thirds of the ttl remain on the lease, and the renewal needs part of
+            // that.
             time > 10 * SECOND
         }
         3 => {
@@ -237,7 +239,7 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
 }
 
 #[test]
-fn five_replicas_run_each_due_time_of_a_year_once() {
+fn five_replicas_run_a_daily_job_for_a_year_under_random_faults() {
     let first = from_environment("SIM_SEED", 1);
     (first..first + from_environment("SIM_COUNT", 1)).for_each(year);
 }
@@ -250,7 +252,8 @@ fn year(seed: u64) {
             replicas.push(replica(&world, name).await);
         }
         for due in (1..=365).map(|number| PERIOD * number) {
-            // Idle replicas only read their clocks. That would be most of this test's work.
+            // Freeze the replicas while they are idle. They would only read their clocks, but that
+            // would take most of this test's running time.
             until(due.saturating_sub(23 * HOUR)).await;
             for replica in &replicas {
                 replica.process.freeze(22 * HOUR);

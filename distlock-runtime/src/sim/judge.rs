@@ -7,13 +7,13 @@ use crate::FencingToken;
 use crate::lease::Lease;
 use crate::store::{Lock, Store};
 
-/// Watches every step that a function takes under its locks, and remembers the first broken
-/// promise.
+/// Checks every step that a function takes while holding its locks, and records the first violation
+/// of a guarantee.
 #[derive(Default)]
 pub(super) struct Judge {
     pub(super) history: Vec<(u128, usize, String)>,
     pub(super) fault: Option<String>,
-    /// The highest fencing token of each key, and the calls that were seen with theirs.
+    /// The highest fencing token for each key, and the key and token pairs seen so far.
     tokens: BTreeMap<String, FencingToken>,
     fenced: BTreeSet<(String, FencingToken)>,
 }
@@ -24,7 +24,7 @@ impl Judge {
             .push((age().as_nanos(), here().name, event.into()));
     }
 
-    /// A function is about to take a step.
+    /// Checks the guarantees just before a function takes a step.
     pub(super) fn step(&mut self, lease: &Lease, link: &Link) {
         self.note(format!("step under {}", lease.token()));
         if !lease.is_held() {

@@ -21,31 +21,31 @@ use crate::store::{
     Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };
 
-/// A store that is reached over a network: requests and answers are late, or get lost. A request
-/// that is on its way arrives, whatever becomes of its sender.
+/// A store behind a simulated network, which delays or drops requests and replies. A request in
+/// flight is still delivered if its sender crashes or is cancelled.
 #[derive(Clone)]
 pub(super) struct Link {
     pub(super) server: Arc<Server>,
-    /// How many requests, and how many answers, get lost.
+    /// The fraction of requests, and of replies, that are lost.
     pub(super) lost: f64,
-    /// How many are late.
+    /// The fraction of requests and replies that are delayed.
     pub(super) late: f64,
     pub(super) flaw: Option<Flaw>,
     pub(super) batches: Option<Arc<Batches>>,
 }
 
-/// A mistake that the simulation must find.
+/// A deliberate bug that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// A release frees the lock of whoever has it.
+    /// A release frees the lock regardless of who holds it.
     ReleasesAnybody,
-    /// A lock ends earlier than it should.
+    /// A lock expires earlier than it should.
     ShortLease,
-    /// A failed renewal counts as an extension.
+    /// A failed renewal is treated as successful.
     IgnoresFailedRenewals,
-    /// A release of what a dropped call may have left does nothing.
+    /// A release sometimes does nothing, so a dropped call can leak its lock.
     LeavesLocksBehind,
-    /// A result is saved although somebody else has the lock.
+    /// A result is saved even though another caller holds the lock.
     SavesForAnybody,
 }
 
@@ -56,16 +56,16 @@ pub(super) struct Server {
     pub(super) carries_marks: AtomicBool,
     /// The number of requests that were sent to the server.
     pub(super) requests: AtomicUsize,
-    /// The numbers of those that only read.
+    /// The sequence numbers of the read-only requests.
     pub(super) reads: Mutex<BTreeSet<usize>>,
     /// The number of requests that the server has answered.
     answered: watch::Sender<usize>,
     pub(super) fault: OnceLock<PlannedFault>,
-    /// The time that each request and each answer takes in addition.
+    /// Extra latency for each request and each reply.
     pub(super) latency: OnceLock<Duration>,
-    /// Until when nothing reaches the server.
+    /// The server is unreachable until this time.
     cut: Mutex<Option<Instant>>,
-    /// How many requests for each token are on their way.
+    /// The number of in-flight requests for each token.
     on_their_way: Mutex<BTreeMap<String, usize>>,
 }
 
@@ -73,8 +73,8 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
-/// Copies locks for the server, each with a mark of its own. So the caller learns that the server
-/// has changed a mark only from a reply, by [`confirm_marks`].
+/// Copies locks for the server, and gives each copy its own mark. This way, the caller only learns
+/// that the server changed a mark when a reply arrives, through [`confirm_marks`].
 fn sent(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     let copy = |lock: &Lock<'_>| {
         let mark = lock.mark.map(|mark| {
@@ -118,7 +118,7 @@ impl Server {
         })
     }
 
-    /// Cuts the network for some time.
+    /// Makes the server unreachable for `time`.
     pub(super) fn cut(&self, time: Duration) {
         *self.cut.lock().unwrap() = Some(Instant::now() + time);
     }
@@ -130,7 +130,7 @@ impl Server {
             .is_some_and(|until| Instant::now() < until)
     }
 
-    /// Does one step of the store, by the server's clock.
+    /// Runs one store operation, using the server's clock.
     pub(super) fn step<T>(&self, step: impl FnOnce(&MemoryStore) -> T) -> T {
         self.process.enter(super::APPLICATION, || step(&self.locks))
     }
@@ -144,7 +144,7 @@ impl Server {
     }
 }
 
-/// What a store answers at once.
+/// Returns the output of a store future that must be ready immediately.
 pub(super) fn now<T>(mut answer: Boxed<'_, T>) -> T {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     match answer.as_mut().poll(&mut context) {
@@ -197,7 +197,7 @@ impl Link {
         }
     }
 
-    /// The same for a request that changes nothing.
+    /// Like `ask`, for a read-only request.
     async fn read<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -208,7 +208,7 @@ impl Link {
         self.ask(timeout, request).await
     }
 
-    /// The same for a request that may bring locks.
+    /// Like `ask`, for a request that may acquire locks.
     async fn ask_for<T: Send + 'static>(
         &self,
         locks: Vec<OwnedLock>,
@@ -287,7 +287,7 @@ impl Store for Link {
         })
     }
 
-    /// Asks every now and then, as the store for Redis does.
+    /// Polls at random intervals, as the Redis store does.
     fn wait<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -481,7 +481,7 @@ impl Store for Link {
     }
 }
 
-/// Asks once for a lock that a caller waits for. Its place in the queue stays for a while.
+/// Polls once on behalf of a waiter. The waiter keeps its queue position for a while afterwards.
 pub(super) fn look(store: &MemoryStore, lock: Lock<'_>) -> Acquired {
     let refusal = Mutex::new(None);
     let report = |report: WaitEvent<'_>| {

@@ -1,9 +1,9 @@
-//! Whole lock managers on virtual time: several processes on one thread, in an order that a seed
-//! decides. The same seed repeats the same run.
+//! A deterministic simulation of complete lock managers in virtual time. Several processes run on
+//! one thread, in an order determined by a seed, so the same seed always reproduces the same run.
 //!
-//! Tokio's paused clock is the time of the world. Each process has a clock of its own, which starts
-//! anywhere and runs a little too fast or too slow. A process can be frozen or crash, and its
-//! application can block its runtime while the watchdog goes on.
+//! Tokio's paused clock provides the global time. Each process also has its own clock, which starts
+//! at an arbitrary value and runs slightly fast or slow. A process can freeze or crash, and its
+//! application can block its runtime while the watchdog keeps running.
 
 #[cfg(feature = "idempotent")]
 mod jobs;
@@ -27,17 +27,17 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::base::clock::Time;
 
-/// A process, with its two threads: that of the application, and that of the watchdog.
+/// A simulated process with two threads: one for the application and one for the watchdog.
 pub(crate) struct Process {
     pub(crate) name: usize,
-    /// How fast its clock runs.
+    /// The speed of its clock, relative to the global time.
     rate: f64,
-    /// What its clock showed when the world began, in nanoseconds.
+    /// The value of its clock at the start of the simulation, in nanoseconds.
     start: u64,
-    /// By how many microseconds its wall clock is ahead of that clock.
+    /// The offset of its wall clock from its monotonic clock, in microseconds.
     wall_offset: Mutex<i64>,
     thaws: [Mutex<Option<Instant>>; 2],
-    /// How many more polls of its tasks it survives.
+    /// The number of task polls left before it crashes.
     steps_left: Mutex<u64>,
 }
 
@@ -45,14 +45,14 @@ const APPLICATION: usize = 0;
 const WATCHDOG: usize = 1;
 
 thread_local! {
-    /// The process whose code runs now, and on which of its threads.
+    /// The process and thread that are currently running.
     static HERE: RefCell<Option<(Arc<Process>, usize)>> = const { RefCell::new(None) };
     static WORLD: RefCell<Option<Instant>> = const { RefCell::new(None) };
     /// The number of clock readings since `advance_between_readings`, if it was called.
     static READINGS: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Runs `world`, with all that is left to chance decided by `seed`.
+/// Runs `world`, with all randomness derived from `seed`.
 pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output {
     fastrand::seed(seed);
     READINGS.set(None);
@@ -70,14 +70,14 @@ pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output 
     ended
 }
 
-/// How long the world has existed.
+/// Returns the time since the simulation started.
 pub(crate) fn age() -> Duration {
     WORLD
         .with_borrow(|start| start.map(|start| Instant::now().saturating_duration_since(start)))
         .unwrap()
 }
 
-/// What the clock of the running process shows. Nothing outside of a simulation.
+/// Reads the clock of the current process. Returns `None` outside a simulation.
 pub(crate) fn now() -> Option<Time> {
     WORLD.with_borrow(|start| *start)?;
     let here = here();
@@ -99,24 +99,24 @@ fn advance_between_readings() {
     READINGS.set(Some(0));
 }
 
-/// The process whose code runs now.
+/// Returns the process that is currently running.
 pub(crate) fn here() -> Arc<Process> {
     HERE.with_borrow(Clone::clone)
         .expect("this code runs outside of any process: start tasks by `task.rs`")
         .0
 }
 
-/// The thread of the running process that runs now.
+/// Returns which thread of the current process is running.
 fn thread() -> usize {
     HERE.with_borrow(|here| here.as_ref().unwrap().1)
 }
 
-/// Runs `task` on the thread that runs now.
+/// Runs `task` on the current simulated thread.
 pub(crate) fn beside<F: Future>(task: F) -> Inside<F> {
     Inside::new(HERE.with_borrow(Clone::clone), task)
 }
 
-/// Runs `task` on the watchdog's thread of the running process.
+/// Runs `task` on the current process's watchdog thread.
 pub(crate) fn on_watchdog<F: Future>(task: F) -> Inside<F> {
     Inside::new(
         HERE.with_borrow(Clone::clone)
@@ -126,7 +126,7 @@ pub(crate) fn on_watchdog<F: Future>(task: F) -> Inside<F> {
 }
 
 impl Process {
-    /// A process whose clock is wrong by up to `skew`, as a part of the time.
+    /// Creates a process whose clock runs fast or slow by up to the fraction `skew`.
     pub(crate) fn new(name: usize, skew: f64) -> Arc<Process> {
         let rate = 1.0 + skew * (2.0 * fastrand::f64() - 1.0);
         let start = 1_000_000_000 * fastrand::u64(1..1_000_000);
@@ -144,7 +144,7 @@ impl Process {
         *self.wall_offset.lock().unwrap()
     }
 
-    /// Sets its wall clock, to a time since 1970.
+    /// Sets the process's wall clock to `time` since the Unix epoch.
     #[cfg(feature = "idempotent")]
     pub(crate) fn set_clock(self: &Arc<Self>, time: Duration) {
         let monotonic = self.enter(APPLICATION, Time::now).as_nanos() / 1_000;
@@ -158,17 +158,17 @@ impl Process {
         *self.thaws[WATCHDOG].lock().unwrap() = Some(Instant::now() + time);
     }
 
-    /// The application blocks its runtime for some time.
+    /// Blocks the application's runtime for `time`. The watchdog keeps running.
     pub(crate) fn block(&self, time: Duration) {
         *self.thaws[APPLICATION].lock().unwrap() = Some(Instant::now() + time);
     }
 
-    /// Ends the process. Nothing of it is dropped before the world ends.
+    /// Crashes the process. None of its state is dropped until the simulation ends.
     pub(crate) fn crash(&self) {
         self.freeze(Duration::from_secs(1 << 30));
     }
 
-    /// Ends the process after this many polls of its tasks. Each poll is one atomic step of the
+    /// Crashes the process after this many polls of its tasks. Each poll is one atomic step of the
     /// simulation.
     #[cfg(feature = "idempotent")]
     pub(crate) fn crash_after(&self, steps: u64) {
@@ -196,7 +196,7 @@ impl Process {
         tokio::spawn(self.enter(APPLICATION, || beside(task)))
     }
 
-    /// Runs `work` as code of this process.
+    /// Runs `work` in the context of this process.
     pub(crate) fn enter<T>(self: &Arc<Self>, thread: usize, work: impl FnOnce() -> T) -> T {
         let before = HERE.replace(Some((self.clone(), thread)));
         let done = work();
@@ -205,7 +205,7 @@ impl Process {
     }
 }
 
-/// A task of a process. Outside of a simulation, it's nothing but its future.
+/// A task that belongs to a simulated process. Outside a simulation, it just polls its future.
 pub(crate) struct Inside<F> {
     process: Option<(Arc<Process>, usize)>,
     thaw: Option<Pin<Box<Sleep>>>,
@@ -244,8 +244,8 @@ impl<F: Future> Future for Inside<F> {
         {
             return Poll::Pending;
         }
-        // Tasks that are ready at the same time run in the order that the seed decides, and not in
-        // that of Tokio.
+        // Randomly defer the task, so that the seed, rather than Tokio, decides the order of tasks
+        // that are ready at the same time.
         if !std::mem::replace(&mut this.was_put_off, true) && fastrand::u8(..) < 64 {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -1,5 +1,5 @@
-//! Scripted runs of one process with an exact clock. Unless a test sets another, the ttl is 30 s
-//! and the command timeout 3 s.
+//! Scripted scenarios for a single process with an exact clock. Unless a test overrides them, the
+//! ttl is 30 s and the command timeout is 3 s.
 
 mod acquiring;
 #[cfg(feature = "idempotent")]
@@ -36,13 +36,13 @@ use super::{APPLICATION, Process, age, beside, run};
 use crate::test_util::TestStore;
 use crate::{LockError, LockManager, LostReason};
 
-/// Runs `script` under several seeds, so in several orders of its tasks.
+/// Runs `script` with several seeds, so that its tasks are scheduled in different orders.
 fn scenario(script: impl AsyncFn(LockManager, TestStore)) {
     for seed in 0..20 {
         let process = async {
             let store = TestStore::new();
             let locks = manager(&store).await;
-            // The watchdog starts up before time moves on.
+            // Let the watchdog start before time advances.
             for _ in 0..5 {
                 tokio::task::yield_now().await;
             }
@@ -77,7 +77,7 @@ async fn hang() -> Result<(), LockError> {
     pending().await
 }
 
-/// Why and when a call lost its lock.
+/// Returns why and when a call lost its lock.
 async fn loss(call: impl Future<Output = Result<(), LockError>>) -> (LostReason, Duration) {
     match call.await {
         Err(LockError::Lost { reason, .. }) => (reason, age()),

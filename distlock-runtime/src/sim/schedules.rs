@@ -13,12 +13,12 @@ use crate::call::innermost;
 use crate::store::Boxed;
 use crate::{LockError, LockManager, LockRequest, Mode, OnDrop, Release};
 
-/// How wrong a clock may be. The drift of a lease allows for one hundredth between two clocks.
+/// The maximum clock skew. A lease's drift allowance covers a 1% difference between two clocks.
 const SKEW: f64 = 0.004;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// What came of one seed.
+/// The outcome of simulating one seed.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     history: Vec<(u128, usize, String)>,
@@ -31,7 +31,7 @@ struct Outcome {
 struct World {
     link: Link,
     judge: Arc<Mutex<Judge>>,
-    /// Closes when the last function of a process has ended.
+    /// This channel closes when the process's last function has finished.
     _working: Option<mpsc::Sender<()>>,
 }
 
@@ -41,7 +41,7 @@ impl World {
     }
 }
 
-/// A request for one or two locks, of any kind that there is.
+/// Returns a random request for one or two locks, with any combination of options.
 fn any_request(locks: &LockManager) -> LockRequest {
     let key = fastrand::usize(..KEYS.len());
     let request = match fastrand::u8(..8) {
@@ -64,7 +64,7 @@ fn any_request(locks: &LockManager) -> LockRequest {
     }
 }
 
-/// Makes a call. Some are idempotent, and are made again when their result has ended.
+/// Makes a call. Some calls are idempotent, and run again once their saved result has expired.
 fn run_under(
     request: LockRequest,
     world: World,
@@ -82,7 +82,7 @@ fn run_under(
     )
 }
 
-/// A function that works for a while, and may call another one under the same lock.
+/// A function that works for a while, and may then make a nested call.
 async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError> {
     for _ in 0..fastrand::u32(1..15) {
         world.judge().step(&innermost().unwrap(), &world.link);
@@ -95,7 +95,7 @@ async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError
 }
 
 async fn call(world: World, locks: LockManager) {
-    // Batches need calls that begin at the same time.
+    // Batches only form if calls start at the same time.
     let start = if world.link.batches.is_some() {
         fastrand::u64(..2) * 1_500
     } else {
@@ -104,7 +104,7 @@ async fn call(world: World, locks: LockManager) {
     tokio::time::sleep(Duration::from_millis(start)).await;
     let nested = (fastrand::u8(..4) == 0).then(|| any_request(&locks));
     let call = run_under(any_request(&locks), world.clone(), nested);
-    // Some callers give up by themselves.
+    // Some callers time out and drop their call.
     let patience = if fastrand::u8(..4) == 0 {
         fastrand::u64(..3_000)
     } else {
@@ -148,7 +148,8 @@ async fn process(world: World) {
     all_ended.recv().await;
 }
 
-/// Returns whether a process has crashed. It may have left its locks, until they expire.
+/// Injects random faults, and returns whether a process crashed. A crashed process may leave its
+/// locks held until they expire.
 async fn disturb(server: Arc<Server>, processes: Vec<Arc<Process>>) -> bool {
     let mut has_crashed = false;
     for _ in 0..5 {
@@ -168,7 +169,7 @@ async fn disturb(server: Arc<Server>, processes: Vec<Arc<Process>>) -> bool {
     has_crashed
 }
 
-/// Odd seeds have group commit.
+/// Simulates one seed. Odd seeds use group commit.
 fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
     run(seed, || async {
         let server = Server::new(Process::new(9, SKEW));
@@ -195,7 +196,7 @@ fn simulate(seed: u64, flaw: Option<Flaw>) -> Outcome {
                 drop(one.await);
             }
         };
-        // A process that has crashed never ends.
+        // Use a timeout, because a crashed process never finishes.
         let _ = tokio::time::timeout(Duration::from_secs(60), end).await;
         let has_crashed = disturber.await.unwrap();
         tokio::time::sleep(Duration::from_secs(15)).await;
@@ -228,8 +229,8 @@ pub(super) fn from_environment(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
 }
 
-/// `SIM_SEED` is the first seed, and `SIM_COUNT` is how many follow. `SIM_SECONDS` bounds the time
-/// instead, with new seeds.
+/// `SIM_SEED` sets the first seed, and `SIM_COUNT` sets the number of seeds. Alternatively,
+/// `SIM_SECONDS` runs random seeds for a fixed time.
 #[test]
 fn no_promise_is_broken_in_any_schedule() {
     let seconds = from_environment("SIM_SECONDS", 0);
@@ -279,7 +280,7 @@ fn check(seed: u64) {
 }
 
 #[test]
-fn a_seed_repeats_its_schedule() {
+fn the_same_seed_produces_the_same_schedule() {
     let hash = |outcome: &Outcome| {
         let mut hasher = DefaultHasher::new();
         outcome.history.hash(&mut hasher);
@@ -305,7 +306,7 @@ fn a_seed_repeats_its_schedule() {
 }
 
 #[test]
-fn odd_seeds_have_batches() {
+fn only_odd_seeds_batch_requests() {
     for seed in 0..20 {
         assert_eq!(
             simulate(seed, None).batched > 0,
@@ -316,7 +317,7 @@ fn odd_seeds_have_batches() {
 }
 
 #[test]
-fn each_planted_flaw_is_found() {
+fn every_injected_bug_is_detected() {
     for flaw in [
         Flaw::ReleasesAnybody,
         Flaw::ShortLease,

@@ -1,8 +1,8 @@
-//! What a store holds depends on what is live, and not on how long the service has run.
+//! Checks that a store's size depends on its live data, and not on how long the service has run.
 //!
-//! A *period* uses each feature on new keys. When its times have passed, no object may be named
-//! after one of its keys. Objects without such a name, like watches, are counted: the second period
-//! must not leave more of any kind than the first.
+//! A *period* exercises every feature on new keys. Once everything from a period has expired, no
+//! object may be named after one of its keys. Objects without such a name, like watches, are
+//! counted instead: the second period must not leave more of any kind than the first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,21 +15,21 @@ use super::at_most_once::{DECLINED, fails};
 use super::*;
 use crate::fixture::Object;
 
-tests![nothing_piles_up(Url)];
+tests![expired_objects_do_not_accumulate(Url)];
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The job's state is live for a year, so all periods share its key. Each run has a new key.
+/// A job's state is retained for a year, so all periods share this key. Each run uses a new key.
 const JOB: &str = "job";
 
-async fn nothing_piles_up(test: &Context) {
-    // Some counts are those of a whole server, so no other test may use it.
+async fn expired_objects_do_not_accumulate(test: &Context) {
+    // Some counts cover the whole server, so this test needs dedicated servers.
     let cx = &test.on_other_servers().await;
     run_period(cx, "period1").await;
     until_keys_are_gone(test, cx).await;
     let first = settled_counts(cx).await;
 
-    // On a slow machine, the waits of one period can take most of a test's time.
+    // On a slow machine, a single period can use up most of the test's time limit.
     test.restart_deadline();
     run_period(cx, "period2").await;
     until_keys_are_gone(test, cx).await;
@@ -44,8 +44,8 @@ async fn nothing_piles_up(test: &Context) {
             "objects pile up: {first:?} after one period, and {second:?} after two"
         );
 
-        // PostgreSQL deletes a lock's row only after those of its waiters, which can take a second
-        // sweep. A new process begins that sweep only when time has passed.
+        // PostgreSQL deletes a lock's row only after its waiters' rows, which can take a second
+        // sweep. A new process starts that sweep only after more time has passed.
         cx.fixture.age(&cx.namespace).await;
     }
     if cx.has(Capability::Results) {
@@ -57,7 +57,8 @@ async fn nothing_piles_up(test: &Context) {
     }
 }
 
-/// Uses all features in a long-lived process, in one that shuts down, and in one that just ends.
+/// Uses all features from three processes: one that keeps running, one that shuts down cleanly, and
+/// one that exits without a shutdown.
 async fn run_period(cx: &Context, period: &str) {
     let (polite, abrupt) = (process(cx).await, process(cx).await);
     let processes = [
@@ -81,7 +82,7 @@ async fn run_period(cx: &Context, period: &str) {
     polite.shutdown(LONG).await;
 }
 
-/// Connects a lock manager that ends when it is dropped.
+/// Connects a lock manager that the context doesn't retain, so it stops when it is dropped.
 async fn process(cx: &Context) -> LockManager {
     cx.builder().build().await.unwrap()
 }
@@ -111,7 +112,7 @@ async fn use_locks(cx: &Context, locks: &LockManager, prefix: &str) {
     revoked.release().await.unwrap();
 }
 
-/// Leaves no doubt, although each mark is written to last a year.
+/// Leaves no key in doubt, although each mark is written with a one-year expiry.
 async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     let key = |name: &str| format!("{prefix}-{name}");
     let charge = async |name, work| {
@@ -134,7 +135,7 @@ async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     assert!(cx.other.forget(key("forgotten")).await.unwrap());
 }
 
-/// Runs the job twice by its schedule, and once by a trigger during a pause.
+/// Runs the job twice on its schedule, then pauses it and triggers it once.
 async fn run_job(cx: &Context) {
     let (locks, runs) = (process(cx).await, Arc::new(AtomicU32::new(0)));
     let job = locks.lock(JOB).schedule(Schedule::every(SECOND), |_| {
@@ -144,7 +145,7 @@ async fn run_job(cx: &Context) {
     let operator = async {
         until("two runs", async || runs.load(Ordering::Relaxed) >= 2).await;
         cx.other.pause_job(JOB, None).await.unwrap();
-        // On a slow machine, a trigger is withdrawn before a replica has taken it.
+        // On a slow machine, a trigger may be withdrawn before a replica picks it up.
         until("a triggered run", async || {
             let trigger = cx.other.trigger_job(JOB).await.unwrap();
             trigger.wait().await.is_ok()
@@ -156,21 +157,22 @@ async fn run_job(cx: &Context) {
     tokio::join!(job, operator).0.unwrap();
 }
 
-/// Leaves a holder that nobody renews or releases. A lock manager would release it.
+/// Leaves behind a lock that is never renewed or released. This uses the store directly, because a
+/// lock manager would release it.
 async fn crash(cx: &Context, period: &str) {
     let (store, key) = (process(cx).await.store(), format!("{period}-crashed"));
     let token = uuid::Uuid::new_v4().to_string();
     let mut lock = Lock::new(&key, &token, 2 * SECOND);
     lock.timeout = LONG;
-    // On a slow machine, a lease this short can end before it is granted.
+    // On a slow machine, a lease this short can expire before it is granted.
     until("the lock", async || {
         matches!(store.acquire(&[lock]).await, Ok(Acquired::Granted(_)))
     })
     .await;
 }
 
-/// Lets the times pass, and starts short-lived processes until they have deleted every object that
-/// is named after a key of a period or a run.
+/// Ages the store and starts short-lived processes, until they have deleted every object that is
+/// named after a key from a period or a job run.
 async fn until_keys_are_gone(test: &Context, cx: &Context) {
     let is_dead = |object: &Object| {
         let run = object.name.split_once("job@").map(|(_, run)| run);
@@ -193,14 +195,15 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
             test.restart_deadline();
         }
         assert!(fell.elapsed() < LONG, "objects are left: {left:?}");
-        // The pause leaves CPU time to the other tests.
+        // Pause to leave CPU time for the other tests.
         sleep(poll.elapsed().min(SECOND)).await;
     }
 }
 
 type Counts = BTreeMap<&'static str, usize>;
 
-/// Returns the counts once none has fallen for a while. If they fall later, the test is only weaker.
+/// Returns the counts once they have stopped decreasing for a while. If they decrease later, that
+/// only makes the test less strict.
 async fn settled_counts(cx: &Context) -> Counts {
     let (mut last, mut fell) = (counts(cx).await, Instant::now());
     while fell.elapsed() < 4 * SECOND {
@@ -216,7 +219,7 @@ async fn settled_counts(cx: &Context) -> Counts {
 /// Lets a new process clean up, and then counts the objects of each kind.
 async fn counts(cx: &Context) -> Counts {
     let locks = process(cx).await;
-    // The cleanup runs in the background, and no event tells its end.
+    // The cleanup runs in the background, and there is no event to wait for.
     sleep(SECOND).await;
     locks.shutdown(LONG).await;
     let mut counts = Counts::new();

@@ -1,4 +1,5 @@
-//! No function starts again after an attempt without a known end, until `recover` has decided.
+//! After an attempt with an unknown outcome, the function must not run again until `recover` has
+//! determined what happened.
 
 use std::sync::Arc;
 
@@ -11,34 +12,34 @@ use harness::proxy::Way;
 use super::*;
 
 tests![
-    duplicate_gets_the_result(Results),
-    every_other_end_leaves_a_doubt(Results),
+    duplicate_call_returns_the_saved_result(Results),
+    error_panic_or_cancellation_leaves_the_key_in_doubt(Results),
     crash_leaves_a_doubt(Results),
     definite_error_leaves_no_doubt(Results),
-    unstarted_body_leaves_no_doubt(Results),
+    key_is_not_in_doubt_if_the_body_never_started(Results),
     recovered_result_is_saved(Results),
     body_runs_again_after_settle(Results),
-    store_tells_the_age_of_a_mark(Results),
-    renewal_leaves_the_mark_alone(Results),
+    store_reports_the_age_of_a_mark(Results),
+    renewal_does_not_rewrite_the_mark(Results),
     success_leaves_no_mark(Results),
     success_takes_few_requests(Results),
     dropped_call_frees_its_lock_with_the_third_request(Results),
-    no_call_returns_before_its_mark_is_closed(Results),
+    call_cleans_up_its_mark_before_returning(Results),
     recover_replaces_an_unreadable_result(Results),
-    recover_outlives_its_caller(Results),
+    recover_keeps_running_after_its_caller_is_dropped(Results),
     many_calls_keep_their_locks(Results, Servers),
-    slow_link_keeps_the_lock(Results, Proxies),
-    refused_retry_spares_a_late_result(Results),
-    default_replacement_works(Results),
-    other_fingerprint_is_refused_in_doubt(Results),
-    late_end_spares_the_successor(Results),
-    short_result_leaves_no_mark(Results),
-    nested_attempts_are_told_apart(Results)
+    lock_is_not_lost_on_a_slow_link(Results, Proxies),
+    late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(Results),
+    marks_work_with_the_default_replace_result(Results),
+    in_doubt_key_rejects_a_different_fingerprint(Results),
+    late_cleanup_does_not_clear_the_next_attempts_mark(Results),
+    key_is_not_in_doubt_after_a_short_lived_result_expires(Results),
+    nested_attempts_are_tracked_separately(Results)
 ];
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 
-/// Stands for a declined card. Any other error stands for a timeout.
+/// Represents a declined card. Any other error represents a timeout.
 pub(super) const DECLINED: LockError = LockError::AlreadyInstalled;
 
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
@@ -65,7 +66,7 @@ pub(super) async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
-/// Returns who has left the key in doubt.
+/// Asserts that the key is in doubt, and returns the owner of the attempt that caused it.
 async fn doubted(request: LockRequest) -> String {
     match charge(request, must_not_run()).await {
         Err(LockError::InDoubt {
@@ -77,7 +78,7 @@ async fn doubted(request: LockRequest) -> String {
     }
 }
 
-/// Returns the mark of the key `k`, or null.
+/// Returns the mark for key `k`, or JSON null if there is none.
 pub(super) async fn mark(cx: &Context) -> serde_json::Value {
     let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
@@ -86,7 +87,8 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
         .unwrap_or_default()
 }
 
-/// Requires that the mark of `k` is gone. On another shard than its result, it may stay until then.
+/// Asserts that the mark for `k` is gone. If it is on a different shard than the result, it may
+/// remain until the result expires.
 pub(super) async fn assert_mark_ends_with_result(cx: &Context, case: &str) {
     let mark = mark(cx).await;
     let store = cx.other.store();
@@ -109,7 +111,7 @@ fn recover(
         .boxed()
 }
 
-async fn duplicate_gets_the_result(cx: &Context) {
+async fn duplicate_call_returns_the_saved_result(cx: &Context) {
     let first = Call::of(|work| charge(cx.locks.lock("k").wait(LONG), work)).await;
     assert_eq!(
         mark(cx).await["state"],
@@ -134,11 +136,11 @@ async fn duplicate_gets_the_result(cx: &Context) {
     );
 }
 
-async fn every_other_end_leaves_a_doubt(cx: &Context) {
+async fn error_panic_or_cancellation_leaves_the_key_in_doubt(cx: &Context) {
     leave_in_doubt(cx.locks.lock("error")).await;
     assert_eq!(doubted(cx.other.lock("error")).await, "ours");
 
-    // This panic prints nothing, so it can't be taken for a failure.
+    // `resume_unwind` prints nothing, so the panic can't be mistaken for a test failure.
     let panics = async { std::panic::resume_unwind(Box::new(())) }.boxed();
     assert!(
         tokio::spawn(charge(cx.locks.lock("panic"), panics))
@@ -167,7 +169,7 @@ async fn every_other_end_leaves_a_doubt(cx: &Context) {
     }
 }
 
-/// To the store, a holder whose lock has expired has crashed.
+/// From the store's point of view, an expired lock is the same as a crashed holder.
 async fn crash_leaves_a_doubt(cx: &Context) {
     let first = Call::of(|work| {
         charge(
@@ -214,10 +216,10 @@ async fn definite_error_leaves_no_doubt(cx: &Context) {
     assert_eq!(charge(cx.other.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-/// The store has the mark, and the call is dropped before it hears that.
-async fn unstarted_body_leaves_no_doubt(cx: &Context) {
+/// The store has written the mark, but the call is dropped before the reply arrives.
+async fn key_is_not_in_doubt_if_the_body_never_started(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // The acquisition has created the mark, or else the next request does.
+    // Depending on the store, either the acquisition or the next request creates the mark.
     let method = if is_piggybacked(cx).await {
         "acquire"
     } else {
@@ -294,10 +296,10 @@ async fn body_runs_again_after_settle(cx: &Context) {
 }
 
 /// Each caller is a new process, which has never seen the mark.
-async fn store_tells_the_age_of_a_mark(cx: &Context) {
+async fn store_reports_the_age_of_a_mark(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
-    // Kubernetes has no clock that could tell it, so there one process has to see the mark for that
-    // long.
+    // Kubernetes has no server clock to report the age, so a single process has to observe the mark
+    // for that long.
     let is_told = cx
         .fixture
         .address("")
@@ -310,7 +312,7 @@ async fn store_tells_the_age_of_a_mark(cx: &Context) {
         };
         let outcome = recover(locks.lock("k"), Duration::from_secs(1), None, returns(2)).await;
         if outcome.is_err() {
-            // Each try connects anew.
+            // Pause between attempts, because each one opens a new connection.
             sleep(Duration::from_secs(1)).await;
         }
         outcome.is_ok()
@@ -318,7 +320,7 @@ async fn store_tells_the_age_of_a_mark(cx: &Context) {
     .await;
 }
 
-async fn renewal_leaves_the_mark_alone(cx: &Context) {
+async fn renewal_does_not_rewrite_the_mark(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k").ttl(SHORT_TTL), work)).await;
     let before = spy.requests().len();
@@ -332,8 +334,8 @@ async fn renewal_leaves_the_mark_alone(cx: &Context) {
     assert_eq!(first.finish().await.unwrap(), 7);
 }
 
-/// Each way in which a result gets saved: with the release, after a queue, with several keys, under
-/// an outer lock, and from `recover`.
+/// Covers each way to save a result: with the release, after queueing, with several keys, under an
+/// outer lock, and from `recover`.
 async fn success_leaves_no_mark(cx: &Context) {
     let assert_no_mark = async |case: &str| {
         assert_mark_ends_with_result(cx, case).await;
@@ -369,7 +371,7 @@ async fn success_leaves_no_mark(cx: &Context) {
     assert_no_mark("after `recover`").await;
 }
 
-/// Returns whether the store creates a mark with the acquisition.
+/// Returns whether the store creates the mark in the same request that acquires the lock.
 async fn is_piggybacked(cx: &Context) -> bool {
     let (locks, spy) = cx.spied().await;
     let call = Call::of(|work| charge(locks.lock("probe"), work)).await;
@@ -394,7 +396,8 @@ async fn success_takes_few_requests(cx: &Context) {
     assert_eq!(spy.requests(), expected);
 }
 
-/// The call looks for a result, records its end in the mark, and only then releases.
+/// The call checks for a result, records in the mark that it has ended, and only then releases the
+/// lock.
 async fn dropped_call_frees_its_lock_with_the_third_request(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let body = Body::default();
@@ -416,9 +419,9 @@ async fn dropped_call_frees_its_lock_with_the_third_request(cx: &Context) {
 }
 
 /// A process may exit as soon as the call has returned.
-async fn no_call_returns_before_its_mark_is_closed(cx: &Context) {
+async fn call_cleans_up_its_mark_before_returning(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // With several keys, the deletion takes a request of its own on most stores.
+    // With several keys, most stores need a separate request to delete the mark.
     for keys in [&["k"][..], &["k", "a"]] {
         let request = || locks.lock_all(keys.iter().copied()).wait(LONG);
         let body = Body::default();
@@ -427,7 +430,7 @@ async fn no_call_returns_before_its_mark_is_closed(cx: &Context) {
         spy.inject(Fault::HoldRequestsTo("replace_result"));
         body.finish();
         cx.until_saved("k").await;
-        // A call that doesn't wait for the deletion returns within this time.
+        // If the call doesn't wait for the deletion, it returns before this timeout.
         if let Ok(returned) = tokio::time::timeout(Duration::from_millis(200), &mut first).await {
             returned.unwrap().unwrap();
             assert_mark_ends_with_result(cx, "after an early return").await;
@@ -470,7 +473,7 @@ async fn recover_replaces_an_unreadable_result(cx: &Context) {
     );
 }
 
-async fn recover_outlives_its_caller(cx: &Context) {
+async fn recover_keeps_running_after_its_caller_is_dropped(cx: &Context) {
     for (key, found) in [("paid", Some(5)), ("unpaid", None)] {
         leave_in_doubt(cx.locks.lock(key)).await;
         let search = Body::default();
@@ -488,9 +491,10 @@ async fn recover_outlives_its_caller(cx: &Context) {
     }
 }
 
-/// The calls outlast their ttl, 5 ms from the store, and so does a bystander without a mark.
+/// The calls run for longer than their ttl, with 5 ms of latency to the store. So does an unrelated
+/// call that has no mark.
 async fn many_calls_keep_their_locks(cx: &Context) {
-    // Kubernetes has no batches, and a server that allows only few requests a second.
+    // Kubernetes has no batch requests, and its server allows only a few requests per second.
     let calls = if cx.has(Capability::Queue) { 400 } else { 40 };
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Replies, Duration::from_millis(5));
@@ -511,7 +515,7 @@ async fn many_calls_keep_their_locks(cx: &Context) {
     let charges = (0..calls)
         .map(|order| tokio::spawn(charge(request(format!("order:{order}")), work().boxed())));
 
-    // If one call fails, the others wait at the barrier for ever. So don't await them in order.
+    // If one call fails, the others wait at the barrier forever, so don't await them in order.
     let mut charges: futures_util::stream::FuturesUnordered<_> = charges.collect();
     while let Some(call) = futures_util::StreamExt::next(&mut charges).await {
         call.unwrap().unwrap();
@@ -545,8 +549,8 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     (begin.elapsed() * 2).clamp(SHORT_TTL, LONG)
 }
 
-/// A renewal has time for only a few requests.
-async fn slow_link_keeps_the_lock(cx: &Context) {
+/// The link is so slow that each renewal has time for only a few requests.
+async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
     // On MySQL, any renewal takes several round trips. `docs/guarantees.md` states that limit.
     let is_mysql = cx
         .fixture
@@ -578,8 +582,8 @@ async fn slow_link_keeps_the_lock(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// Somebody has the lock when the result arrives, but doesn't begin the work.
-async fn refused_retry_spares_a_late_result(cx: &Context) {
+/// Another caller holds the lock when the result arrives, but doesn't start the work.
+async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k"), work)).await;
     cx.expire("k").await;
@@ -603,7 +607,8 @@ async fn refused_retry_spares_a_late_result(cx: &Context) {
     );
 }
 
-/// Wraps a store without `replace_result`, and so changes marks as earlier versions do.
+/// Wraps a store without forwarding `replace_result`, so marks are updated the way earlier versions
+/// do it.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -614,7 +619,7 @@ impl Store for Wrapper {
     harness::forward_store!(inner: check, connect, forget, status);
 }
 
-async fn default_replacement_works(cx: &Context) {
+async fn marks_work_with_the_default_replace_result(cx: &Context) {
     let inner = cx.manager().await.store();
     let builder = LockManager::builder().store(Wrapper { inner });
     let wrapped = builder
@@ -635,7 +640,7 @@ async fn default_replacement_works(cx: &Context) {
     assert_ne!(mark(cx).await["state"], "running");
 }
 
-async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
+async fn in_doubt_key_rejects_a_different_fingerprint(_: &Context) {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = Duration::ZERO)]
     async fn pay(id: u32, cents: u32) -> Outcome {
         Err(LockError::NotInstalled)
@@ -654,12 +659,12 @@ async fn other_fingerprint_is_refused_in_doubt(_: &Context) {
     assert_eq!(pay(1, 100).await.unwrap(), 5);
 }
 
-/// The first call clears its mark only after a second one has begun.
-async fn late_end_spares_the_successor(cx: &Context) {
+/// The first call tries to clear its mark only after a second call has started.
+async fn late_cleanup_does_not_clear_the_next_attempts_mark(cx: &Context) {
     let first =
         Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
     cx.expire("k").await;
-    // The store loses the mark, too.
+    // Simulate the store losing the mark as well.
     let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
     assert!(cx.other.store().forget(lock).await.unwrap());
@@ -668,8 +673,8 @@ async fn late_end_spares_the_successor(cx: &Context) {
     assert_eq!(doubted(cx.locks.lock("k").wait(LONG)).await, "other");
 }
 
-/// The mark of such a call is kept for longer than its result.
-async fn short_result_leaves_no_mark(cx: &Context) {
+/// With a short `idempotent` time, the mark is written with a longer expiry than the result.
+async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     let pay = |value| {
         cx.locks
             .lock("k")
@@ -681,7 +686,7 @@ async fn short_result_leaves_no_mark(cx: &Context) {
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
-async fn nested_attempts_are_told_apart(cx: &Context) {
+async fn nested_attempts_are_tracked_separately(cx: &Context) {
     under(cx.locks.lock("k"), async {
         charge(cx.locks.lock("k"), fails(DECLINED))
             .await

@@ -10,17 +10,17 @@ tests![
     lease_is_renewed_and_a_loss_is_returned,
     drop_and_panic_wait_for_the_release,
     result_is_shared_with_async_calls(Results),
-    reenters_and_gets_fencing_tokens,
+    blocking_calls_support_reentrancy_and_fencing_tokens,
     shutdown_waits_for_the_body
 ];
 
-/// The body borrows, and isn't `Send`.
+/// The body borrows from its caller and isn't `Send`.
 #[distributed_lock(key = "k", global, blocking, ttl = SHORT_TTL, wait = LONG, manager = locks, lease = lease)]
 fn locked(locks: &LockManager, work: &mut dyn FnMut(&Lease) -> Outcome) -> Outcome {
     work(&lease)
 }
 
-/// Runs `work` on a thread that knows nothing of Tokio.
+/// Runs `work` on a thread that has no Tokio runtime.
 async fn on_plain_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(work);
     tokio::task::spawn_blocking(|| thread.join().unwrap())
@@ -52,7 +52,7 @@ async fn excludes_async_calls_from_any_thread(cx: &Context) {
                 assert!(other.lock("k").acquire_blocking().unwrap_err().is_busy());
                 Ok(7)
             };
-            // Together these use up the budget that Tokio gives a task for one poll.
+            // Make enough calls to exhaust Tokio's cooperative scheduling budget for one poll.
             (0..20).for_each(|_| assert_eq!(locked(&locks, &mut body).unwrap(), 7));
         };
         let caller = on_plain_thread(move || match &mut runtime {
@@ -75,7 +75,7 @@ async fn lease_is_renewed_and_a_loss_is_returned(cx: &Context) {
     let mut is_renewed = Some(is_renewed);
     let caller = on_plain_thread(move || {
         locked(&locks, &mut |lease| {
-            // Only renewals keep the lock for so long.
+            // Sleep for a full ttl, so that the lock survives only if it is renewed.
             std::thread::sleep(SHORT_TTL);
             is_renewed.take().unwrap().send(lease.is_held()).unwrap();
             while lease.is_held() {
@@ -139,7 +139,7 @@ async fn result_is_shared_with_async_calls(cx: &Context) {
     );
 }
 
-async fn reenters_and_gets_fencing_tokens(cx: &Context) {
+async fn blocking_calls_support_reentrancy_and_fencing_tokens(cx: &Context) {
     #[distributed_lock(key = "k", global, blocking, manager = locks, fencing_token = token)]
     fn token_of(locks: &LockManager) -> Result<FencingToken, LockError> {
         Ok(token)

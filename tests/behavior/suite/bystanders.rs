@@ -1,4 +1,5 @@
-//! A stalled, large, blocked or slow call costs no other call its lock, and leaves nothing behind.
+//! A stalled, large, blocked or slow call must not make other calls lose their locks, and must not
+//! leave anything behind.
 
 use std::future::poll_fn;
 use std::sync::mpsc;
@@ -14,12 +15,12 @@ use tokio::time::timeout;
 use super::*;
 
 tests![
-    stalled_calls_leave_nothing,
-    blocked_runtime_keeps_no_key(Results),
-    long_results_over_a_slow_link(Servers, Results),
-    many_different_times(Servers, Results),
-    blocked_key(Proxies),
-    slow_store_is_not_down(Proxies),
+    stalled_calls_do_not_leak_locks,
+    blocked_runtime_does_not_leak_a_lock(Results),
+    large_results_on_a_slow_link_do_not_block_other_calls(Servers, Results),
+    many_distinct_ttls_do_not_affect_other_locks(Servers, Results),
+    blocked_key_does_not_affect_other_locks(Proxies),
+    slow_store_is_not_treated_as_down(Proxies),
     impatient_calls_harm_no_others(Proxies)
 ];
 
@@ -27,11 +28,11 @@ const BYSTANDER_TTL: Duration = Duration::from_secs(5);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Holds a lock in both lock managers while `trouble` runs, and for at least their ttl.
+/// Holds a lock in both lock managers while `trouble` runs, and for at least one ttl.
 async fn beside(cx: &Context, trouble: impl Future<Output = ()>) {
     let ours = hold(cx.locks.lock("ours").ttl(BYSTANDER_TTL)).await;
     let theirs = hold(cx.other.lock("theirs").ttl(BYSTANDER_TTL)).await;
-    // Only renewals keep the locks for so long.
+    // Wait for a full ttl, so that the locks survive only if they are renewed.
     tokio::join!(trouble.boxed_local(), sleep(BYSTANDER_TTL));
     for guard in [ours, theirs] {
         guard.release().await.unwrap();
@@ -42,8 +43,8 @@ async fn plain_call(locks: &LockManager) {
     under(locks.lock("plain"), yield_now()).await;
 }
 
-/// Makes an idempotent call whose result has half a megabyte. Only the first call of a key returns
-/// `letter`.
+/// Makes an idempotent call with a 500 kB result. Only the first call for a key uses `letter`,
+/// because later calls replay the saved result.
 async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<String, LockError> {
     let work = async { Ok::<_, LockError>(letter.repeat(500_000)) };
     locks
@@ -54,12 +55,12 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<Stri
         .await
 }
 
-/// Each call stalls after some polls, for longer than its ttl. Then it ends, or stalls for good
-/// after one more poll.
-async fn stalled_calls_leave_nothing(cx: &Context) {
+/// Each call is polled a few times and then stalls for longer than its ttl. After that, it either
+/// runs to completion, or is polled once more and stalls forever.
+async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     let unconnected = cx.builder().build_lazy().unwrap();
-    // The memory store answers within one poll. If the first poll had to wait for the watchdog's
-    // start, the last one would start the function, which then rightly keeps its lock.
+    // The memory store replies within one poll. If the first poll had to wait for the watchdog to
+    // start, the last poll would start the function, which would then correctly keep its lock.
     if cx.fixture.address("").is_none() {
         plain_call(&unconnected).await;
     }
@@ -74,16 +75,16 @@ async fn stalled_calls_leave_nothing(cx: &Context) {
         let mut call = call.map(drop).fuse();
         for _ in 0..polls {
             let _ = poll_fn(|waker| Poll::Ready(call.poll_unpin(waker))).await;
-            // An answer has time to come.
+            // Give the reply time to arrive.
             sleep(SECOND / 20).await;
         }
-        // This is the stall.
+        // Stall for longer than the ttl.
         sleep(2 * SECOND).await;
         if ends && !call.is_terminated() {
             (&mut call).await;
         }
         (&mut call).now_or_never();
-        // The last request has time to arrive.
+        // Give the last request time to arrive.
         sleep(SECOND / 2).await;
         until(&format!("`{key}` to be free"), async || {
             !cx.other.status(&key).await.unwrap().is_held()
@@ -100,9 +101,9 @@ async fn stalled_calls_leave_nothing(cx: &Context) {
     unconnected.shutdown(LONG).await;
 }
 
-/// The answers of the replays don't fit into the buffers of a socket, and the new key may be in the
-/// same batch.
-async fn blocked_runtime_keeps_no_key(cx: &Context) {
+/// The replayed results don't fit in the socket buffers, and the request for the new key may be in
+/// the same batch.
+async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
     let (is_blocked, blocked) = oneshot::channel();
     let (unblock, unblocked) = mpsc::channel::<()>();
     let locks = cx.locks.clone();
@@ -117,9 +118,9 @@ async fn blocked_runtime_keeps_no_key(cx: &Context) {
                     result.unwrap();
                 }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
-                // The requests have time to go out. On a slow machine they may not, and then the
-                // test proves less. A replay may also finish early, on Kubernetes with an error,
-                // because its result was too long to save. So these results aren't checked.
+                // Give the requests time to be sent. On a slow machine they may not be, which only
+                // weakens the test. The outcomes aren't checked, because a replay may finish early.
+                // On Kubernetes it fails, because its result was too large to save.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -138,10 +139,10 @@ async fn blocked_runtime_keeps_no_key(cx: &Context) {
         .unwrap();
 }
 
-/// All results together take longer than a ttl, on their way there and back.
-async fn long_results_over_a_slow_link(cx: &Context) {
+/// Transferring all results takes longer than a ttl, both when saving and when replaying them.
+async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
     const CALLS: usize = 40;
-    // Kubernetes has no long results.
+    // Kubernetes doesn't support large results.
     if cx.locks.store().longest_result() <= 8 << 10 {
         return;
     }
@@ -162,9 +163,9 @@ async fn long_results_over_a_slow_link(cx: &Context) {
             while let Some(result) = calls.next().await {
                 assert!(result.unwrap().starts_with('a'));
                 ended.set(ended.get() + 1);
-                // On a slow machine, results arrive faster than this thread parses them. The plain
-                // call must not wait behind that backlog, which is the test's own. There the test
-                // proves less.
+                // On a slow machine, results arrive faster than this thread can parse them. The
+                // test itself causes that backlog, so yield to keep the plain call from waiting
+                // behind it. This makes the test weaker on such machines.
                 yield_now().await;
             }
         };
@@ -184,7 +185,7 @@ async fn long_results_over_a_slow_link(cx: &Context) {
     }
 }
 
-async fn many_different_times(cx: &Context) {
+async fn many_distinct_ttls_do_not_affect_other_locks(cx: &Context) {
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Replies, Duration::from_millis(20));
     }
@@ -202,9 +203,9 @@ async fn many_different_times(cx: &Context) {
     beside(cx, calls).await;
 }
 
-/// Calls ask for the blocked key again and again: alone, together with a bystander's key, and until
-/// they are cancelled.
-async fn blocked_key(cx: &Context) {
+/// Calls repeatedly try to acquire the blocked key: on its own, together with an unrelated key, and
+/// with a timeout that cancels them.
+async fn blocked_key_does_not_affect_other_locks(cx: &Context) {
     let holder = hold(cx.other.lock("z")).await;
     let blocker = cx.servers().block(&cx.namespace, "z").await;
     let impatient = cx.impatient().await;
@@ -214,7 +215,7 @@ async fn blocked_key(cx: &Context) {
                 timeout(time, locks.lock_all(keys.iter().copied()).acquire()).await,
                 Ok(Ok(_))
             ));
-            // This keeps the load down.
+            // Pause between attempts to limit the load.
             sleep(SECOND / 20).await;
         }
     };
@@ -226,7 +227,7 @@ async fn blocked_key(cx: &Context) {
         )
     };
     let bystander = async {
-        // Each leaked connection takes a timeout.
+        // Leaking a connection would take one timeout each, so wait long enough for several.
         sleep(BYSTANDER_TTL).await;
         plain_call(&cx.locks).await;
     };
@@ -242,9 +243,9 @@ async fn blocked_key(cx: &Context) {
     holder.release().await.unwrap();
 }
 
-/// The answers take 1.2 s. A renewal outlasts even a short command timeout, and the calls that time
-/// out beside it.
-async fn slow_store_is_not_down(cx: &Context) {
+/// Replies take 1.2 s. Renewals must succeed even with a short command timeout, and even while
+/// other calls time out.
+async fn slow_store_is_not_treated_as_down(cx: &Context) {
     const LEADER_TTL: Duration = Duration::from_secs(15);
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let defaults = || {
@@ -266,7 +267,7 @@ async fn slow_store_is_not_down(cx: &Context) {
     let mut leaders: Vec<LockGuard> = vec![lead(&impatient, "impatient".to_owned()).await];
     for key in 0..15 {
         leaders.push(lead(&locks, key.to_string()).await);
-        // Each lock is renewed at a time of its own.
+        // Stagger the locks, so that each is renewed at a different time.
         sleep(SECOND / 3).await;
     }
     for proxy in cx.servers().proxies() {
@@ -292,7 +293,7 @@ async fn slow_store_is_not_down(cx: &Context) {
     let timing_out = async {
         for _ in 0..4 {
             drop(impatient.lock("short").ttl(SECOND).acquire().await);
-            // The calls spread over a whole ttl.
+            // Spread the calls over a full ttl.
             sleep(LEADER_TTL / 4).await;
         }
     };
@@ -304,8 +305,8 @@ async fn slow_store_is_not_down(cx: &Context) {
     tokio::join!(locks.shutdown(LONG), new_process.shutdown(LONG));
 }
 
-/// Replies take 0.9 s. Some calls give up sooner, by their `wait`, by their ttl, or by a timeout
-/// around them.
+/// Replies take 0.9 s. Some calls give up sooner because of their `wait`, their ttl, or an outer
+/// timeout.
 async fn impatient_calls_harm_no_others(cx: &Context) {
     const ROUNDS: u32 = 30;
     const CALLS_PER_ROUND: u32 = 4;
@@ -324,7 +325,7 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
 
     let locks = &locks;
     let round = async |number: u32| {
-        // The rounds spread over ten seconds.
+        // Spread the rounds over ten seconds.
         sleep(number * SECOND / 3).await;
         let lock = |name: &str| locks.lock(format!("{name}-{number}"));
         let (ordinary, ..) = tokio::join!(
@@ -347,7 +348,8 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
     assert!(failures.is_empty(), "{failures:?}");
     assert!(closed <= 2, "{closed} connections were closed");
 
-    // Redlock, the one store without results, answers a release at its quorum, and so gets it again.
+    // Redlock is the only store without results. It acknowledges a release as soon as a quorum has
+    // replied, so the release is sent again.
     let per_call = if cx.has(Capability::Results) { 4 } else { 8 };
     let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");

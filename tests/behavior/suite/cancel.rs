@@ -1,4 +1,4 @@
-//! Calls that are dropped leave nothing behind, and calls that aren't polled block nobody.
+//! Dropped calls must not leave anything behind, and unpolled calls must not block other callers.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -6,13 +6,13 @@ use std::task::Poll;
 use super::*;
 
 tests![
-    before_first_poll,
-    at_every_await,
-    while_the_holder_releases,
-    writer_behind_a_reader(Shared),
-    before_the_grant_arrives,
-    many_calls_at_once,
-    with_an_unpolled_successor,
+    dropping_before_the_first_poll_sends_no_requests,
+    dropping_at_any_await_point_leaks_nothing,
+    dropping_while_the_holder_releases_leaks_nothing,
+    dropping_a_writer_that_waits_for_a_reader_leaks_nothing(Shared),
+    dropping_before_the_grant_arrives_releases_the_lock,
+    aborting_many_concurrent_calls_leaks_nothing,
+    dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled,
     unpolled_waiter_is_overtaken(Queue),
     unpolled_call_frees_its_first_key
 ];
@@ -22,7 +22,7 @@ async fn annotated(key: String) -> Outcome {
     returns(1).await
 }
 
-async fn before_first_poll(cx: &Context) {
+async fn dropping_before_the_first_poll_sends_no_requests(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for mode in cx.modes() {
         drop(mode.of(locks.lock("k")).acquire());
@@ -33,8 +33,8 @@ async fn before_first_poll(cx: &Context) {
     assert_eq!(spy.requests(), [""; 0]);
 }
 
-/// Drops a call after some steps, and returns whether it has ended before. A poll is a step, and so
-/// is the wake-up after it.
+/// Drops a call after the given number of steps, and returns whether it had already finished. Each
+/// poll is one step, and so is each wake-up.
 async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
     let mut left = steps;
     poll_fn(|context| {
@@ -53,7 +53,7 @@ async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
     .await
 }
 
-async fn at_every_await(cx: &Context) {
+async fn dropping_at_any_await_point_leaks_nothing(cx: &Context) {
     let by_hand = |request: LockRequest| {
         async { request.acquire().await?.release().await.map(|()| 1) }.boxed()
     };
@@ -75,7 +75,7 @@ async fn at_every_await(cx: &Context) {
     }
 }
 
-async fn while_the_holder_releases(cx: &Context) {
+async fn dropping_while_the_holder_releases_leaks_nothing(cx: &Context) {
     let case = async |mode: Mode, count: usize, turn: usize| {
         let held = if mode.is_shared() || !cx.has(Capability::Shared) {
             Write
@@ -103,7 +103,7 @@ async fn while_the_holder_releases(cx: &Context) {
     }
 }
 
-async fn writer_behind_a_reader(cx: &Context) {
+async fn dropping_a_writer_that_waits_for_a_reader_leaks_nothing(cx: &Context) {
     let reader = hold(Read.of(cx.other.lock("k"))).await;
     let slow = distlock::Backoff::new(Duration::from_millis(2), TTL).unwrap();
     for (steps, turn) in (1..=5).flat_map(|steps| [(steps, 0), (steps, 1)]) {
@@ -123,7 +123,7 @@ async fn writer_behind_a_reader(cx: &Context) {
     reader.release().await.unwrap();
 }
 
-async fn before_the_grant_arrives(cx: &Context) {
+async fn dropping_before_the_grant_arrives_releases_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for request in [
         locks.lock("a"),
@@ -137,7 +137,7 @@ async fn before_the_grant_arrives(cx: &Context) {
     }
 }
 
-async fn many_calls_at_once(cx: &Context) {
+async fn aborting_many_concurrent_calls_leaks_nothing(cx: &Context) {
     let mut calls = tokio::task::JoinSet::new();
     for (turn, mode) in cx.modes().into_iter().cycle().take(48).enumerate() {
         let locks = [&cx.locks, &cx.other][turn / 4 % 2];
@@ -147,14 +147,14 @@ async fn many_calls_at_once(cx: &Context) {
                 .boxed(),
         );
     }
-    // Then some calls have ended, some hold the lock, and some wait.
+    // After this loop, some calls have finished, some hold the lock, and some are waiting.
     for _ in 0..6 {
         calls.join_next().await.unwrap().unwrap().unwrap();
     }
     calls.shutdown().await;
 }
 
-async fn with_an_unpolled_successor(cx: &Context) {
+async fn dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let [mut first, mut second] =
         [1, 2].map(|value| locks.lock("k").wait(LONG).run(returns(value)).boxed());
@@ -204,7 +204,7 @@ async fn unpolled_waiter_is_overtaken(cx: &Context) {
 
 async fn unpolled_call_frees_its_first_key(cx: &Context) {
     let _holder = hold(cx.other.lock("b")).await;
-    // A slow machine may need several tries to get this far within the wait.
+    // A slow machine may need several attempts to get this far before `wait` runs out.
     until("a call to stall with its first key", async || {
         let mut call = cx
             .locks

@@ -1,4 +1,4 @@
-//! The real binary `distlock`. Its tests that need no store are in its own package.
+//! Tests for the real `distlock` binary. Tests that need no store are in the binary's own package.
 
 use std::process::{Output, Stdio};
 use std::sync::LazyLock;
@@ -18,22 +18,23 @@ tests![
     migrate_and_doctor(Url)
 ];
 
-/// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo
-/// knows whether it is up to date.
+/// The path of the binary. Cargo doesn't build another package's binary for a test, so the suite
+/// runs `cargo build` itself. Only Cargo can tell whether the binary is up to date.
 pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
-    // `cargo xtask` has built it, and other test programs may be running it.
+    // `cargo xtask` has already built the binary, and other test programs may be running it.
     if let Ok(path) = std::env::var("BEHAVIOR_COMMAND") {
         return path;
     }
 
     let mut build = std::process::Command::new(env!("CARGO"));
-    // With a test among the targets, the features are those of `cargo xtask test`, so nothing is
-    // built twice.
+    // Including a test target selects the same features as `cargo xtask test`, so nothing is built
+    // twice.
     build.args(
         "build --workspace --all-features --bin distlock --test behavior --message-format json-render-diagnostics"
             .split(' '),
     );
-    // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
+    // Cargo sets these variables for this test. Build scripts watch them, so passing them on would
+    // rebuild the dependencies.
     let is_ours =
         |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     for name in std::env::vars_os()
@@ -78,7 +79,7 @@ async fn output(cx: &Context, line: &str, code: i32) -> String {
 }
 
 async fn json(cx: &Context, line: &str) -> Value {
-    // Warnings follow, from standard error.
+    // Parse only the first line, because warnings from standard error may follow.
     serde_json::from_str(
         output(cx, &format!("--json {line}"), 0)
             .await
@@ -89,7 +90,7 @@ async fn json(cx: &Context, line: &str) -> Value {
     .unwrap()
 }
 
-/// Starts a command that runs until its input ends. Returns it with its fencing token.
+/// Starts a command that runs until its stdin is closed. Returns the process and its fencing token.
 async fn running(cx: &Context, options: &str) -> (Child, String) {
     let mut command = distlock(cx, &format!("run {options} -- sh -c"));
     command

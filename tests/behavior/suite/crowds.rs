@@ -1,14 +1,15 @@
-//! So many keys have a waiter that their heartbeats go in batches.
+//! Tests with enough waiting keys that the waiters' heartbeats are sent in batches.
 
 use super::idempotent::replay;
 use super::*;
 use crate::spy::Spy;
 
-tests![idle_waiters_send_nothing_and_miss_nothing(
+tests![idle_waiters_stop_polling_without_missing_events(
     Servers, Queue, Shared, Results
 )];
 
-/// Returns when no waiter, or none for a key, has asked for some time.
+/// Waits until no waiter has polled the store for `millis`. If `key` is set, only waiters for that
+/// key are considered.
 async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
     let (mut asks, mut since) = (0, Instant::now());
     until("the waiters to be idle", async || {
@@ -20,7 +21,7 @@ async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
     .await;
 }
 
-async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
+async fn idle_waiters_stop_polling_without_missing_events(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let (mut holders, mut waiters) = (Vec::new(), Vec::new());
     let modes = [
@@ -48,7 +49,7 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
     })
     .await;
     let keeps_readers_out = async || {
-        // On Redis and PostgreSQL, no place lasts for so long without a heartbeat.
+        // On Redis and PostgreSQL, a queue entry would expire in this time without a heartbeat.
         until_idle(&spy, Some("0"), 5_500).await;
         Read.of(cx.other.lock("0"))
             .acquire()
@@ -57,7 +58,7 @@ async fn idle_waiters_send_nothing_and_miss_nothing(cx: &Context) {
     };
     until("the idle writer to keep its place", keeps_readers_out).await;
 
-    // No notification tells of an expiry.
+    // An expiry doesn't trigger a notification, but the waiters must still notice it.
     for (key, waiter) in waiters.drain(..modes.len()).enumerate() {
         cx.expire(&key.to_string()).await;
         drop(waiter.await.unwrap());

@@ -1,4 +1,4 @@
-//! An operator finds the keys in doubt, and ends each doubt.
+//! How an operator lists the keys that are in doubt, and resolves or clears them.
 
 use super::at_most_once::{
     KEEP, assert_mark_ends_with_result, charge, fails, leave_in_doubt, must_not_run, once,
@@ -7,17 +7,17 @@ use super::*;
 
 tests![
     only_doubts_are_listed(Results),
-    any_key_is_listed(Results),
+    long_keys_and_keys_with_special_characters_are_listed(Results),
     resolve_saves_a_result(Results),
-    forget_deletes_under_the_lock(Results),
-    forget_spares_a_live_call(Results),
-    forget_spares_a_call_without_its_lock(Results),
-    forget_doubt_spares_another_attempt(Results),
+    forget_holds_the_lock_while_deleting(Results),
+    forget_is_rejected_while_a_call_is_running(Results),
+    forget_is_rejected_while_a_call_that_lost_its_lock_is_running(Results),
+    forget_doubt_does_not_clear_a_newer_attempt(Results),
     forget_doubt_waits_for_settle(Results),
-    new_process_forgets_a_settled_doubt(Results),
-    doubt_tells_how_the_attempt_ended(Results),
-    doubt_is_seen_under_an_outer_lock(Results),
-    keep_doubt_outlasts_idempotent(Results),
+    new_process_can_clear_an_in_doubt_key_after_settle(Results),
+    in_doubt_key_reports_how_the_attempt_ended(Results),
+    in_doubt_key_is_listed_while_an_outer_call_holds_it(Results),
+    keep_doubt_can_exceed_the_idempotent_time(Results),
     resolve_leaves_no_mark(Results)
 ];
 
@@ -58,7 +58,7 @@ async fn only_doubts_are_listed(cx: &Context) {
     live.finish().await.unwrap();
 }
 
-async fn any_key_is_listed(cx: &Context) {
+async fn long_keys_and_keys_with_special_characters_are_listed(cx: &Context) {
     let long = "ä".repeat(511);
     let mut keys = vec![
         format!("{long}a"),
@@ -110,7 +110,7 @@ async fn resolve_saves_a_result(cx: &Context) {
     );
 }
 
-async fn forget_spares_a_live_call(cx: &Context) {
+async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
     let live = Call::of(|work| charge(cx.locks.lock("k"), work)).await;
     assert!(cx.other.forget("k").await.unwrap_err().is_busy());
     assert!(cx.other.resolve("k", &5).await.unwrap_err().is_busy());
@@ -125,8 +125,8 @@ async fn forget_spares_a_live_call(cx: &Context) {
     );
 }
 
-/// Otherwise a late deletion could hit the result of the next call.
-async fn forget_deletes_under_the_lock(cx: &Context) {
+/// Without the lock, a delayed deletion could remove the next call's result.
+async fn forget_holds_the_lock_while_deleting(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     leave_in_doubt(cx.locks.lock("k")).await;
     assert!(locks.forget("k").await.unwrap());
@@ -134,7 +134,7 @@ async fn forget_deletes_under_the_lock(cx: &Context) {
         !spy.requests().contains(&"forget"),
         "a doubt has no result to delete"
     );
-    // A call without `at_most_once` saves a result beside the mark.
+    // A call without `at_most_once` saves a result and leaves the mark in place.
     leave_in_doubt(cx.locks.lock("k")).await;
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
@@ -145,7 +145,7 @@ async fn forget_deletes_under_the_lock(cx: &Context) {
     assert!(forgetting.await.unwrap().unwrap());
 }
 
-async fn forget_spares_a_call_without_its_lock(cx: &Context) {
+async fn forget_is_rejected_while_a_call_that_lost_its_lock_is_running(cx: &Context) {
     let running = Call::of(|work| charge(cx.locks.lock("k").on_lost(OnLost::Finish), work)).await;
     cx.expire("k").await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
@@ -169,7 +169,7 @@ async fn forget_spares_a_call_without_its_lock(cx: &Context) {
     );
 }
 
-async fn forget_doubt_spares_another_attempt(cx: &Context) {
+async fn forget_doubt_does_not_clear_a_newer_attempt(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
     let seen = cx.other.doubt("k").await.unwrap().unwrap();
     let again = once(cx.locks.lock("k")).recover(Duration::ZERO, || async { Ok(None) });
@@ -202,7 +202,7 @@ async fn forget_doubt_waits_for_settle(cx: &Context) {
 }
 
 /// Each command is a new process, which hasn't seen the mark before.
-async fn new_process_forgets_a_settled_doubt(cx: &Context) {
+async fn new_process_can_clear_an_in_doubt_key_after_settle(cx: &Context) {
     let request = once(cx.locks.lock("k")).recover(Duration::from_secs(1), || async { Ok(None) });
     let failed = request.run(fails(LockError::NotInstalled)).await;
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
@@ -224,7 +224,7 @@ async fn new_process_forgets_a_settled_doubt(cx: &Context) {
     }
 }
 
-async fn doubt_tells_how_the_attempt_ended(cx: &Context) {
+async fn in_doubt_key_reports_how_the_attempt_ended(cx: &Context) {
     let ended = async |key: &str| {
         let has_ended = async || {
             cx.other
@@ -260,8 +260,8 @@ async fn doubt_tells_how_the_attempt_ended(cx: &Context) {
     assert!(ended("lost").await.unwrap().contains("lock `lost`"));
 }
 
-/// The attempt has the token of the outer call, which goes on.
-async fn doubt_is_seen_under_an_outer_lock(cx: &Context) {
+/// The attempt shares its token with the outer call, which is still running.
+async fn in_doubt_key_is_listed_while_an_outer_call_holds_it(cx: &Context) {
     under(cx.locks.lock("k"), async {
         leave_in_doubt(cx.locks.lock("k")).await;
         assert_eq!(listed(cx, "").await, ["k"]);
@@ -269,7 +269,7 @@ async fn doubt_is_seen_under_an_outer_lock(cx: &Context) {
     .await;
 }
 
-async fn keep_doubt_outlasts_idempotent(cx: &Context) {
+async fn keep_doubt_can_exceed_the_idempotent_time(cx: &Context) {
     let year = 365 * KEEP;
     let request = || {
         let request = cx.locks.lock("k").idempotent(Duration::from_secs(1));
@@ -296,7 +296,8 @@ async fn keep_doubt_outlasts_idempotent(cx: &Context) {
         "{refused}"
     );
 
-    // A resolved result lasts for the time of `idempotent`, and no doubt follows it.
+    // A resolved result is retained for the `idempotent` time, and the key isn't in doubt
+    // afterwards.
     assert!(cx.other.resolve("k", &1).await.unwrap());
     until("the next run", async || {
         request().run(returns(2)).await.unwrap() == 2

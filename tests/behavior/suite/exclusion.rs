@@ -1,13 +1,13 @@
-//! Mutual exclusion, and what a refused caller is told.
+//! Mutual exclusion, and the errors that rejected callers receive.
 
 use super::*;
 
 tests![
     race_has_one_winner(Shared),
     under_contention,
-    timeout_names_the_holder,
-    late_poll_is_busy,
-    retry_or_wait_ends_first
+    timeout_error_names_the_holder,
+    call_polled_after_its_deadline_returns_busy,
+    call_gives_up_when_either_retry_or_wait_runs_out
 ];
 
 async fn race_has_one_winner(cx: &Context) {
@@ -35,7 +35,7 @@ async fn race_has_one_winner(cx: &Context) {
     }
 }
 
-/// The callers are futures of one task, which exclude each other as processes do.
+/// The callers are futures in a single task, but they exclude each other just like processes.
 async fn under_contention(cx: &Context) {
     let inside = RefCell::new(Vec::new());
     let caller = async |number: usize, mode: Mode| {
@@ -53,7 +53,7 @@ async fn under_contention(cx: &Context) {
                     "{mode:?} beside {others:?}"
                 );
                 inside.borrow_mut().push(mode);
-                // Others ask meanwhile.
+                // Give the other callers time to try the lock.
                 sleep(Duration::from_millis(2)).await;
                 inside.borrow_mut().pop();
             })
@@ -71,7 +71,8 @@ async fn under_contention(cx: &Context) {
     .await;
 }
 
-/// Repeats a short wait until it names the holder. A slow store may not answer within it.
+/// Repeats a short wait until the error names the holder. A slow store may not reply in time on the
+/// first try.
 pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
     let wait = Duration::from_millis(300);
     until("a wait that names the holder", async || {
@@ -92,7 +93,7 @@ pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
     .await;
 }
 
-async fn timeout_names_the_holder(cx: &Context) {
+async fn timeout_error_names_the_holder(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     times_out(|| cx.locks.lock("k"), "other").await;
     let first = waiter(cx.locks.lock("k")).await;
@@ -112,7 +113,7 @@ async fn timeout_names_the_holder(cx: &Context) {
     );
 }
 
-async fn late_poll_is_busy(cx: &Context) {
+async fn call_polled_after_its_deadline_returns_busy(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     until("a call to hear of the holder", async || {
         let mut call = cx
@@ -124,16 +125,16 @@ async fn late_poll_is_busy(cx: &Context) {
         if call.as_mut().now_or_never().is_some() {
             return false;
         }
-        // The wait ends while nobody polls the call.
+        // Let the wait time out while the call isn't being polled.
         sleep(Duration::from_millis(300)).await;
         call.await.unwrap_err().is_busy()
     })
     .await;
 }
 
-async fn retry_or_wait_ends_first(cx: &Context) {
+async fn call_gives_up_when_either_retry_or_wait_runs_out(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
-    // The backoff limits the wait then, and a slow store may not answer within it.
+    // Here the backoff limits the wait, and a slow store may not reply in time.
     until("a refusal", async || {
         cx.locks
             .lock("k")

@@ -10,8 +10,8 @@ tests![
     readers_do_not_starve_a_writer_of_two_keys(Shared),
     retrying_writer_does_not_starve_readers(Shared),
     reservation_admits_only_writers_and_expires(Shared),
-    reservation_overtakes_the_queue(Shared, Queue),
-    retrying_call_blocks_no_free_key(Shared),
+    reservation_takes_priority_over_the_queue(Shared, Queue),
+    retrying_call_does_not_block_its_free_keys(Shared),
     waiter_leaves_no_reservation(Shared, Queue, Fencing)
 ];
 
@@ -21,8 +21,8 @@ async fn is_reserved(request: LockRequest) -> bool {
     matches!(request.run(returns(1)).await, Err(LockError::Busy { holder, .. }) if holder == RESERVED)
 }
 
-/// Keeps each reader until the next one is in. So the lock is never free, unless newcomers are
-/// refused. Never returns.
+/// Releases each read lock only after acquiring the next, so the lock is never free unless new
+/// readers are rejected. Never returns.
 async fn relay(mut current: LockGuard, reader: impl Fn() -> LockRequest) {
     loop {
         let next = reader().acquire().await;
@@ -51,8 +51,8 @@ async fn readers_do_not_starve_writers(cx: &Context) {
     .await;
 }
 
-/// The second key gets its readers after the writer has reserved the first. If each key had its own
-/// cycle of reservation and cooldown, the two would never be free together.
+/// Readers start on the second key after the writer has reserved the first. If each key had its own
+/// cycle of reservation and cooldown, the two would never be free at the same time.
 async fn readers_do_not_starve_a_writer_of_two_keys(cx: &Context) {
     let every = |millis| {
         let pause = Duration::from_millis(millis);
@@ -61,8 +61,8 @@ async fn readers_do_not_starve_a_writer_of_two_keys(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
     let first = hold(reader("a")).await;
     let request = cx.locks.lock_all(["a", "b"]);
-    // A cluster can't reserve keys of two slots together, so `docs/reference/limits.md` asks for
-    // `wait` there.
+    // Redis Cluster can't reserve keys in two slots together, so `docs/reference/limits.md` says to
+    // use `wait` there.
     let address = cx.fixture.address("");
     let request = if address.is_some_and(|(url, _)| url.contains("cluster://")) {
         request.wait(LONG)
@@ -92,13 +92,13 @@ async fn retrying_writer_does_not_starve_readers(cx: &Context) {
     .await;
 }
 
-async fn retrying_call_blocks_no_free_key(cx: &Context) {
+async fn retrying_call_does_not_block_its_free_keys(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key));
     let _kept = hold(reader("b")).await;
     poll_until(
         cx.locks.lock_all(["a", "b"]).retry(u32::MAX).acquire(),
         async {
-            // Some stores take the free key for the moment of an attempt.
+            // Some stores briefly acquire the free key during each attempt.
             until("the free key during a reservation", async || {
                 is_reserved(reader("b")).await
                     && cx.other.lock("a").run(returns(1)).await.is_ok()
@@ -111,8 +111,8 @@ async fn retrying_call_blocks_no_free_key(cx: &Context) {
     .await;
 }
 
-/// Has a request refused once, and drops it in a pause that would outlast the test. Returns whether
-/// its reservation was seen.
+/// Lets a request be rejected once, and drops it during a backoff that is longer than the test.
+/// Returns whether its reservation was observed.
 async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bool {
     let call = request
         .retry(1)
@@ -126,7 +126,7 @@ async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bo
 
 async fn reservation_admits_only_writers_and_expires(cx: &Context) {
     let lock = |mode: Mode| mode.of(cx.other.lock("k"));
-    // On a slow machine, a reservation may end before it is checked.
+    // On a slow machine, the reservation may expire before it is checked.
     until("a reservation of a free lock", async || {
         let reader = hold(lock(Read).wait(LONG)).await;
         reserve(cx.locks.lock("k"), || lock(Read)).await;
@@ -144,12 +144,12 @@ async fn reservation_admits_only_writers_and_expires(cx: &Context) {
     drop(hold(newcomer().wait(LONG)).await);
 }
 
-/// The waiter is refused because of the reservation. So the caller that has it must not wait for
-/// the queue.
-async fn reservation_overtakes_the_queue(cx: &Context) {
+/// The reservation blocks the waiter, so the caller that holds the reservation must not have to
+/// wait behind the queue.
+async fn reservation_takes_priority_over_the_queue(cx: &Context) {
     for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
         let newcomer = || held.of(cx.other.lock(key));
-        // On a slow machine, the reservation may end before it is used.
+        // On a slow machine, the reservation may expire before it is used.
         until("the reservation to be used", async || {
             let holder = hold(newcomer().wait(LONG)).await;
             reserve(retries.of(cx.locks.lock(key)), newcomer).await;

@@ -1,4 +1,4 @@
-//! Fencing tokens rise, however a lock changes hands.
+//! Fencing tokens always increase, no matter how a lock changes hands.
 
 use distlock::LockGuard;
 
@@ -7,11 +7,11 @@ use super::*;
 tests![
     after_release_and_expiry(Fencing),
     under_contention(Fencing),
-    after_local_hand_over(Fencing),
-    hand_over_hides_an_unrequested_token(Fencing),
-    nested_call_has_the_outer_token(Fencing),
-    lease_is_that_of_the_last_attempt(Fencing),
-    above_the_counter_of_every_key(Fencing, Proxies)
+    tokens_increase_after_a_local_handover(Fencing),
+    handover_does_not_expose_an_unrequested_token(Fencing),
+    nested_call_reuses_the_outer_token(Fencing),
+    lease_comes_from_the_successful_attempt(Fencing),
+    multi_key_token_exceeds_the_counter_of_every_key(Fencing, Proxies)
 ];
 
 /// Acquires and releases locks, and returns their fencing token.
@@ -69,7 +69,7 @@ async fn under_contention(cx: &Context) {
     assert_rising(&tokens.take());
 }
 
-async fn after_local_hand_over(cx: &Context) {
+async fn tokens_increase_after_a_local_handover(cx: &Context) {
     for keys in [&["k"][..], &["k", "l"]] {
         let first = hold(
             cx.locks
@@ -79,7 +79,7 @@ async fn after_local_hand_over(cx: &Context) {
         )
         .await;
         let mut tokens = vec![token(&first)];
-        // The second caller has no token of its own, but its nested call needs one.
+        // The second caller doesn't request a fencing token, but its nested call does.
         let mut second = under(cx.locks.lock("k").wait(LONG), async {
             tokens.push(token_of(&cx.locks, &["k"]).await);
         })
@@ -96,15 +96,15 @@ async fn after_local_hand_over(cx: &Context) {
     }
 }
 
-/// The token of the first key may be below the last one of the second.
-async fn hand_over_hides_an_unrequested_token(cx: &Context) {
+/// The first key's token may be lower than the last token issued for the second key.
+async fn handover_does_not_expose_an_unrequested_token(cx: &Context) {
     let first = hold(cx.locks.lock("a").fencing_token(true).wait(LONG)).await;
     let both = waiter(cx.locks.lock_all(["a", "b"])).await;
     drop(first);
     assert_eq!(both.await.unwrap().lease().fencing_token(), None);
 }
 
-async fn nested_call_has_the_outer_token(cx: &Context) {
+async fn nested_call_reuses_the_outer_token(cx: &Context) {
     #[distributed_lock(key = "k", global, fencing_token = token)]
     async fn outer(locks: &LockManager) -> Result<(), LockError> {
         assert_eq!(
@@ -116,7 +116,7 @@ async fn nested_call_has_the_outer_token(cx: &Context) {
     outer(&cx.locks).await.unwrap();
 }
 
-async fn lease_is_that_of_the_last_attempt(cx: &Context) {
+async fn lease_comes_from_the_successful_attempt(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for (turn, keys) in [&["a"][..], &["a"], &["a", "b"], &["a", "b"]]
         .into_iter()
@@ -143,8 +143,9 @@ async fn lease_is_that_of_the_last_attempt(cx: &Context) {
     }
 }
 
-/// The counter is hours ahead of the clock, which would otherwise hide a counter that is ignored.
-async fn above_the_counter_of_every_key(cx: &Context) {
+/// Sets the counter hours ahead of the clock. Otherwise, clock-based tokens would hide a bug that
+/// ignores the counter.
+async fn multi_key_token_exceeds_the_counter_of_every_key(cx: &Context) {
     let mut tokens = vec![token_of(&cx.locks, &["b"]).await];
     for turn in 0..2 {
         let ahead = tokens.last().unwrap() + 3_600_000_000;

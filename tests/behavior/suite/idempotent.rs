@@ -1,4 +1,4 @@
-//! The function runs once, and every other call gets its result.
+//! An idempotent function runs once, and every other call returns the saved result.
 
 use distlock::store::{Lock, Save};
 use distlock::{key, track_replay};
@@ -6,16 +6,16 @@ use distlock::{key, track_replay};
 use super::*;
 
 tests![
-    replay_is_one_request(Results),
+    replay_takes_one_request(Results),
     failure_is_not_saved(Results),
     waiters_get_the_result(Results, Queue),
-    replay_overtakes_a_plain_call(Results, Queue),
-    waiter_gets_a_nested_result(Results),
+    replay_does_not_wait_behind_a_plain_call(Results, Queue),
+    waiter_receives_a_result_saved_by_a_nested_call(Results),
     result_expires_under_load(Results),
-    forget_under_load(Results),
-    forget_any_key(Results),
-    forget_any_result(Results),
-    late_forget_spares_a_newer_result(Results),
+    forget_takes_effect_under_load(Results),
+    forget_handles_keys_with_special_characters(Results),
+    forget_deletes_malformed_results(Results),
+    delayed_forget_does_not_delete_a_newer_result(Results),
     unreadable_result_is_an_error(Results),
     fingerprint_is_hashed(Results),
     replays_are_tracked(Results)
@@ -26,12 +26,12 @@ async fn charge(shop: &str, id: &str, card: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Makes a call that must get a saved result.
+/// Makes a call that must return a saved result instead of running its body.
 pub(super) fn replay(request: LockRequest) -> Work<'static> {
     pay(request, async { panic!("the function runs again") }.boxed())
 }
 
-async fn replay_is_one_request(cx: &Context) {
+async fn replay_takes_one_request(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     assert_eq!(pay(cx.locks.lock("k"), returns(1)).await.unwrap(), 1);
     for locks in [&locks, &cx.locks] {
@@ -67,8 +67,8 @@ async fn waiters_get_the_result(cx: &Context) {
     }
 }
 
-/// A refund, for example, waits for the same lock and keeps it for long.
-async fn replay_overtakes_a_plain_call(cx: &Context) {
+/// For example, a refund waits for the same lock and then holds it for a long time.
+async fn replay_does_not_wait_behind_a_plain_call(cx: &Context) {
     let cases = [
         (&["a"][..], &cx.locks, &cx.locks),
         (&["b"], &cx.other, &cx.locks),
@@ -93,7 +93,7 @@ async fn replay_overtakes_a_plain_call(cx: &Context) {
     }
 }
 
-async fn waiter_gets_a_nested_result(cx: &Context) {
+async fn waiter_receives_a_result_saved_by_a_nested_call(cx: &Context) {
     under(cx.locks.lock("k").wait(LONG), async {
         let second = start(replay(cx.locks.lock("k").wait(TTL))).await;
         pay(cx.locks.lock("k"), returns(7)).await.unwrap();
@@ -102,7 +102,7 @@ async fn waiter_gets_a_nested_result(cx: &Context) {
     .await;
 }
 
-/// Keeps the local queue busy, until each caller gets another result than 1.
+/// Keeps the local queue busy until every caller receives a result other than 1.
 async fn replay_until_rerun(cx: &Context) {
     let caller = async |_| {
         while pay(cx.locks.lock("k").wait(LONG), returns(2))
@@ -133,7 +133,7 @@ async fn result_expires_under_load(cx: &Context) {
     assert!(begin.elapsed() >= keep);
 }
 
-async fn forget_under_load(cx: &Context) {
+async fn forget_takes_effect_under_load(cx: &Context) {
     assert!(!cx.locks.forget("k").await.unwrap());
     let first =
         Call::of(|work| pay(cx.locks.lock("k").wait(LONG), work.map(|_| Ok(1)).boxed())).await;
@@ -143,7 +143,7 @@ async fn forget_under_load(cx: &Context) {
     });
 }
 
-async fn forget_any_key(cx: &Context) {
+async fn forget_handles_keys_with_special_characters(cx: &Context) {
     for (shop, id) in [("s", "50%off"), ("a:b", "{c}"), ("ä\n", "\0")] {
         charge(shop, id, "card").await.unwrap();
         assert!(
@@ -157,8 +157,8 @@ async fn forget_any_key(cx: &Context) {
     }
 }
 
-/// Not every text is a record that ends with a token.
-async fn forget_any_result(cx: &Context) {
+/// A stored value isn't necessarily a valid record that ends with a token.
+async fn forget_deletes_malformed_results(cx: &Context) {
     let store = cx.locks.store();
     let long = "x".repeat(store.longest_result());
     for result in ["no record", &"ä".repeat(50), &"€".repeat(50), &long] {
@@ -168,7 +168,7 @@ async fn forget_any_result(cx: &Context) {
     }
 }
 
-async fn late_forget_spares_a_newer_result(cx: &Context) {
+async fn delayed_forget_does_not_delete_a_newer_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldRequestsTo("forget"));
@@ -182,13 +182,13 @@ async fn late_forget_spares_a_newer_result(cx: &Context) {
     assert!(!late.await.unwrap().unwrap());
     assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 2);
 
-    // The store recognizes a result that is still there, so one deletion is enough.
+    // The store can match an unchanged result, so a single `forget` request is enough.
     let (locks, spy) = cx.spied().await;
     assert!(locks.forget("k").await.unwrap());
     assert_eq!(spy.requests(), ["result", "result", "forget"]);
 }
 
-/// Saves a text as the result of a free key, as another program could.
+/// Saves an arbitrary string as the result of an unlocked key, as another program might.
 async fn save_text(cx: &Context, key: &str, result: &str) {
     let mut lock = Lock::new(key, "00000000-0000-4000-8000-000000000000", TTL);
     (lock.save, lock.timeout) = (

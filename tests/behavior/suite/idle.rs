@@ -1,31 +1,32 @@
-//! A lock manager without locks, waiters and jobs lets its server sleep.
+//! A lock manager with no locks, waiters or jobs sends no traffic, so its server can go to sleep.
 
 use super::*;
 
-tests![an_idle_manager_is_silent_until_its_next_call(Proxies)];
+tests![an_idle_manager_sends_nothing_until_its_next_call(Proxies)];
 
-/// Longer than the interval of any poll, and than the backoff of a reconnect.
+/// Longer than any polling interval or reconnect backoff.
 const SILENCE: Duration = Duration::from_secs(6);
 
-async fn an_idle_manager_is_silent_until_its_next_call(cx: &Context) {
+async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
     hand_over(cx).await;
     if cx.has(Capability::Results) {
         pay(cx.locks.lock("paid"), returns(1)).await.unwrap();
     }
 
-    // A ZooKeeper session needs heartbeats, and sentinels keep asking their servers.
+    // ZooKeeper sessions need heartbeats, and sentinels keep polling their servers.
     let url = cx.url();
     if url.starts_with("zookeeper") || url.contains("sentinel") {
         return;
     }
 
-    // A subscription outlasts its last waiter by some seconds, so there may be a second try.
+    // A subscription stays open for a few seconds after its last waiter, so this may take two
+    // attempts.
     until("closed connections to stay closed", async || {
         let before = until_silent(cx).await;
         for proxy in cx.servers().proxies() {
             proxy.reset();
         }
-        // No event tells that nothing happens.
+        // There is no event to wait for when checking that nothing happens.
         sleep(SILENCE).await;
         activity(cx) == before
     })

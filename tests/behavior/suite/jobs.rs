@@ -1,4 +1,4 @@
-//! Scheduled jobs between processes, and `min_hold`.
+//! Scheduled jobs across processes, and `min_hold`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use super::*;
 use crate::context::connect_to;
 
 tests![
-    three_replicas_run_each_due_time_once(Url),
+    three_replicas_complete_each_scheduled_run_once(Url),
     a_failed_run_is_recorded,
-    idle_jobs_share_one_request_a_second,
+    idle_jobs_share_one_request_per_second,
     triggers_and_pauses_reach_the_replicas,
     jobs_are_listed,
     a_stopped_job_finishes_its_run_and_disappears,
     min_hold_keeps_others_out,
-    min_hold_outlasts_a_shutdown
+    min_hold_survives_a_shutdown
 ];
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -68,8 +68,8 @@ async fn a_stopped_job_finishes_its_run_and_disappears(cx: &Context) {
     assert_eq!(cx.locks.job_status("job").await.unwrap(), None);
 }
 
-/// One is killed during a run, and one is shut down during a run.
-async fn three_replicas_run_each_due_time_once(cx: &Context) {
+/// One replica is killed during a run, and another is shut down during a run.
+async fn three_replicas_complete_each_scheduled_run_once(cx: &Context) {
     if !has_jobs(cx) {
         let refused = cx
             .locks
@@ -125,8 +125,8 @@ async fn three_replicas_run_each_due_time_once(cx: &Context) {
     }
 }
 
-/// Lets two runs end, and applies `fault` to the replica of the next run. Requires that another
-/// replica finishes that due time before a later one.
+/// Waits for two runs to finish, then applies `fault` to the replica that starts the next run.
+/// Asserts that another replica completes the interrupted run before any later one.
 async fn take_over(replicas: &[Child], folder: &Path, fault: fn(&Child)) {
     let ends = || all_events(replicas, "@ends");
     let before = ends().len();
@@ -160,7 +160,8 @@ fn all_events(replicas: &[Child], event: &str) -> Vec<(u128, u128)> {
         .collect()
 }
 
-/// The due times of an event in seconds, each with the event's time in microseconds.
+/// Returns each occurrence of an event as a pair: the run's due time in seconds, and the event's
+/// timestamp in microseconds.
 fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
     let numbers = |line: &str| {
         let (due, time) = line.strip_prefix(event)?.trim().split_once(' ')?;
@@ -169,7 +170,7 @@ fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
     replica.output().lines().filter_map(numbers).collect()
 }
 
-/// The role of a child process. It shuts down when its input ends.
+/// The entry point of a replica child process. It shuts down when its stdin is closed.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn replica(arguments: &[String]) {
     #[scheduled(key = "job", every = "2s", ttl = "8s", due = due, manager = locks)]
@@ -186,7 +187,7 @@ pub(crate) async fn replica(arguments: &[String]) {
             note("hangs");
             pending::<()>().await;
         }
-        // This is the work.
+        // Simulate some work.
         sleep(SECOND / 5).await;
         note("ends");
     }
@@ -244,7 +245,7 @@ fn yearly_job(locks: &LockManager, key: &str) -> Arc<AtomicU32> {
     runs
 }
 
-async fn idle_jobs_share_one_request_a_second(cx: &Context) {
+async fn idle_jobs_share_one_request_per_second(cx: &Context) {
     if !has_jobs(cx) {
         return;
     }
@@ -314,8 +315,8 @@ async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
     locks.shutdown(LONG).await;
 }
 
-/// Triggers a job, and returns the outcome. A trigger is withdrawn after 10 s. It is repeated only
-/// if a read of the store has been slow enough in that time to explain that.
+/// Triggers a job and returns the outcome. A trigger that nobody picks up is withdrawn after 10 s.
+/// In that case, this retries only if a read from the store was slow enough to explain the delay.
 async fn trigger_unless_stalled(locks: &LockManager, key: &str) -> JobRunStatus {
     loop {
         let mut longest = Duration::ZERO;
@@ -382,14 +383,14 @@ async fn min_hold_keeps_others_out(cx: &Context) {
     assert!(begin.elapsed() >= 2 * SECOND);
 }
 
-async fn min_hold_outlasts_a_shutdown(cx: &Context) {
+async fn min_hold_survives_a_shutdown(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let begin = Instant::now();
     under(locks.lock("k").min_hold(4 * SECOND), yield_now()).await;
     locks.shutdown(LONG).await;
     drop(locks);
 
-    // Only a machine that has stalled for all of `min_hold` releases the lock.
+    // The lock is released here only if the machine has stalled for the whole `min_hold` time.
     let is_released = spy.requests().contains(&"release");
     assert!(!is_released || begin.elapsed() >= 4 * SECOND);
 

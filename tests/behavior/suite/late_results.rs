@@ -1,4 +1,4 @@
-//! A function that has finished keeps its result.
+//! Once a function has finished, its result must not be lost.
 
 use harness::proxy::Way;
 
@@ -6,15 +6,15 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    blocked_runtime_keeps_its_result(Results),
-    overtaken_release_is_no_loss(Results),
-    result_is_saved_after_a_loss(Results),
-    late_result_yields_to_a_rival(Results),
-    slow_link_keeps_the_result(Results, Proxies)
+    result_is_saved_even_if_the_runtime_is_blocked(Results),
+    release_by_the_watchdog_is_not_reported_as_a_lost_lock(Results),
+    result_is_saved_after_the_lock_is_lost(Results),
+    late_result_is_discarded_if_another_call_holds_the_lock(Results),
+    result_is_saved_over_a_slow_link(Results, Proxies)
 ];
 
-/// The function has returned, and its release isn't sent yet when the runtime is blocked.
-async fn blocked_runtime_keeps_its_result(cx: &Context) {
+/// The runtime is blocked after the function returns, but before the release is sent.
+async fn result_is_saved_even_if_the_runtime_is_blocked(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let first = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
     let rival = replay(cx.other.lock("k").wait(LONG));
@@ -36,9 +36,9 @@ async fn blocked_runtime_keeps_its_result(cx: &Context) {
     );
 }
 
-/// The watchdog saves the result and frees the lock in place of an overdue release. When that
-/// release arrives, the result is gone, too, as if it had expired.
-async fn overtaken_release_is_no_loss(cx: &Context) {
+/// The release is overdue, so the watchdog saves the result and frees the lock instead. By the time
+/// the original release arrives, the result is gone too, as if it had expired.
+async fn release_by_the_watchdog_is_not_reported_as_a_lost_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let mut call = pay(locks.lock("k").ttl(SHORT_TTL), returns(7));
     spy.inject(Fault::HoldRequestsTo("release"));
@@ -51,7 +51,7 @@ async fn overtaken_release_is_no_loss(cx: &Context) {
     assert_eq!(call.await.unwrap(), 7);
 }
 
-async fn result_is_saved_after_a_loss(cx: &Context) {
+async fn result_is_saved_after_the_lock_is_lost(cx: &Context) {
     let unnoticed = Call::idempotent(cx.locks.lock("unnoticed")).await;
     cx.expire("unnoticed").await;
     assert_eq!(lost(unnoticed.finish().await), LostReason::Gone);
@@ -72,7 +72,7 @@ async fn result_is_saved_after_a_loss(cx: &Context) {
     assert_eq!(replay(cx.other.lock("noticed")).await.unwrap(), 8);
 }
 
-async fn late_result_yields_to_a_rival(cx: &Context) {
+async fn late_result_is_discarded_if_another_call_holds_the_lock(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k")).await;
     cx.expire("k").await;
     let rival =
@@ -82,9 +82,8 @@ async fn late_result_yields_to_a_rival(cx: &Context) {
     assert_eq!(replay(cx.locks.lock("k")).await.unwrap(), 8);
 }
 
-/// A save can need several round trips, and so more than its timeout, while renewals still get
-/// through.
-async fn slow_link_keeps_the_result(cx: &Context) {
+/// A save can need several round trips and exceed its timeout, even while renewals still succeed.
+async fn result_is_saved_over_a_slow_link(cx: &Context) {
     // On MySQL, a renewal takes several round trips and queues behind the save.
     // `docs/guarantees.md` states that limit.
     let is_mysql = cx

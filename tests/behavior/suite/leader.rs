@@ -8,12 +8,12 @@ use super::*;
 use crate::context::connect_to;
 
 tests![
-    one_of_five_leads_through_faults(Url),
+    only_one_of_five_candidates_leads_at_a_time_despite_faults(Url),
     campaigns_again_after_an_outage(Proxies),
-    a_blocking_closure_may_outlast_the_task
+    a_blocking_closure_may_outlive_the_leader_task
 ];
 
-async fn one_of_five_leads_through_faults(cx: &Context) {
+async fn only_one_of_five_candidates_leads_at_a_time_despite_faults(cx: &Context) {
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let arguments = [url.as_str(), prefix.as_deref().unwrap_or_default()];
     let candidates = join_all((0..5).map(|_| Child::spawn("candidate", &arguments))).await;
@@ -61,7 +61,7 @@ async fn next_leader(candidates: &[Child], token: u128) -> (&Child, u128) {
     latest().unwrap()
 }
 
-/// When a leader had reason to believe in its lease.
+/// The period during which a leader could assume that its lease was valid.
 #[derive(Debug)]
 struct Term {
     token: u128,
@@ -97,7 +97,7 @@ fn micros() -> u128 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros()
 }
 
-/// A process that campaigns until its input ends.
+/// A child process that campaigns for leadership until its stdin is closed.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn candidate(arguments: &[String]) {
     struct Stopped;
@@ -152,14 +152,14 @@ async fn campaigns_again_after_an_outage(cx: &Context) {
         let first = lease.borrow().clone().unwrap();
         cx.servers().begin(Outage::Refusal).await;
         first.lost().await;
-        // The next campaign begins within 1.5 s, and has to meet the outage.
+        // The next campaign starts within 1.5 s, and the outage must still be in effect then.
         sleep(Duration::from_secs(2)).await;
         cx.servers().end(Outage::Refusal).await;
     };
     assert_eq!(tokio::join!(leading, outage).0.unwrap(), Some(()));
 }
 
-async fn a_blocking_closure_may_outlast_the_task(cx: &Context) {
+async fn a_blocking_closure_may_outlive_the_leader_task(cx: &Context) {
     let ((_open, gate), mut terms) = (std::sync::mpsc::channel::<()>(), 0);
     let mut gate = Some(gate);
     let leading = cx.locks.lock("k").ttl(LONG).lead(|lease| {

@@ -1,18 +1,18 @@
-//! Locks that end in the store while their holder works.
+//! Locks that expire in the store while their holder is still working.
 
 use super::*;
 
 tests![
-    renewal_stops_the_body,
-    annotated_function_stops_or_finishes,
-    one_lost_key_frees_the_rest,
-    nested_body_stops,
+    body_is_cancelled_when_a_renewal_finds_the_lock_gone,
+    annotated_function_stops_or_finishes_depending_on_on_lost,
+    losing_one_key_releases_the_others,
+    nested_body_is_cancelled_when_the_lock_is_lost,
     release_reports_the_loss,
     release_spares_the_successor,
-    expired_holder_spares_the_successor
+    expired_holder_does_not_release_the_next_holders_lock
 ];
 
-async fn renewal_stops_the_body(cx: &Context) {
+async fn body_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Context) {
     let case = async |mode: Mode, has_successor: bool| {
         let key = format!("{mode:?}:{has_successor}");
         let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
@@ -45,7 +45,7 @@ async fn renewal_stops_the_body(cx: &Context) {
     .await;
 }
 
-async fn annotated_function_stops_or_finishes(cx: &Context) {
+async fn annotated_function_stops_or_finishes_depending_on_on_lost(cx: &Context) {
     #[distributed_lock(key = key, ttl = SHORT_TTL)]
     async fn stops(cx: &Context, key: &str) -> Outcome {
         cx.expire(key).await;
@@ -63,7 +63,7 @@ async fn annotated_function_stops_or_finishes(cx: &Context) {
     assert_eq!([lost(stopped), finished.unwrap()], [LostReason::Gone; 2]);
 }
 
-async fn one_lost_key_frees_the_rest(cx: &Context) {
+async fn losing_one_key_releases_the_others(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let case = async |mode: Mode| {
         let keys = ["a", "b", "c"].map(|key| format!("{mode:?}:{key}"));
@@ -81,7 +81,7 @@ async fn one_lost_key_frees_the_rest(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-async fn nested_body_stops(cx: &Context) {
+async fn nested_body_is_cancelled_when_the_lock_is_lost(cx: &Context) {
     let case = async |outer: Mode, inner: Mode| {
         let key = format!("{outer:?}:{inner:?}");
         under(
@@ -92,7 +92,7 @@ async fn nested_body_stops(cx: &Context) {
             async {
                 let nested = || inner.of(cx.locks.lock(&key));
                 lost(tokio::join!(nested().run(pending().boxed() as Work<'_>), cx.expire(&key)).0);
-                // No body begins under a lock that is known to be lost.
+                // A body must not start under a lock that is known to be lost.
                 lost(nested().on_lost(OnLost::Finish).run(returns(1)).await);
             },
         )
@@ -102,7 +102,8 @@ async fn nested_body_stops(cx: &Context) {
         let call = cx.locks.lock("k").ttl(SHORT_TTL).run(async {
             let mut nested = cx.locks.lock("k").run(Body::default().returns(1)).boxed();
             poll_until(&mut nested, yield_now()).await;
-            // The outer body must be woken too, though another task polls the nested one.
+            // The outer body must be woken too, even though another task is polling the nested
+            // call.
             tokio::spawn(nested);
             cx.expire("k").await;
             pending::<Outcome>().await
@@ -151,7 +152,7 @@ async fn release_spares_the_successor(cx: &Context) {
     }
 }
 
-async fn expired_holder_spares_the_successor(cx: &Context) {
+async fn expired_holder_does_not_release_the_next_holders_lock(cx: &Context) {
     let lock = |key| {
         cx.locks
             .lock(key)
@@ -181,7 +182,7 @@ async fn expired_holder_spares_the_successor(cx: &Context) {
     );
     assert_eq!(succeeds.finish().await.unwrap(), 7);
     assert!(matches!(fails.finish().await, Err(LockError::NotInstalled)));
-    // The guard of a lost lock blocks no caller of its own lock manager.
+    // The guard of a lost lock doesn't block other callers on the same lock manager.
     drop((hold(cx.locks.lock("kept").wait(LONG)).await, kept, dropped));
     cx.locks.shutdown(LONG).await;
     successor.release().await.unwrap();

@@ -1,19 +1,19 @@
-//! Several locks at once: all or none.
+//! Acquiring several locks in one call, which takes either all of them or none.
 
 use super::*;
 
 tests![
-    all_are_held,
+    all_keys_are_held_while_the_body_runs,
     busy_key_leaves_the_others_free,
     opposite_orders_do_not_deadlock,
-    lost_answer_is_retried
+    acquire_is_retried_after_a_lost_reply
 ];
 
 async fn holders(cx: &Context) -> Vec<usize> {
     join_all(["a", "b", "c"].map(|key| cx.holders(key))).await
 }
 
-async fn all_are_held(cx: &Context) {
+async fn all_keys_are_held_while_the_body_runs(cx: &Context) {
     for (mode, turn) in cx
         .modes()
         .into_iter()
@@ -90,7 +90,7 @@ async fn opposite_orders_do_not_deadlock(cx: &Context) {
     }
 }
 
-async fn lost_answer_is_retried(cx: &Context) {
+async fn acquire_is_retried_after_a_lost_reply(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for turn in 0..2 {
         spy.inject(Fault::DropNextAnswer);

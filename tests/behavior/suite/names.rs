@@ -1,5 +1,5 @@
-//! The store's host name moves, swings, rotates, or can't be resolved. DNS is a stand-in, whose
-//! answer stays the same until a test changes it, as that of a cache does.
+//! Tests in which the store's host name moves to a new address, flaps, rotates or fails to resolve.
+//! The fake resolver returns the same answer until a test changes it, like a DNS cache.
 
 use std::net::Ipv4Addr;
 
@@ -12,12 +12,12 @@ use crate::resolver::Name;
 
 tests![
     a_process_follows_its_name(Proxies),
-    an_idle_process_follows_its_name_to_another_cluster(Proxies),
-    a_process_stays_while_its_name_swings_to_a_replica(Proxies),
-    a_process_finds_the_new_primary_while_its_name_swings(Proxies),
-    a_move_to_the_same_server_fails_no_call(Servers, Results),
-    rotating_answers_and_a_failing_resolver_cost_no_lock(Proxies),
-    a_dead_server_is_not_replaced_behind_a_withdrawn_name(Proxies)
+    an_idle_process_follows_a_dns_change_to_another_cluster(Proxies),
+    a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(Proxies),
+    a_process_finds_the_new_primary_while_dns_flaps(Proxies),
+    calls_succeed_when_dns_moves_to_another_address_of_the_same_server(Servers, Results),
+    lock_survives_round_robin_dns_and_a_resolver_outage(Proxies),
+    stale_address_is_not_reused_after_the_dns_record_is_removed(Proxies)
 ];
 
 const ADDRESSES: [Ipv4Addr; 4] = [
@@ -27,7 +27,7 @@ const ADDRESSES: [Ipv4Addr; 4] = [
     Ipv4Addr::new(127, 0, 0, 5),
 ];
 
-/// A process looks up its names at this interval.
+/// How often a process resolves its host names again.
 const LOOKUP_PERIOD: Duration = Duration::from_secs(5);
 
 /// Returns the servers' addresses in a URL.
@@ -37,8 +37,8 @@ fn hosts(url: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Makes the servers of each of `urls` reachable at one of [`ADDRESSES`], all at the same ports.
-/// Returns the first URL with `name` for its hosts.
+/// Exposes the servers of each URL at one of [`ADDRESSES`], using the same ports for all of them.
+/// Returns the first URL with its hosts replaced by `name`.
 async fn by_name(name: &Name, urls: &[String]) -> (String, Vec<Proxy>) {
     let (mut named, mut proxies) = (urls[0].clone(), Vec::new());
     for (index, host) in hosts(&urls[0]).into_iter().enumerate() {
@@ -52,8 +52,8 @@ async fn by_name(name: &Name, urls: &[String]) -> (String, Vec<Proxy>) {
     (named, proxies)
 }
 
-/// Lets the first URL also trust the certificate authority of the second, if they have any. Returns
-/// the file with both. Other tests may be reading the original files.
+/// Makes the first URL also trust the second URL's certificate authority, if both have one. Returns
+/// a new file with both certificates, because other tests may be reading the originals.
 fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
     let (start, ours) = urls[0].split_once("cacert=")?;
     let (_, theirs) = urls[1].split_once("cacert=")?;
@@ -66,7 +66,7 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
     Some(file)
 }
 
-/// The old servers keep running, and keep their connections.
+/// The old servers keep running, and their connections stay open.
 async fn a_process_follows_its_name(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
@@ -92,8 +92,9 @@ async fn a_process_follows_its_name(cx: &Context) {
     .await;
 }
 
-/// Only the nodes of a Redis Cluster are reached by address, and are not watched while idle.
-async fn an_idle_process_follows_its_name_to_another_cluster(cx: &Context) {
+/// This only applies to Redis Cluster, whose nodes are reached by IP address and aren't monitored
+/// while the process is idle.
+async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
     if !cx.url().starts_with("redis-cluster") {
         return;
     }
@@ -104,7 +105,7 @@ async fn an_idle_process_follows_its_name_to_another_cluster(cx: &Context) {
     let locks = cx.builder_at(&url).build().await.unwrap();
     let _successor = hold(new.other.lock("k")).await;
 
-    // No event tells that the process has become idle, or has seen the move.
+    // There is no event for the process becoming idle or noticing the move, so sleep instead.
     sleep(3 * LOOKUP_PERIOD).await;
     name.answer(&ADDRESSES[1..2]);
     until("a lookup", async || name.lookups() > 0).await;
@@ -112,17 +113,18 @@ async fn an_idle_process_follows_its_name_to_another_cluster(cx: &Context) {
     assert_eq!(refused(locks.lock("k")).await, "other");
 }
 
-/// Gives `name` each of `addresses` in turn for 30 s, with lookups of the process in each phase.
+/// Switches `name` back and forth between `addresses` for 30 s. Each phase is long enough for the
+/// process to resolve the name.
 async fn swing(name: &Name, addresses: [Ipv4Addr; 2]) {
     for address in addresses.into_iter().cycle().take(4) {
         name.answer(&[address]);
-        // The length of a phase is part of the scenario.
+        // This sleep is part of the scenario: it sets the length of each phase.
         sleep(LOOKUP_PERIOD * 3 / 2).await;
     }
 }
 
-/// Makes calls until `event` has ended. Each has a new runtime, and so needs a new connection on
-/// some stores.
+/// Makes calls until `event` completes. Each call runs on a new runtime, so on some stores it needs
+/// a new connection.
 async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
     let call = async || {
         let request = locks.lock("other").wait(LONG).ttl(SHORT_TTL);
@@ -141,7 +143,7 @@ async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
     }
 }
 
-async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
+async fn a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(cx: &Context) {
     let replica = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
     let _authorities = share_trust(&mut urls);
@@ -149,12 +151,12 @@ async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
     let locks = cx.builder_at(&url).build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
     replica.servers().demote().await;
-    // A process connects to its sentinels with its first poll of them, which takes a second.
+    // A process connects to its sentinels when it first polls them, which takes a second.
     name.answer(&ADDRESSES[..1]);
     until("a lookup", async || name.lookups() > 0).await;
     sleep(LOOKUP_PERIOD / 2).await;
 
-    // A lease that isn't renewed ends within this phase.
+    // This phase is long enough for the lease to expire if it isn't renewed.
     name.answer(&ADDRESSES[1..2]);
     call_during(&locks, sleep(LOOKUP_PERIOD + SHORT_TTL)).await;
     call_during(&locks, swing(&name, [ADDRESSES[0], ADDRESSES[1]])).await;
@@ -163,7 +165,7 @@ async fn a_process_stays_while_its_name_swings_to_a_replica(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-async fn a_process_finds_the_new_primary_while_its_name_swings(cx: &Context) {
+async fn a_process_finds_the_new_primary_while_dns_flaps(cx: &Context) {
     let old = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [old.url(), cx.url()]);
     let _authorities = share_trust(&mut urls);
@@ -184,8 +186,8 @@ async fn a_process_finds_the_new_primary_while_its_name_swings(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// The calls have no retries, and some are in flight at each move.
-async fn a_move_to_the_same_server_fails_no_call(cx: &Context) {
+/// The calls don't retry, and some are in flight whenever the address changes.
+async fn calls_succeed_when_dns_moves_to_another_address_of_the_same_server(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
     for proxy in &proxies {
@@ -212,7 +214,7 @@ async fn a_move_to_the_same_server_fails_no_call(cx: &Context) {
     tokio::join!(moves.clone(), join_all((0..2).map(pay_again_and_again)));
 }
 
-async fn rotating_answers_and_a_failing_resolver_cost_no_lock(cx: &Context) {
+async fn lock_survives_round_robin_dns_and_a_resolver_outage(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, _proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
     let locks = cx.builder_at(&url).build().await.unwrap();
@@ -220,7 +222,7 @@ async fn rotating_answers_and_a_failing_resolver_cost_no_lock(cx: &Context) {
     for answers in [&ADDRESSES[..], &[]] {
         name.answer(answers);
         until("a lookup", async || name.lookups() > 0).await;
-        // A lease that isn't renewed ends meanwhile.
+        // Wait long enough for the lease to expire if it isn't renewed.
         sleep(SHORT_TTL).await;
         assert!(call.body.is_running(), "{answers:?}");
         under(locks.lock("other").wait(LONG), yield_now()).await;
@@ -228,8 +230,8 @@ async fn rotating_answers_and_a_failing_resolver_cost_no_lock(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// The server dies, its name is withdrawn, and an unrelated server gets its address.
-async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
+/// The server dies, its DNS record is removed, and an unrelated server takes over its address.
+async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Context) {
     let unrelated = cx.on_other_servers().await;
     let _held = hold(unrelated.other.lock("k")).await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), unrelated.url()]);
@@ -243,7 +245,7 @@ async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
         proxies.iter().all(|proxy| proxy.open_connections() == 0)
     })
     .await;
-    // No event tells that each idle connection has seen its end.
+    // There is no event for the idle connections noticing that they were closed, so sleep instead.
     sleep(LOOKUP_PERIOD / 2).await;
 
     let mut successors = Vec::new();
@@ -252,8 +254,8 @@ async fn a_dead_server_is_not_replaced_behind_a_withdrawn_name(cx: &Context) {
         successors.push(Proxy::start_at(address, host.to_owned()).await);
     }
 
-    // Only the unrelated server has a holder. With Sentinel and in a cluster, the name serves only
-    // to find the servers, so a call may still succeed on ours.
+    // The key is only held on the unrelated server. Sentinel and Cluster use the name only to
+    // discover the servers, so a call may still succeed on the original ones.
     for _ in 0..5 {
         // A call on this runtime would discard its dead connection first.
         let request = locks.lock("k").ttl(SHORT_TTL);

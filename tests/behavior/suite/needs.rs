@@ -1,4 +1,5 @@
-//! No work starts that can't be renewed, saved and released, whichever right is missing.
+//! Whichever permission is missing, work must not start unless its lock can be renewed and
+//! released, and its result saved.
 
 use futures_util::{StreamExt, stream};
 
@@ -21,7 +22,7 @@ async fn no_work_starts_that_cannot_end(cx: &Context) {
     }
     let (kinds, urls) = (&kinds, cx.servers().restrict(&cx.namespace).await);
     let count_calls = async |(number, (right, url)): (usize, &(String, String))| {
-        // A manager that has connected has passed the same checks as this one.
+        // A lazy manager runs the same checks as one that connects up front, so this covers both.
         let locks = cx.builder_at(url).build_lazy().unwrap();
         let calls = kinds.iter().map(|kind| {
             let (locks, key) = (&locks, format!("k{number}-{kind:?}"));
@@ -41,8 +42,8 @@ async fn no_work_starts_that_cannot_end(cx: &Context) {
     );
 }
 
-/// Makes a call, and returns whether its body has started. If so, checks that the call was renewed,
-/// saved and released.
+/// Makes a call and returns whether its body started. If it did, checks that the lock was renewed
+/// and released, and that the result was saved.
 async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, right: &str) -> bool {
     let body = Body::default();
     let call = |work: Work<'static>| match kind {
@@ -70,7 +71,7 @@ async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, ri
         matches!(outcome, Ok(1)),
         "{kind:?} without {right}: {outcome:?}"
     );
-    // A lock that wasn't released would refuse this call.
+    // This call would fail if the lock hadn't been released.
     let is_saved = matches!(kind, Kind::Idempotent | Kind::AtMostOnce);
     let second = call(returns(2)).await;
     assert_eq!(

@@ -1,17 +1,17 @@
-//! Calls inside a body that holds the same lock.
+//! Nested calls for a lock that the outer call already holds.
 
 use super::*;
 
 tests![
-    uses_the_outer_lease,
-    modes_are_decided_locally,
-    non_reentrant_attribute,
+    nested_call_uses_the_outer_lease,
+    nested_mode_conflicts_are_checked_without_querying_the_store,
+    non_reentrant_function_reports_a_deadlock_when_nested,
     concurrent_upgrades_both_fail(Shared),
     reader_overtakes_waiting_writer(Shared, Queue),
     siblings_exclude_each_other,
-    shared_siblings_both_end(Shared),
-    tasks_and_managers_do_not_inherit,
-    stops_with_the_outer_call
+    sibling_calls_in_a_shared_mode_both_finish(Shared),
+    spawned_tasks_and_other_managers_do_not_inherit_the_lock,
+    nested_call_stops_when_the_outer_call_returns
 ];
 
 #[distributed_lock(key = "k", global, lease = lease)]
@@ -31,7 +31,7 @@ async fn recurse(depth: u32) -> Result<Lease, LockError> {
     Ok(lease)
 }
 
-async fn uses_the_outer_lease(cx: &Context) {
+async fn nested_call_uses_the_outer_lease(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     locks.scope(recurse(2)).await.unwrap();
     assert_eq!(spy.requests(), ["acquire", "release"]);
@@ -47,7 +47,7 @@ fn verdict<T>(outcome: Result<T, LockError>) -> &'static str {
     }
 }
 
-async fn modes_are_decided_locally(cx: &Context) {
+async fn nested_mode_conflicts_are_checked_without_querying_the_store(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for outer in cx.modes() {
         under(outer.of(locks.lock("k")), async {
@@ -100,7 +100,7 @@ async fn modes_are_decided_locally(cx: &Context) {
     }
 }
 
-async fn non_reentrant_attribute(cx: &Context) {
+async fn non_reentrant_function_reports_a_deadlock_when_nested(cx: &Context) {
     #[distributed_lock(key = key, reentrant = false)]
     async fn once(key: &str) -> Outcome {
         Ok(1)
@@ -131,7 +131,7 @@ async fn concurrent_upgrades_both_fail(cx: &Context) {
         let (one, other) = tokio::join!(upgrade("k", &both), second.scope(upgrade("k", &both)));
         assert_eq!([one, other].map(verdict), ["upgrade"; 2]);
     }
-    // A reader between two writers causes no deadlock.
+    // A read lock nested between two write locks doesn't deadlock.
     let reader = Read.of(cx.locks.lock("k")).run(write("k").boxed());
     assert_ne!(
         verdict(cx.locks.lock("k").run(reader.boxed()).await),
@@ -171,7 +171,7 @@ async fn siblings_exclude_each_other(cx: &Context) {
     .await;
 }
 
-async fn shared_siblings_both_end(cx: &Context) {
+async fn sibling_calls_in_a_shared_mode_both_finish(cx: &Context) {
     for (outer, inner) in [(Read, Read), (Write, Read), (Permits(2), Permits(2))] {
         let siblings =
             join_all((0..2).map(|_| under(inner.of(cx.locks.lock("k")).wait(LONG), yield_now())));
@@ -179,7 +179,7 @@ async fn shared_siblings_both_end(cx: &Context) {
     }
 }
 
-async fn tasks_and_managers_do_not_inherit(cx: &Context) {
+async fn spawned_tasks_and_other_managers_do_not_inherit_the_lock(cx: &Context) {
     for mode in cx.modes() {
         let key = format!("{mode:?}");
         let call = |locks: &LockManager| locks.lock(&key).run(returns(1)).boxed();
@@ -210,7 +210,7 @@ async fn tasks_and_managers_do_not_inherit(cx: &Context) {
     }
 }
 
-async fn stops_with_the_outer_call(cx: &Context) {
+async fn nested_call_stops_when_the_outer_call_returns(cx: &Context) {
     let body = Body::default();
     let forbidden = |_| -> Outcome { panic!("a step without the lock") };
     let [mut running, mut queued] = [(); 2].map(|()| {

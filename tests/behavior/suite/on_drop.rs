@@ -8,10 +8,10 @@ tests![
     finish_saves_the_result(Results),
     waiting_call_is_cancelled,
     nested_call_keeps_the_outer_locks(Results),
-    outer_call_does_not_wait(Results),
-    shutdown_waits(Results),
-    closure_keeps_the_locks,
-    closure_takes_locks_during_a_shutdown,
+    outer_call_does_not_wait_for_a_dropped_nested_call(Results),
+    shutdown_waits_for_a_dropped_call_to_finish(Results),
+    blocking_closure_keeps_the_locks_held,
+    blocking_closure_can_acquire_locks_during_a_shutdown,
     result_is_saved_while_closure_runs(Results)
 ];
 
@@ -56,7 +56,7 @@ async fn nested_call_keeps_the_outer_locks(cx: &Context) {
     assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 1);
 }
 
-async fn outer_call_does_not_wait(cx: &Context) {
+async fn outer_call_does_not_wait_for_a_dropped_nested_call(cx: &Context) {
     let body = Body::default();
     under(
         cx.locks.lock("k"),
@@ -68,9 +68,9 @@ async fn outer_call_does_not_wait(cx: &Context) {
     assert_eq!(charge("k", returns(2)).await.unwrap(), 1);
 }
 
-async fn shutdown_waits(cx: &Context) {
+async fn shutdown_waits_for_a_dropped_call_to_finish(cx: &Context) {
     let body = Body::default();
-    // The dropped call may still take further locks.
+    // The dropped call can still acquire more locks.
     poll_until(
         charge(
             "k",
@@ -93,7 +93,7 @@ async fn shutdown_waits(cx: &Context) {
     assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 7);
 }
 
-/// The closure gives up in the end, because a runtime waits for it also after a failed assertion.
+/// The closure has a timeout, because the runtime waits for it even after an assertion has failed.
 fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
     let runtime = tokio::runtime::Handle::current();
     lease
@@ -106,7 +106,7 @@ fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
         .boxed()
 }
 
-async fn closure_keeps_the_locks(cx: &Context) {
+async fn blocking_closure_keeps_the_locks_held(cx: &Context) {
     #[distributed_lock(key = "outer", global)]
     #[distributed_lock(key = "k", global, lease = lease)]
     async fn render(work: Work<'static>) -> Outcome {
@@ -123,7 +123,7 @@ async fn closure_keeps_the_locks(cx: &Context) {
     assert_eq!([cx.holders("outer").await, cx.holders("k").await], [0, 0]);
 }
 
-async fn closure_takes_locks_during_a_shutdown(cx: &Context) {
+async fn blocking_closure_can_acquire_locks_during_a_shutdown(cx: &Context) {
     let guard = hold(cx.locks.lock("k")).await;
     let mut shutdown = cx.locks.shutdown(LONG).boxed();
     poll_until(&mut shutdown, yield_now()).await;

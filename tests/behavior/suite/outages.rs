@@ -1,4 +1,5 @@
-//! The store fails for a while. No function runs unlocked, no lock stays, and no result is lost.
+//! Temporary store outages. Functions must not run without their lock, locks must not leak, and
+//! results must not be lost.
 
 use harness::proxy::Trip;
 
@@ -10,18 +11,18 @@ use super::*;
 tests![
     acquire_fails_closed(Servers),
     body_stops_before_its_successor_starts(Proxies),
-    silent_connections_are_replaced_together(Proxies),
-    a_dead_idle_connection_fails_no_call(Servers),
+    unresponsive_connections_are_all_replaced_together(Proxies),
+    calls_succeed_after_an_idle_connection_is_reset(Servers),
     calls_fail_fast_while_down(Servers),
     lazy_start_during_an_outage(Proxies),
     restart_keeps_locks_and_tokens(Servers, Fencing),
-    result_is_saved_afterwards(Servers, Results),
-    result_outlasts_the_lease(Proxies, Results),
-    result_outlasts_the_ttl(Proxies, Results),
+    result_is_saved_after_the_outage(Servers, Results),
+    result_is_saved_even_if_the_lock_expires_in_the_store(Proxies, Results),
+    result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results),
     paused_process_does_not_return_its_result(Results),
-    lock_and_shutdown_wait_for_the_save(Results),
-    lost_answer_keeps_the_result(Results),
-    cancel_during_the_save_keeps_the_result(Results)
+    release_and_shutdown_wait_until_the_result_is_saved(Results),
+    result_survives_a_lost_reply(Results),
+    result_survives_cancellation_during_the_save(Results)
 ];
 
 async fn acquire_fails_closed(cx: &Context) {
@@ -57,14 +58,14 @@ async fn body_stops_before_its_successor_starts(cx: &Context) {
     drop(hold(cx.other.lock("k").wait(LONG)).await);
 }
 
-async fn silent_connections_are_replaced_together(cx: &Context) {
+async fn unresponsive_connections_are_all_replaced_together(cx: &Context) {
     let locks = cx.impatient().await;
-    // A slow machine may time out on new connections, too. A pool that replaces one at a time never
-    // succeeds.
+    // On a slow machine, new connections may time out too, so retry. A pool that replaced its
+    // connections one at a time would never pass.
     until(
         "a call with fewer attempts than silent connections",
         async || {
-            // This fills a connection pool.
+            // Fill the connection pool, if the store has one.
             join_all((0..30).map(|key| under(locks.lock(key.to_string()).wait(LONG), yield_now())))
                 .await;
             for proxy in cx.servers().proxies() {
@@ -76,17 +77,17 @@ async fn silent_connections_are_replaced_together(cx: &Context) {
     .await;
 }
 
-/// A frozen process learns of a reset only when it uses the connection.
-async fn a_dead_idle_connection_fails_no_call(cx: &Context) {
+/// A process that was suspended only notices a reset when it next uses the connection.
+async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
     cx.other.shutdown(LONG).await;
     let calls = if cx.has(Capability::Results) { 8 } else { 5 };
     for call in 0..calls {
-        // One of the servers has the connection.
+        // We don't know which server the client is connected to, so try each one.
         for (server, proxy) in cx.servers().proxies().into_iter().enumerate() {
             under(cx.locks.lock("before").wait(LONG), yield_now()).await;
             proxy.arm("", 0, Trip::Reset);
             let key = format!("{call}:{server}");
-            // On etcd, a ttl that the process hasn't used yet begins with the request for a lease.
+            // On etcd, the first use of a new ttl starts with a request to create a lease.
             let new_ttl = SHORT_TTL * (1 + u32::try_from(server).unwrap());
             match call {
                 0 => under(cx.locks.lock(key), yield_now()).await,
@@ -98,13 +99,13 @@ async fn a_dead_idle_connection_fails_no_call(cx: &Context) {
                 6 => assert_eq!(charge(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
                 _ => assert!(!cx.locks.forget(key).await.unwrap()),
             }
-            // Two faults in a row may fail a call.
+            // Disarm the proxy, because two faults in a row are allowed to fail a call.
             proxy.arm("", u32::MAX, Trip::Reset);
         }
     }
 }
 
-/// Returns when a call fails at its first poll.
+/// Waits until calls fail on their first poll, because the store is known to be down.
 async fn until_down(locks: &LockManager) {
     let is_down = |error: LockError| error.is_transient() && error.to_string().contains("is down");
     until("the outage to be known", async || {
@@ -147,7 +148,8 @@ async fn restart_keeps_locks_and_tokens(cx: &Context) {
         hold(cx.locks.lock("held")).await,
         token_of(&cx.locks, &["k"]).await,
     );
-    // A release returns with a quorum. The snapshot of a slower server would bring its value back.
+    // A release returns once a quorum has applied it. Wait for the slower servers too, or their
+    // snapshots would restore the lock.
     until("the release", async || {
         cx.entries().await.iter().all(|(key, _)| key != "k")
     })
@@ -158,7 +160,7 @@ async fn restart_keeps_locks_and_tokens(cx: &Context) {
     drop(guard);
 }
 
-async fn result_is_saved_afterwards(cx: &Context) {
+async fn result_is_saved_after_the_outage(cx: &Context) {
     let locks = cx.impatient().await;
     for outage in Outage::ALL {
         let request = |locks: &LockManager| locks.lock(format!("{outage:?}")).wait(LONG);
@@ -182,8 +184,8 @@ async fn result_is_saved_afterwards(cx: &Context) {
     );
 }
 
-/// A customer taps "pay" twice, and the outage outlasts the lease.
-async fn result_outlasts_the_lease(cx: &Context) {
+/// A customer taps "pay" twice, and the outage lasts longer than the lease.
+async fn result_is_saved_even_if_the_lock_expires_in_the_store(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
     let second = start(replay(cx.locks.lock("k").wait(LONG))).await;
     cx.servers().begin(Outage::Refusal).await;
@@ -196,8 +198,8 @@ async fn result_outlasts_the_lease(cx: &Context) {
     assert_eq!(replay(cx.other.lock("k").wait(LONG)).await.unwrap(), 7);
 }
 
-/// Here the leases end on the holder's own clock, too.
-async fn result_outlasts_the_ttl(cx: &Context) {
+/// In this test, the leases also expire according to the holder's own clock.
+async fn result_is_saved_even_if_the_outage_is_longer_than_the_ttl(cx: &Context) {
     let locks = cx.impatient().await;
     let lock = |key| locks.lock(key).ttl(SHORT_TTL).wait(LONG);
     let plain = Call::idempotent(lock("plain")).await;
@@ -216,8 +218,8 @@ async fn result_outlasts_the_ttl(cx: &Context) {
     }
 }
 
-/// The release fails only after the lease has ended, as in a paused process. Others may have done
-/// the work meanwhile.
+/// The release fails only after the lease has expired, as it would in a paused process. Another
+/// process may have done the work in the meantime.
 async fn paused_process_does_not_return_its_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
@@ -232,7 +234,7 @@ async fn paused_process_does_not_return_its_result(cx: &Context) {
     assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 7);
 }
 
-async fn lock_and_shutdown_wait_for_the_save(cx: &Context) {
+async fn release_and_shutdown_wait_until_the_result_is_saved(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k")).await;
     let expiring = Call::of(|work| {
@@ -252,8 +254,8 @@ async fn lock_and_shutdown_wait_for_the_save(cx: &Context) {
         [7, 7]
     );
     let mut shutdown = locks.shutdown(LONG).boxed();
-    // This outlasts the second result, and the two seconds that a shutdown waits for a plain
-    // release.
+    // Wait until the second result has expired, and for longer than the two seconds that a shutdown
+    // allows for a plain release.
     poll_until(&mut shutdown, sleep(Duration::from_millis(2_500))).await;
     assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
     spy.heal();
@@ -262,7 +264,7 @@ async fn lock_and_shutdown_wait_for_the_save(cx: &Context) {
     cx.until_holders("expiring", 0).await;
 }
 
-async fn lost_answer_keeps_the_result(cx: &Context) {
+async fn result_survives_a_lost_reply(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k")).await;
     spy.inject(Fault::DropNextAnswer);
@@ -270,7 +272,7 @@ async fn lost_answer_keeps_the_result(cx: &Context) {
     assert_eq!(replay(locks.lock("k")).await.unwrap(), 7);
 }
 
-async fn cancel_during_the_save_keeps_the_result(cx: &Context) {
+async fn result_survives_cancellation_during_the_save(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let cancel = async |key, fault| {
         let (done, is_done) = oneshot::channel();

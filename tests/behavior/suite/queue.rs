@@ -1,4 +1,4 @@
-//! The order of waiters.
+//! The order in which waiters acquire a lock.
 
 use distlock::LockGuard;
 use tokio::task::JoinHandle;
@@ -9,17 +9,17 @@ tests![
     fifo_across_modes(Queue, Shared),
     stalled_waiter_keeps_its_position(Queue, Shared),
     local_fifo,
-    long_hold_is_not_handed_over,
+    lock_is_not_handed_over_locally_after_a_long_hold,
     local_fifo_across_modes(Queue, Shared),
-    local_readers_enter_together(Queue, Shared),
-    release_fills_all_permits(Queue, Shared),
+    local_readers_acquire_the_lock_together(Queue, Shared),
+    release_admits_as_many_waiters_as_there_are_permits(Queue, Shared),
     readers_join_when_writer_leaves(Queue, Shared),
-    timeout_leaves_the_queue(Queue),
-    shutdown_leaves_the_queue(Queue),
+    waiter_leaves_the_queue_on_timeout(Queue),
+    waiters_leave_the_queue_on_shutdown(Queue),
     local_waiter_inherits_the_position(Queue)
 ];
 
-/// Asserts that waiters get the lock in their order, in groups of these sizes.
+/// Asserts that the waiters acquire the lock in order, in groups of the given sizes.
 async fn assert_served(mut waiters: Vec<JoinHandle<LockGuard>>, groups: &[usize]) {
     for (group, size) in groups.iter().enumerate() {
         let served = || {
@@ -43,7 +43,7 @@ async fn assert_served(mut waiters: Vec<JoinHandle<LockGuard>>, groups: &[usize]
     }
 }
 
-/// Queues a waiter for each mode, each from another lock manager.
+/// Queues one waiter per mode, each from a different lock manager.
 async fn enqueue(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGuard>> {
     let mut waiters = Vec::new();
     for (mode, locks) in modes
@@ -87,13 +87,14 @@ async fn fifo_across_modes(cx: &Context) {
 
 async fn stalled_waiter_keeps_its_position(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // PostgreSQL removes no silent waiter while the lock is held exclusively.
+    // Use a read lock, because PostgreSQL doesn't remove unresponsive waiters while the lock is
+    // held exclusively.
     let holder = hold(Read.of(cx.other.lock("k"))).await;
     let mut first = hold(locks.lock("k").wait(LONG)).boxed();
     poll_until(&mut first, spy.until_queued("k")).await;
     let second = waiter(cx.locks.lock("k")).await;
     cx.until_waiters("k", 2).await;
-    // The first waiter is silent for longer than the default command timeout, but within its own.
+    // The first waiter stalls for longer than the default command timeout, but less than its own.
     sleep(Duration::from_millis(1_500)).await;
     let (asks, first) = (spy.asks(None), start(first).await);
     until("two heartbeats", async || spy.asks(None) >= asks + 2).await;
@@ -106,20 +107,21 @@ async fn local_fifo(cx: &Context) {
         hold(cx.other.lock("k")).await,
         enqueue_locally(cx, &[Plain; 40]).await,
     );
-    // The store sees one waiter for all.
+    // All local waiters share a single entry in the store's queue.
     cx.until_waiters("k", usize::from(cx.has(Capability::Queue)))
         .await;
     drop(holder);
     assert_served(waiters, &[1; 40]).await;
 }
 
-async fn long_hold_is_not_handed_over(cx: &Context) {
+async fn lock_is_not_handed_over_locally_after_a_long_hold(cx: &Context) {
     let (first, next) = (
         hold(cx.locks.lock("k").wait(LONG)).await,
         waiter(cx.locks.lock("k")).await,
     );
     let token = first.lease().token().to_owned();
-    // A process hands a lock over for 250 ms. Then other processes get their turn.
+    // A process only hands a lock to its own waiters for 250 ms. After that, other processes get a
+    // turn.
     sleep(Duration::from_millis(300)).await;
     drop(first);
     assert_ne!(next.await.unwrap().lease().token(), token);
@@ -133,7 +135,7 @@ async fn local_fifo_across_modes(cx: &Context) {
     assert_served(waiters, &[1; 6]).await;
 }
 
-async fn local_readers_enter_together(cx: &Context) {
+async fn local_readers_acquire_the_lock_together(cx: &Context) {
     let (holder, readers) = (
         hold(cx.other.lock("k")).await,
         enqueue_locally(cx, &[Read; 5]).await,
@@ -157,7 +159,7 @@ async fn local_readers_enter_together(cx: &Context) {
     assert_served(vec![writer, late], &[1, 1]).await;
 }
 
-async fn release_fills_all_permits(cx: &Context) {
+async fn release_admits_as_many_waiters_as_there_are_permits(cx: &Context) {
     let (holder, together, running) = (
         hold(cx.other.lock("k")).await,
         Barrier::new(3),
@@ -166,8 +168,8 @@ async fn release_fills_all_permits(cx: &Context) {
     let work = async || {
         assert!(running.replace(running.get() + 1) < 3, "a fourth holder");
         together.wait().await;
-        // On etcd and ZooKeeper, a caller that loses a race has a holder's node until its next
-        // request.
+        // On etcd and ZooKeeper, a caller that loses a race still appears as a holder until its
+        // next request.
         cx.until_holders("k", 3).await;
         together.wait().await;
         running.set(running.get() - 1);
@@ -195,7 +197,7 @@ async fn readers_join_when_writer_leaves(cx: &Context) {
     reader.release().await.unwrap();
 }
 
-async fn timeout_leaves_the_queue(cx: &Context) {
+async fn waiter_leaves_the_queue_on_timeout(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     let (locks, spy) = cx.spied().await;
     exclusion::times_out(|| locks.lock("k"), "other").await;
@@ -204,7 +206,7 @@ async fn timeout_leaves_the_queue(cx: &Context) {
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 
-async fn shutdown_leaves_the_queue(cx: &Context) {
+async fn waiters_leave_the_queue_on_shutdown(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
     let waiters = join_all((0..3).map(|_| cx.locks.lock("k").wait(TTL).acquire()));
     let (outcomes, ()) = tokio::join!(

@@ -1,4 +1,4 @@
-//! `LockManager::recover` ends the doubt about work that nobody retries.
+//! `LockManager::recover` settles in-doubt keys whose work nobody retries.
 
 use distlock::{Doubt, Recovery};
 
@@ -9,21 +9,21 @@ use super::*;
 
 tests![
     a_found_result_is_replayed(Results),
-    none_counts_only_after_settle(Results),
-    none_needs_a_day_without_settle(Results),
-    a_wrong_lookup_causes_no_repeat(Results),
+    empty_lookup_is_trusted_only_after_settle(Results),
+    empty_lookup_is_not_trusted_for_a_day_if_settle_is_unset(Results),
+    a_wrong_lookup_does_not_cause_the_work_to_run_twice(Results),
     resolve_corrects_a_wrong_lookup(Results),
-    a_retry_after_none_asks_once_and_runs(Results),
-    a_changed_doubt_is_left_alone(Results),
-    a_failed_lookup_keeps_the_doubt(Results),
-    a_lookup_excludes_retries(Results),
-    an_attempt_without_its_lock_keeps_its_doubt(Results),
-    a_new_process_ends_a_settled_doubt(Results)
+    a_retry_after_an_empty_lookup_checks_once_and_then_runs(Results),
+    recover_skips_a_key_whose_state_has_changed(Results),
+    a_failed_lookup_leaves_the_key_in_doubt(Results),
+    retries_are_rejected_while_a_lookup_is_running(Results),
+    a_running_attempt_that_lost_its_lock_is_not_cleared(Results),
+    a_new_process_can_recover_an_in_doubt_key_after_settle(Results)
 ];
 
 type Recovered = Result<Recovery<u32>, LockError>;
 
-/// Leaves `k` in doubt by a call that has this `settle`.
+/// Leaves `k` in doubt, using a call with the given `settle` time.
 async fn doubt_with(cx: &Context, settle: Duration) -> Doubt {
     let request = once(cx.locks.lock("k")).recover(settle, || async { Ok(None) });
     let failed = request.run(fails(LockError::NotInstalled)).await;
@@ -55,12 +55,13 @@ async fn a_found_result_is_replayed(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-async fn none_counts_only_after_settle(cx: &Context) {
+async fn empty_lookup_is_trusted_only_after_settle(cx: &Context) {
     let settle = Duration::from_secs(1);
     let began = Instant::now();
     let doubt = doubt_with(cx, settle).await;
 
-    // This look-up ends after `settle`. On a slow machine, it may begin after it, too.
+    // This lookup finishes after `settle` has passed. On a slow machine, it may also start after
+    // that.
     let mut lookup_began = None;
     let slow = async {
         lookup_began = Some(began.elapsed());
@@ -78,7 +79,7 @@ async fn none_counts_only_after_settle(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-async fn none_needs_a_day_without_settle(cx: &Context) {
+async fn empty_lookup_is_not_trusted_for_a_day_if_settle_is_unset(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
 
@@ -91,17 +92,17 @@ async fn none_needs_a_day_without_settle(cx: &Context) {
     assert!(is_in_doubt(cx).await);
 }
 
-async fn a_wrong_lookup_causes_no_repeat(cx: &Context) {
+async fn a_wrong_lookup_does_not_cause_the_work_to_run_twice(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 
-    // For an operator, the doubt has ended.
+    // From an operator's point of view, the key is no longer in doubt.
     assert!(!is_in_doubt(cx).await);
     assert_eq!(cx.other.doubts("").await.unwrap(), []);
     assert_eq!(finds(&cx.other, &doubt, Some(9)).await, Recovery::Changed);
     assert!(!cx.other.forget_doubt(&doubt).await.unwrap());
 
-    // A look-up that fails doesn't use up the retry's question.
+    // If one retry's lookup fails, the next retry must still run its own lookup.
     let retry = || once(cx.locks.lock("k"));
     let failing = retry().recover(TTL, || async { Err(LockError::AlreadyInstalled) });
     failing.run(must_not_run()).await.unwrap_err();
@@ -119,8 +120,9 @@ async fn resolve_corrects_a_wrong_lookup(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 9);
 }
 
-/// The retry has other parameters than the first call, and a `settle` that outlasts the test.
-async fn a_retry_after_none_asks_once_and_runs(cx: &Context) {
+/// The retry has different parameters from the first call, and a `settle` time longer than the
+/// test.
+async fn a_retry_after_an_empty_lookup_checks_once_and_then_runs(cx: &Context) {
     let request = |cents: u64| {
         let request = cx.locks.lock("k").idempotent(TTL);
         request.fingerprint(&cents).at_most_once()
@@ -139,7 +141,7 @@ async fn a_retry_after_none_asks_once_and_runs(cx: &Context) {
     assert_eq!(questions, 1);
 }
 
-async fn a_changed_doubt_is_left_alone(cx: &Context) {
+async fn recover_skips_a_key_whose_state_has_changed(cx: &Context) {
     let is_left_alone = async |doubt: &Doubt| {
         let recovered: Recovered = cx.other.recover(doubt, async { unreachable!() }).await;
         assert_eq!(recovered.unwrap(), Recovery::Changed);
@@ -158,7 +160,7 @@ async fn a_changed_doubt_is_left_alone(cx: &Context) {
     is_left_alone(&second).await;
 }
 
-async fn a_failed_lookup_keeps_the_doubt(cx: &Context) {
+async fn a_failed_lookup_leaves_the_key_in_doubt(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
 
     let lookup = async { Err(LockError::AlreadyInstalled) };
@@ -171,7 +173,7 @@ async fn a_failed_lookup_keeps_the_doubt(cx: &Context) {
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 }
 
-async fn a_lookup_excludes_retries(cx: &Context) {
+async fn retries_are_rejected_while_a_lookup_is_running(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
 
     let lookup = async {
@@ -183,7 +185,7 @@ async fn a_lookup_excludes_retries(cx: &Context) {
     assert_eq!(recovered.unwrap(), Recovery::NotDone);
 }
 
-async fn an_attempt_without_its_lock_keeps_its_doubt(cx: &Context) {
+async fn a_running_attempt_that_lost_its_lock_is_not_cleared(cx: &Context) {
     let running = Call::of(|work| {
         let request = once(cx.locks.lock("k").on_lost(OnLost::Finish));
         request
@@ -207,7 +209,7 @@ async fn an_attempt_without_its_lock_keeps_its_doubt(cx: &Context) {
 }
 
 /// Each run of a scheduled command is a new process, which hasn't seen the mark before.
-async fn a_new_process_ends_a_settled_doubt(cx: &Context) {
+async fn a_new_process_can_recover_an_in_doubt_key_after_settle(cx: &Context) {
     let doubt = doubt_with(cx, Duration::from_secs(1)).await;
 
     until("the end of the doubt", async || {

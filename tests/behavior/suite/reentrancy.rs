@@ -1,12 +1,13 @@
-//! Nested calls that need more than the outer call has: further keys, a fencing token or a result.
+//! Nested calls that need more than the outer call provides: extra keys, a fencing token or a
+//! result.
 
 use super::fencing::token_of;
 use super::*;
 
 tests![
     added_keys_are_held_for_the_nested_call,
-    busy_added_key_keeps_the_outer_lock,
-    keys_of_two_outer_calls(Fencing),
+    outer_lock_stays_held_if_an_added_key_is_busy,
+    nested_call_can_combine_keys_from_two_outer_calls(Fencing),
     nested_tokens_are_ordered(Fencing),
     lost_lock_gets_no_token(Fencing),
     result_under_held_or_added_key(Results)
@@ -24,7 +25,7 @@ async fn added_keys_are_held_for_the_nested_call(cx: &Context) {
     .await;
 }
 
-async fn busy_added_key_keeps_the_outer_lock(cx: &Context) {
+async fn outer_lock_stays_held_if_an_added_key_is_busy(cx: &Context) {
     let _holder = hold(cx.other.lock("a")).await;
     under(cx.locks.lock("b"), async {
         let nested = cx.locks.lock_all(["a", "b"]).run(returns(1)).await;
@@ -37,7 +38,7 @@ async fn busy_added_key_keeps_the_outer_lock(cx: &Context) {
     .await;
 }
 
-async fn keys_of_two_outer_calls(cx: &Context) {
+async fn nested_call_can_combine_keys_from_two_outer_calls(cx: &Context) {
     let mut token = 0;
     under(
         cx.locks.lock("a"),

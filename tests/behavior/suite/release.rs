@@ -1,12 +1,12 @@
-//! However a call ends, its lock is released.
+//! A call releases its lock no matter how it exits.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
 use super::*;
 
 tests![
-    once_on_every_exit,
-    on_panic,
+    lock_is_released_once_on_every_exit_path,
+    lock_is_released_on_panic,
     panic_drops_the_whole_body,
     shutdown_lets_bodies_finish,
     shutdown_lets_nested_calls_wait,
@@ -44,7 +44,7 @@ async fn leave_by(exit: u32) -> Outcome {
     Ok(exit)
 }
 
-async fn once_on_every_exit(cx: &Context) {
+async fn lock_is_released_once_on_every_exit_path(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for exit in 1..=7 {
         assert_eq!(
@@ -77,8 +77,8 @@ async fn panic_at(place: &str) -> Outcome {
     returns(1).await
 }
 
-async fn on_panic(cx: &Context) {
-    // The second round shows that nothing is poisoned.
+async fn lock_is_released_on_panic(cx: &Context) {
+    // Run every case twice, to show that a panic doesn't poison anything.
     for place in ["start", "await", "nested", "end"].repeat(2) {
         let panic = tokio::spawn(cx.locks.scope(panic_at(place)))
             .await
@@ -127,7 +127,7 @@ async fn shutdown_lets_bodies_finish(cx: &Context) {
 
 async fn shutdown_lets_nested_calls_wait(cx: &Context) {
     let holder = hold(cx.other.lock("inner")).await;
-    // The nested call waits behind this one, and inherits its place in the store's queue.
+    // The nested call queues behind this waiter, and inherits its position in the store's queue.
     let ahead = start(cx.locks.lock("inner").wait(LONG).run(returns(1)).boxed()).await;
     under(cx.locks.lock("outer"), async {
         let mut nested = cx.locks.lock("inner").wait(LONG).run(returns(2)).boxed();

@@ -1,10 +1,10 @@
-//! Leases in real time. `sim/scenarios` has the exact times.
+//! Lease tests that run in real time. The tests in `sim/scenarios` check the exact timing.
 
 use super::*;
 
 tests![
     every_lease_outlasts_its_ttl,
-    writer_follows_last_expired_reader(Shared),
+    writer_acquires_the_lock_after_the_last_reader_expires(Shared),
     multi_key_lease_starts_with_last_key
 ];
 
@@ -19,14 +19,14 @@ async fn every_lease_outlasts_its_ttl(cx: &Context) {
     let mut writers = Vec::new();
     for (turn, mode) in cx.modes().into_iter().enumerate() {
         guards.push(hold(mode.of(lock(&turn.to_string()))).await);
-        // A writer holds back newcomers, and must not hold back renewals.
+        // A waiting writer blocks new callers, but must not block renewals.
         let backoff = distlock::Backoff::new(SHORT_TTL / 20, SHORT_TTL / 20).unwrap();
         writers.push(tokio::spawn(hold(wait_or_retry(
             cx.other.lock(turn.to_string()).backoff(backoff),
             turn,
         ))));
     }
-    // Only renewals keep the locks for so long.
+    // Sleep for a full ttl, so that the locks survive only if they are renewed.
     sleep(SHORT_TTL).await;
     assert!(writers.iter().all(|writer| !writer.is_finished()));
     for guard in guards {
@@ -37,7 +37,7 @@ async fn every_lease_outlasts_its_ttl(cx: &Context) {
     }
 }
 
-async fn writer_follows_last_expired_reader(cx: &Context) {
+async fn writer_acquires_the_lock_after_the_last_reader_expires(cx: &Context) {
     let reader = |ttl| {
         hold(
             Read.of(cx.locks.lock("k"))
@@ -69,7 +69,7 @@ async fn multi_key_lease_starts_with_last_key(cx: &Context) {
                 .max_hold(SHORT_TTL),
         )
         .await;
-        // Before it queues, a call may take the first key and give it back.
+        // Before it queues, a call may acquire the first key and release it again.
         cx.until_waiters(keys[1], usize::from(cx.has(Capability::Queue)))
             .await;
         until("the requests for single keys", async || {
@@ -78,7 +78,7 @@ async fn multi_key_lease_starts_with_last_key(cx: &Context) {
         .await;
         cx.until_holders(keys[0], 1).await;
         let rival = waiter(cx.other.lock(keys[0])).await;
-        // The first key outlasts its ttl and `max_hold`.
+        // Make the call hold the first key for longer than its ttl and `max_hold`.
         sleep(SHORT_TTL * 9 / 8).await;
         assert!(!rival.is_finished(), "the first key was lost");
         holder.release().await.unwrap();

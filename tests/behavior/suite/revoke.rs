@@ -1,17 +1,17 @@
-//! Taking a lock from its holders.
+//! Revoking a lock from its holders.
 
 use super::*;
 
 tests![
-    holders_stop_before_the_next_begins,
+    revoked_holders_stop_before_the_next_holder_starts,
     frees_nothing_by_itself,
-    unreleased_lease_runs_out,
-    finished_work_is_saved(Results),
-    follows_a_local_hand_over,
-    never_overlaps_under_contention
+    revoked_lock_stays_held_until_its_lease_expires,
+    result_is_saved_even_if_the_lock_was_revoked(Results),
+    revocation_still_applies_after_a_local_handover,
+    holders_never_overlap_under_contention
 ];
 
-async fn holders_stop_before_the_next_begins(cx: &Context) {
+async fn revoked_holders_stop_before_the_next_holder_starts(cx: &Context) {
     let case = async |mode: Mode| {
         let key = format!("{mode:?}");
         let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
@@ -36,7 +36,7 @@ async fn holders_stop_before_the_next_begins(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-/// The ttl is so long that no renewal tells the holder.
+/// The ttl is so long that no renewal happens, so the holder never learns of the revocation.
 async fn frees_nothing_by_itself(cx: &Context) {
     for mode in cx.modes() {
         assert_eq!(cx.other.revoke("k").await.unwrap(), []);
@@ -63,7 +63,7 @@ async fn frees_nothing_by_itself(cx: &Context) {
     }
 }
 
-async fn unreleased_lease_runs_out(cx: &Context) {
+async fn revoked_lock_stays_held_until_its_lease_expires(cx: &Context) {
     let case = async |mode: Mode| {
         let key = format!("{mode:?}");
         let guard = hold(mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL / 2).wait(LONG)).await;
@@ -80,8 +80,8 @@ async fn unreleased_lease_runs_out(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-/// Otherwise the next caller would repeat it.
-async fn finished_work_is_saved(cx: &Context) {
+/// If the result weren't saved, the next caller would repeat the work.
+async fn result_is_saved_even_if_the_lock_was_revoked(cx: &Context) {
     let call = Call::idempotent(cx.locks.lock("k")).await;
     cx.other.revoke("k").await.unwrap();
     assert_eq!(call.finish().await.unwrap(), 7);
@@ -98,8 +98,8 @@ async fn finished_work_is_saved(cx: &Context) {
     }
 }
 
-async fn follows_a_local_hand_over(cx: &Context) {
-    // A lock is handed over only within a quarter of a second, which a slow machine may miss.
+async fn revocation_still_applies_after_a_local_handover(cx: &Context) {
+    // A local handover only happens within 250 ms, and a slow machine may miss that window.
     until("a hand-over", async || {
         let request = || cx.locks.lock("k").ttl(SHORT_TTL);
         let first = hold(request().wait(LONG)).await;
@@ -119,9 +119,9 @@ async fn follows_a_local_hand_over(cx: &Context) {
     .await;
 }
 
-/// 200 revocations. Each key has three callers in two processes, and a holder stays until it is
-/// stopped.
-async fn never_overlaps_under_contention(cx: &Context) {
+/// Performs 200 revocations. Each key has three callers in two processes, and each holder keeps the
+/// lock until it is revoked.
+async fn holders_never_overlap_under_contention(cx: &Context) {
     let backoff =
         distlock::Backoff::new(Duration::from_millis(200), Duration::from_millis(400)).unwrap();
     let case = async |number: usize| {

@@ -1,4 +1,4 @@
-//! Runtimes of the application that end, are blocked, or have several threads.
+//! Application runtimes that shut down, are blocked, or have multiple threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +12,12 @@ tests![
     guard_is_dropped_without_a_runtime,
     ended_runtime_releases_its_locks,
     manager_outlives_its_runtime,
-    threads_do_not_own_locks,
+    locks_belong_to_tasks_rather_than_threads,
     blocked_waiter_is_overtaken(Queue),
     many_runtimes_share_few_connections(Proxies)
 ];
 
-/// Runs work on a new runtime, which ends with it.
+/// Runs `work` on a new runtime, and shuts the runtime down afterwards.
 async fn on_new_runtime<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     let run = || {
         Builder::new_multi_thread()
@@ -75,7 +75,7 @@ async fn manager_outlives_its_runtime(cx: &Context) {
     }
 }
 
-async fn threads_do_not_own_locks(cx: &Context) {
+async fn locks_belong_to_tasks_rather_than_threads(cx: &Context) {
     #[distributed_lock(key = "k", global, retry = 4294967295, backoff = "5ms..20ms")]
     async fn work(is_inside: Arc<AtomicBool>, nested: LockRequest) -> Outcome {
         assert!(
@@ -128,12 +128,12 @@ async fn blocked_waiter_is_overtaken(cx: &Context) {
     stuck.await.unwrap().unwrap();
 }
 
-/// Each worker has a runtime of its own, as in actix-web.
+/// Each worker has its own runtime, as in actix-web.
 async fn many_runtimes_share_few_connections(cx: &Context) {
     cx.other.shutdown(LONG).await;
     let is_redis = cx.url().starts_with("red");
     for workers in [1, 16, 64] {
-        // No runtime ends before all have done their work.
+        // Keep every runtime alive until all workers have finished.
         let all_done = Arc::new(Barrier::new(workers + 1));
         let threads: Vec<_> = (0..workers)
             .map(|worker| {
@@ -159,7 +159,7 @@ async fn many_runtimes_share_few_connections(cx: &Context) {
             "{}: {workers} workers, {most} connections",
             store.name().unwrap()
         );
-        // Redis has a connection for each runtime, and more while a slow machine makes it retry.
+        // Redis uses one connection per runtime, and opens more if a slow machine causes retries.
         let limit = if is_redis {
             cx.servers().proxies().len() * (2 * workers + 12)
         } else {
@@ -169,7 +169,7 @@ async fn many_runtimes_share_few_connections(cx: &Context) {
     }
 }
 
-/// Takes some free locks at the same time, and one that another worker wants, too.
+/// Concurrently acquires several uncontended locks, and one that another worker also wants.
 async fn work_of(locks: LockManager, worker: usize, all_done: Arc<Barrier>) {
     let keys = (0..3).map(|task| format!("{worker}:{task}"));
     let keys = keys.chain([format!("pair:{}", worker / 2)]);

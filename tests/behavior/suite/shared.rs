@@ -4,8 +4,8 @@ use super::*;
 
 tests![
     permits_limit_holders(Shared),
-    limit_ends_with_its_last_holder(Shared),
-    local_callers_ask_concurrently(Shared),
+    permit_limit_applies_until_its_last_holder_releases(Shared),
+    local_callers_send_their_requests_concurrently(Shared),
     annotated(Shared)
 ];
 
@@ -20,7 +20,7 @@ async fn permits_limit_holders(cx: &Context) {
     }
 }
 
-async fn limit_ends_with_its_last_holder(cx: &Context) {
+async fn permit_limit_applies_until_its_last_holder_releases(cx: &Context) {
     let permit = |permits| cx.locks.lock("k").permits(permits);
     let mut large = Vec::new();
     for small in [hold(permit(2)).await, hold(permit(2)).await] {
@@ -32,7 +32,7 @@ async fn limit_ends_with_its_last_holder(cx: &Context) {
     refused(permit(3)).await;
 }
 
-async fn local_callers_ask_concurrently(cx: &Context) {
+async fn local_callers_send_their_requests_concurrently(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     spy.inject(Fault::HoldAnswers);
     let mut calls = Vec::new();

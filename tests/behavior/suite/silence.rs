@@ -1,5 +1,5 @@
-//! The open connections go silent while new ones work, as when a firewall forgets them. The store is
-//! healthy, so no lock and no result is lost.
+//! Existing connections stop responding while new ones work, as when a firewall drops its
+//! connection state. The store is healthy, so no lock or result may be lost.
 
 use harness::proxy::Way;
 
@@ -7,23 +7,23 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    before_a_renewal(Proxies),
+    renewal_recovers_from_a_dead_connection(Proxies),
     before_the_renewals_of_a_busy_process(Proxies),
-    before_a_save(Proxies, Results),
-    before_a_release(Proxies)
+    save_recovers_from_dead_connections(Proxies, Results),
+    release_recovers_from_dead_connections(Proxies)
 ];
 
-/// Leaves time to notice the silence and to reconnect, also on a slow machine.
+/// Long enough to detect the dead connection and reconnect, even on a slow machine.
 const RENEWED_TTL: Duration = Duration::from_secs(12);
 
-/// Long enough for batches to overlap, and short enough for an impatient lock manager.
+/// Long enough for batches to overlap, but within the command timeout of an impatient lock manager.
 const SHORT_DELAY: Duration = Duration::from_millis(120);
 
-async fn before_a_renewal(cx: &Context) {
+async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let guard = hold(locks.lock("k").ttl(RENEWED_TTL)).await;
 
-    // The renewal waits in the spy, so that it is the first request on a silent connection.
+    // Hold the renewal in the spy, so that it is the first request sent on a dead connection.
     spy.inject(Fault::HoldRequestsTo("renew"));
     until("a renewal", async || spy.requests().contains(&"renew")).await;
     silence_connections(cx);
@@ -32,7 +32,8 @@ async fn before_a_renewal(cx: &Context) {
     assert_is_renewed(guard.lease()).await;
 }
 
-/// Each retry could take another silent connection, and the silent requests could fill the pool.
+/// Each retry could pick another dead connection, and the unanswered requests could exhaust the
+/// pool.
 async fn before_the_renewals_of_a_busy_process(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
     let lock = |key: u32| hold(cx.locks.lock(key.to_string()).ttl(RENEWED_TTL));
@@ -43,7 +44,7 @@ async fn before_the_renewals_of_a_busy_process(cx: &Context) {
     join_all(guards.iter().map(|guard| assert_is_renewed(guard.lease()))).await;
 }
 
-async fn before_a_save(cx: &Context) {
+async fn save_recovers_from_dead_connections(cx: &Context) {
     let locks = cx.impatient().await;
     fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::idempotent(locks.lock("k").wait(LONG)).await;
@@ -56,7 +57,7 @@ async fn before_a_save(cx: &Context) {
     assert_eq!(replay(successor.lock("k").wait(LONG)).await.unwrap(), 7);
 }
 
-async fn before_a_release(cx: &Context) {
+async fn release_recovers_from_dead_connections(cx: &Context) {
     let locks = cx.impatient().await;
     fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::start(locks.lock("k").wait(LONG)).await;
@@ -81,7 +82,7 @@ async fn fill_pool(cx: &Context, locks: &LockManager, delay: Duration) {
     }
 
     let call = async |number: u32| {
-        // Calls that began together would share one batch.
+        // Stagger the calls, because calls that start together would share one batch.
         sleep(number * delay / 4).await;
         under(locks.lock(format!("fill:{number}")).wait(LONG), yield_now()).await;
     };
@@ -92,7 +93,7 @@ async fn fill_pool(cx: &Context, locks: &LockManager, delay: Duration) {
     }
 }
 
-/// Waits until a renewal has moved the end of the lease.
+/// Asserts that a renewal extends the lease.
 async fn assert_is_renewed(lease: &Lease) {
     let end = || Instant::now() + lease.remaining();
     let later = end() + RENEWED_TTL / 12;

@@ -1,4 +1,5 @@
-//! A standby costs its store little, and still takes over. The simulation has the exact times.
+//! A standby puts little load on the store, but still takes over. The simulation tests check the
+//! exact timing.
 
 use tokio::task::JoinSet;
 
@@ -6,14 +7,14 @@ use super::*;
 
 tests![
     takes_over_twice_in_a_row,
-    takes_a_released_permit(Shared),
+    standby_acquires_a_released_permit(Shared),
     sends_one_request_a_second(Proxies),
 ];
 
-/// The time in which a candidate is refused, and begins to poll.
+/// Enough time for a candidate to be rejected and start polling.
 const SETTLING: Duration = Duration::from_millis(1_500);
 
-/// The ttl outlasts the test, so each standby has to notice a release.
+/// The ttl is longer than the test, so each standby can only take over by noticing a release.
 async fn takes_over_twice_in_a_row(cx: &Context) {
     let terms = &RefCell::new(Vec::new());
     let candidate = async |_| {
@@ -30,7 +31,7 @@ async fn takes_over_twice_in_a_row(cx: &Context) {
     assert_eq!(terms.take(), ["begin", "end"].repeat(3));
 }
 
-async fn takes_a_released_permit(cx: &Context) {
+async fn standby_acquires_a_released_permit(cx: &Context) {
     let _kept = hold(cx.other.lock("k").permits(2)).await;
     let released = hold(cx.other.lock("k").permits(2)).await;
 
@@ -44,16 +45,16 @@ async fn takes_a_released_permit(cx: &Context) {
 }
 
 async fn sends_one_request_a_second(cx: &Context) {
-    // A proxy counts packets, and some stores have further ones beside the standby's read. Each
-    // limit holds in every window of the steady state, wherever that window begins.
+    // The proxy counts packets, and some stores send other packets besides the standby's poll. In
+    // the steady state, each limit holds for any window, regardless of when it starts.
     let packets_a_second = match cx.url().split_once("://").unwrap().0 {
-        // The sentinels' own requests pass the same proxies.
+        // Sentinel traffic goes through the same proxies, so it can't be told apart.
         "redis-sentinel" => return,
-        // A lock manager in use refreshes the map of slots once a second.
+        // An active lock manager refreshes the slot map once a second.
         "redis-cluster" => 2.5,
-        // The leader pings every two seconds, to keep a connection for its renewals.
+        // The leader pings every two seconds to keep a connection open for its renewals.
         "mysql" => 2.0,
-        // HTTP/2 acknowledges a reply, and the standby has a place in the queue.
+        // HTTP/2 acknowledges each reply, and the standby also maintains a queue entry.
         "etcd" => 3.3,
         // Both lock managers keep a session alive.
         "zookeeper" => 6.0,
@@ -71,7 +72,7 @@ async fn sends_one_request_a_second(cx: &Context) {
     };
     sleep(SETTLING).await;
 
-    // On a slow machine, the first windows may still have the requests of the start.
+    // On a slow machine, the first windows may still include startup requests.
     until("a window with few requests to each server", async || {
         let (begin, before) = (Instant::now(), requests());
         sleep(Duration::from_secs(10)).await;

@@ -1,4 +1,4 @@
-//! `status`, `list` and `diagnose`.
+//! Tests for `status`, `list` and `diagnose`.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -9,11 +9,11 @@ use super::*;
 
 tests![
     holders_and_waiters,
-    since_is_the_grant,
+    since_reports_when_the_lock_was_acquired,
     saved_result(Results),
-    list_takes_a_prefix_literally,
-    list_has_every_page,
-    doctor_leaves_nothing
+    list_treats_the_prefix_as_a_literal_string,
+    list_returns_keys_from_every_page,
+    diagnose_passes_and_leaves_no_data_behind
 ];
 
 /// Times are stored in milliseconds.
@@ -85,16 +85,16 @@ async fn holders_and_waiters(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-async fn since_is_the_grant(cx: &Context) {
+async fn since_reports_when_the_lock_was_acquired(cx: &Context) {
     let case = async |turn| {
         let key = format!("k{turn}");
         let first = hold(cx.other.lock(&key)).await;
         let next =
             start(hold(wait_or_retry(cx.locks.lock(&key).ttl(SHORT_TTL), turn)).boxed()).await;
-        // The request that brings the lock may be sent before the release, but not at the beginning
-        // of the wait.
+        // The request that acquires the lock may be sent before the release, but it must be later
+        // than the start of the wait.
         let early = SystemTime::now() + Duration::from_millis(100);
-        // The wait has to be long enough to tell its beginning from its end.
+        // Wait long enough to distinguish the start of the wait from its end.
         sleep(Duration::from_millis(1_500)).await;
         first.release().await.unwrap();
         let guard = next.await.unwrap();
@@ -130,7 +130,7 @@ async fn saved_result(cx: &Context) {
         .unwrap()
         .expires
         .unwrap();
-    // etcd counts whole seconds, and adds some so that results can share a lease.
+    // etcd works in whole seconds, and adds a few so that results can share a lease.
     assert!(
         (before + TTL - Duration::from_secs(2)..SystemTime::now() + TTL + LONG).contains(&expires),
         "{expires:?}"
@@ -161,7 +161,7 @@ async fn keys(locks: &LockManager, prefix: &str) -> Vec<String> {
     keys
 }
 
-async fn list_takes_a_prefix_literally(cx: &Context) {
+async fn list_treats_the_prefix_as_a_literal_string(cx: &Context) {
     let long = "ä".repeat(300);
     let mut all = [
         "a",
@@ -195,8 +195,9 @@ async fn list_takes_a_prefix_literally(cx: &Context) {
     assert_eq!(keys(&cx.other, "").await, [""; 0]);
 }
 
-async fn list_has_every_page(cx: &Context) {
-    // Kubernetes is slow, and has no queue. Its pages have 500 locks, and the largest have 2,000.
+async fn list_returns_keys_from_every_page(cx: &Context) {
+    // Exceed one page. Kubernetes, which is slow and has no queue, has 500 locks per page. The
+    // largest page size of any store is 2,000.
     let count = if cx.has(Capability::Queue) {
         2_100
     } else {
@@ -216,8 +217,9 @@ async fn list_has_every_page(cx: &Context) {
     }
 }
 
-/// The servers of the tests don't wait for the disk, and some stand behind a pooler.
-async fn doctor_leaves_nothing(cx: &Context) {
+/// Some findings are expected, because the test servers don't sync to disk and some are behind a
+/// connection pooler.
+async fn diagnose_passes_and_leaves_no_data_behind(cx: &Context) {
     let findings = cx.locks.diagnose().await;
     let is_fine = |check| {
         findings

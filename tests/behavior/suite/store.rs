@@ -1,4 +1,4 @@
-//! The contract of the trait `Store`, and requests that never reach it.
+//! The contract of the `Store` trait, and invalid requests that never reach the store.
 
 use distlock::store::Lock;
 
@@ -16,14 +16,15 @@ async fn conformance(cx: &Context) {
     distlock::conformance::check(cx.locks.store()).await;
     for (key, entry) in cx.entries().await {
         assert_ne!(entry, Entry::Result, "{key}");
-        // Unlike a lock manager, the rules don't release what a refused attempt has left.
+        // Unlike a lock manager, the conformance checks don't clean up after a rejected attempt.
         if entry == Entry::Minority {
             cx.expire(&key).await;
         }
     }
 }
 
-/// A wrong declaration would skip tests silently.
+/// Checks each store's declared capabilities, because a wrong declaration would silently skip
+/// tests.
 async fn capabilities(cx: &Context) {
     for wait in [false, true] {
         let lock = |key| {

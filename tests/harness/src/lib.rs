@@ -1,8 +1,8 @@
-//! Starts real servers and client processes, breaks them and the links between them, and watches
-//! what happens.
+//! Starts real servers and client processes, injects faults into them and their connections, and
+//! observes the results.
 //!
-//! Each process that a test starts is killed on drop, also when the test panics. If the test
-//! process itself is killed, the parent-death signal kills them (see [`tied`]).
+//! Every process that a test starts is killed on drop, even if the test panics. If the test process
+//! itself is killed, the parent-death signal kills its children (see [`tied`]).
 
 mod servers;
 mod injection;
@@ -12,7 +12,7 @@ pub mod libraries;
 pub mod machine;
 pub mod runtime;
 
-// Tests name each module without its folder, as in `harness::proxy::Proxy`.
+// Re-export the modules, so that tests can use short paths such as `harness::proxy::Proxy`.
 pub use injection::{dns, faketime, network, proxy, sharding_proxy, tmpfs};
 pub use processes::{daemon, holders, process, program, tied};
 #[cfg(feature = "mysql")]

@@ -1,4 +1,4 @@
-//! Skips tests that need a capability which this machine lacks.
+//! Skips tests that need a capability that this machine doesn't have.
 
 use std::io::Write;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The real servers of each store, and what they need to start.
+//! Real servers for each store, and the helpers needed to start them.
 
 pub(crate) mod redis;
 pub mod etcd;

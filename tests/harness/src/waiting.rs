@@ -1,4 +1,4 @@
-//! Waits for events and for free processors, so that a slow machine fails no test.
+//! Helpers that wait for events and for spare CPU, so that tests don't fail on a slow machine.
 
 pub mod eventually;
 pub mod admission;

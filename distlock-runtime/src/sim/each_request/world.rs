@@ -20,21 +20,21 @@ pub(super) const MARK: &str = "order%distlock.mark";
 pub(super) const TTL: Duration = Duration::from_secs(3);
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
-/// The amount of an ordinary payment, and that of another request for the same order.
+/// The amount of a normal payment, and a different amount for the same order.
 const CENTS: u32 = 500;
 const OTHER_CENTS: u32 = 9_000;
 
-/// A time that outlasts each retry in the background, each lock and each cleared mark.
+/// Long enough for all background retries to finish, and for all locks and cleared marks to expire.
 const QUIET: Duration = Duration::from_secs(120);
 
-/// How often an operator tries a command.
+/// The maximum number of times that an operator tries a command.
 const MAX_TRIES: usize = 4;
 
 pub(super) type Checked<T> = Result<T, Failure>;
 
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The key is in doubt without a reason, or will be once its result expires.
+    /// The key is wrongly in doubt, or will be once its result expires.
     FalseDoubt(String),
     Other(String),
 }
@@ -47,7 +47,7 @@ pub(super) fn expect<T: PartialEq + Debug>(what: &str, found: T, expected: T) ->
     Err(Failure::Other(text))
 }
 
-/// The options of a payment.
+/// The lock options that a payment uses.
 #[derive(Clone, Copy)]
 pub(super) enum Payer {
     Waits,
@@ -57,11 +57,11 @@ pub(super) enum Payer {
     GivesUp,
 }
 
-/// What the function of a payment does.
+/// What the payment function does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Body {
     Charges,
-    /// Takes so long that the mark's horizon has to be moved.
+    /// Runs for so long that the mark's horizon has to be extended.
     ChargesSlowly,
     IsDeclined,
     TimesOutAfterCharge,
@@ -81,15 +81,15 @@ impl From<LockError> for PayError {
     }
 }
 
-/// The answer to an operator's command.
+/// The result of an operator's command.
 pub(super) struct Answer<T> {
     value: T,
-    /// Whether an earlier try has failed, which may have done the work.
+    /// Whether an earlier attempt failed, but may still have taken effect.
     is_repeated: bool,
 }
 
 impl<T: PartialEq + Debug> Answer<T> {
-    /// Checks that the answer is `expected`, or else `if_done` after a failed try.
+    /// Checks that the result is `expected`. After a failed attempt, `if_done` is also accepted.
     pub(super) fn expect(self, command: &str, expected: T, if_done: T) -> Checked<()> {
         if self.is_repeated && self.value == if_done {
             return Ok(());
@@ -100,12 +100,13 @@ impl<T: PartialEq + Debug> Answer<T> {
 
 pub(super) struct World {
     link: Link,
-    /// The number of charges. The receipt of a charge is its number.
+    /// The number of charges so far. Each charge's receipt is its sequence number.
     charges: AtomicU32,
 }
 
 impl World {
-    /// `carries_marks` says whether the store creates and deletes marks with the lock's requests.
+    /// `carries_marks` controls whether the store creates and deletes marks as part of acquiring
+    /// and releasing the lock.
     pub(super) fn new(carries_marks: bool, fault: Option<PlannedFault>) -> World {
         let server = Server::new(Process::new(0, 0.0));
         server.carries_marks.store(carries_marks, Ordering::Relaxed);
@@ -124,7 +125,7 @@ impl World {
         }
     }
 
-    /// Returns for each request so far whether it may write.
+    /// Returns one flag per request so far, which says whether the request may write.
     pub(super) fn requests(&self) -> Vec<bool> {
         let server = &self.link.server;
         let reads = server.reads.lock().unwrap();
@@ -146,15 +147,17 @@ impl World {
         expect("the receipt", paid, Some(receipt))
     }
 
-    /// Makes a payment that ends without a result, and returns its doubt.
+    /// Makes a payment that doesn't save a result, and returns the details of the in-doubt key.
     pub(super) async fn leave_in_doubt(&self, body: Body) -> Checked<Doubt> {
-        // The call of a crashed process never returns. After this time, its lock has expired.
+        // A call in a crashed process never returns. By the time this timeout fires, its lock has
+        // expired.
         if let Ok(paid) = timeout(3 * TTL, self.pay(Payer::Recovers, body)).await {
             expect("the interrupted payment", paid?, None)?;
             sleep(2 * TTL).await;
         }
 
-        // A late acquisition sets the attempt's lock again, which hides the doubt for one `ttl`.
+        // A delayed acquisition can recreate the attempt's lock, so the key may not be reported as
+        // in doubt for one `ttl`.
         for _ in 0..2 {
             let doubt = self.operate(async |locks| locks.doubt(KEY).await).await?;
             if let Some(doubt) = doubt.value {
@@ -165,13 +168,13 @@ impl World {
         Err(Failure::Other("the payment has left no doubt".to_owned()))
     }
 
-    /// Makes a payment. Returns its receipt, or `None` after an error of its body.
+    /// Makes a payment. Returns its receipt, or `None` if its body failed.
     pub(super) async fn pay(&self, payer: Payer, body: Body) -> Checked<Option<u32>> {
         Self::receipt(self.call(payer, body, CENTS).await)
     }
 
-    /// Pays another amount for the order. Returns its receipt, or `None` if it is refused as another
-    /// request.
+    /// Pays a different amount for the same order. Returns the receipt, or `None` if the call is
+    /// rejected with `DifferentRequest`.
     pub(super) async fn pay_other_amount(&self) -> Checked<Option<u32>> {
         match self.call(Payer::Recovers, Body::Charges, OTHER_CENTS).await {
             Err(PayError::Lock(LockError::DifferentRequest { .. })) => Ok(None),
@@ -181,7 +184,7 @@ impl World {
 
     async fn call(&self, payer: Payer, body: Body, cents: u32) -> Result<u32, PayError> {
         let paid = self.in_process(async |locks| {
-            // Each renewal multiplies the cases, so a slow body gets only a few.
+            // Each renewal multiplies the number of cases, so give a slow body a longer ttl.
             let ttl = if body == Body::ChargesSlowly {
                 5 * TTL
             } else {
@@ -241,7 +244,7 @@ impl World {
         }
     }
 
-    /// Runs an operator's command, and repeats it after an error that says so.
+    /// Runs an operator's command, and retries it after errors that allow a retry.
     pub(super) async fn operate<T>(
         &self,
         command: impl AsyncFn(&LockManager) -> Result<T, LockError>,
@@ -277,7 +280,8 @@ impl World {
             .await
     }
 
-    /// Checks what the provider and the store have once everything has come to rest.
+    /// Waits for all background activity to finish, then checks the state of the provider and the
+    /// store.
     pub(super) async fn audit(&self, charges: u32) -> Checked<()> {
         sleep(QUIET).await;
         let server = &self.link.server;

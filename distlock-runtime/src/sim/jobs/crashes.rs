@@ -4,8 +4,8 @@ use super::*;
 
 const EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// Runs `script` with a crash after 1, 2, 3 and more steps, until the victim has outlived what it
-/// does. The script returns whether the victim has crashed.
+/// Runs `script` with a crash after 1, 2, 3, ... steps, until the victim finishes its work without
+/// crashing. The script returns whether the victim crashed.
 fn at_each_step(script: impl AsyncFn(&World, u64) -> bool) {
     let has_crashed = move |steps: &u64| {
         run(*steps, async || {
@@ -24,8 +24,8 @@ impl World {
         self.join(name, Schedule::every(EVERY), SECOND).await
     }
 
-    /// Requires that runs don't overlap and are in order, that a due time has one outcome, and that
-    /// each start is in the history.
+    /// Asserts that runs are in order and don't overlap, that each due time has exactly one final
+    /// outcome, and that every start is recorded in the history.
     async fn check(&self, steps: u64) {
         let (runs, status) = (self.runs(), self.status().await);
         let context = format!("after {steps} steps: {runs:#?} {status:#?}");
@@ -50,7 +50,8 @@ impl World {
         }
     }
 
-    /// Lets `command` crash after `steps`. Returns whether it didn't end before.
+    /// Runs `command` in a process that crashes after `steps`. Returns whether it crashed before
+    /// the command finished.
     async fn crash_during<F>(&self, steps: u64, command: impl FnOnce(LockManager) -> F) -> bool
     where
         F: Future<Output: Send> + Send + 'static,
@@ -63,8 +64,8 @@ impl World {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_run() {
-    // The successor is up at once, or only after the next due time.
+fn job_survives_a_crash_at_any_step_of_a_run() {
+    // The replacement replica starts either immediately or only after the next due time.
     for back in [EVERY + 5 * SECOND, 2 * EVERY + MINUTE] {
         at_each_step(async |world, steps| {
             let victim = world.add_replica(0).await;
@@ -77,7 +78,7 @@ fn a_crash_at_any_step_of_a_run() {
             world.add_replica(1).await;
             let mut dues = world.dues_at(35).await;
             dues.dedup();
-            // A due time that the victim hasn't started is missed if the next one has come.
+            // If the victim never started the run, it is skipped once the next one is due.
             let is_missed = back > 2 * EVERY && world.history().await[0] == (10, Skipped);
             assert_eq!(
                 dues,
@@ -90,7 +91,7 @@ fn a_crash_at_any_step_of_a_run() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_triggered_run() {
+fn job_survives_a_crash_at_any_step_of_a_triggered_run() {
     at_each_step(async |world, steps| {
         let victim = world.add_replica(0).await;
         until(90 * SECOND).await;
@@ -104,7 +105,8 @@ fn a_crash_at_any_step_of_a_triggered_run() {
         let (run, has_crashed) = tokio::join!(world.operate(trigger), successor);
         let mut dues = world.dues_at(15).await;
         dues.dedup();
-        // The trigger is withdrawn if the victim has its lock, and hasn't recorded a start.
+        // The trigger is withdrawn if the victim crashed while holding the lock, but before
+        // recording the start of the run.
         match run {
             Ok(run) => assert_eq!((run.outcome, dues), (Succeeded, vec![1, 10]), "{steps}"),
             Err(LockError::NoReplica { .. }) => assert_eq!(dues, [10], "after {steps} steps"),
@@ -115,13 +117,13 @@ fn a_crash_at_any_step_of_a_triggered_run() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_trigger() {
+fn job_survives_a_crash_at_any_step_of_sending_a_trigger() {
     at_each_step(async |world, steps| {
         world.add_replica(0).await;
         until(MINUTE).await;
         let trigger = async |locks: LockManager| locks.trigger_job("job").await.unwrap();
         let has_crashed = world.crash_during(steps, trigger).await;
-        // A trigger that wasn't announced doesn't start with the next due time.
+        // A trigger that was never announced must not run later, at the next due time.
         let dues = world.dues_at(15).await;
         assert!(
             dues == [1, 10] || has_crashed && dues == [10],
@@ -138,7 +140,7 @@ fn a_crash_at_any_step_of_a_trigger() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_pause_during_a_run() {
+fn job_survives_a_crash_at_any_step_of_pausing_it_during_a_run() {
     at_each_step(async |world, steps| {
         world.add_replica(0).await;
         // The pause races with the write at the start of the run.
@@ -153,7 +155,7 @@ fn a_crash_at_any_step_of_a_pause_during_a_run() {
 }
 
 #[test]
-fn a_crash_at_any_step_of_a_paused_due_time() {
+fn job_survives_a_crash_at_any_step_of_skipping_a_paused_run() {
     at_each_step(async |world, steps| {
         let victim = world.add_replica(0).await;
         until(MINUTE).await;

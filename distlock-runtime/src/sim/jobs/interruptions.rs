@@ -7,7 +7,7 @@ use super::*;
 use crate::{LockRequest, OnLost};
 
 impl World {
-    /// Starts a replica whose job has further options, and whose runs take `time`.
+    /// Starts a replica whose job has extra options, and whose runs take `time`.
     async fn join_with(
         &self,
         options: fn(LockRequest) -> LockRequest,
@@ -24,10 +24,10 @@ impl World {
     }
 }
 
-/// Each round trip takes 100 ms, so the freezes hit each request of the start. With
-/// `on_lost = finish`, nothing would stop the run later.
+/// Each round trip takes 100 ms, so the loop freezes the process during each request that starts a
+/// run. With `on_lost = finish`, nothing would stop the run afterwards.
 #[test]
-fn a_replica_that_is_frozen_during_the_start_runs_nothing_without_its_lock() {
+fn a_replica_frozen_while_starting_a_run_does_not_run_without_its_lock() {
     const LATENCY: Duration = Duration::from_millis(50);
 
     for step in 0..12 {
@@ -50,7 +50,7 @@ fn a_replica_that_is_frozen_during_the_start_runs_nothing_without_its_lock() {
 }
 
 #[test]
-fn the_author_of_a_trigger_learns_that_the_only_replica_has_crashed() {
+fn waiting_for_a_trigger_returns_interrupted_if_the_only_replica_crashes() {
     script(async |world| {
         let replica = world.start_hanging(0, hourly()).await;
         sleep(SECOND).await;
@@ -64,7 +64,7 @@ fn the_author_of_a_trigger_learns_that_the_only_replica_has_crashed() {
 
 /// The crashed run's locks expire more than 30 minutes after the next due time.
 #[test]
-fn a_long_ttl_leaves_time_for_the_repeat() {
+fn a_crashed_run_is_retried_even_with_a_long_ttl() {
     run(0, async || {
         let world = World::new();
         let long_ttl = |job: LockRequest| job.ttl(40 * MINUTE);
@@ -81,7 +81,7 @@ fn a_long_ttl_leaves_time_for_the_repeat() {
 }
 
 #[test]
-fn an_error_during_a_shutdown_is_repeated() {
+fn a_run_that_fails_during_a_shutdown_is_retried() {
     script(async |world| {
         until(59 * MINUTE).await;
         let first = world.process(0, 0).await;

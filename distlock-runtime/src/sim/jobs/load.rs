@@ -1,4 +1,5 @@
-//! What runs cost, and what happens if more are due than the store can carry.
+//! How many requests a run takes, and what happens when more runs are due than the store can
+//! handle.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -6,7 +7,7 @@ use super::traps::script;
 use super::*;
 
 impl World {
-    /// Returns the number of requests between the last call and `time`.
+    /// Waits until `time`, and returns the number of requests since the previous call.
     async fn requests_until(&self, time: Duration) -> usize {
         until(time).await;
         self.server.requests.swap(0, Relaxed)
@@ -14,18 +15,19 @@ impl World {
 }
 
 #[test]
-fn a_run_takes_six_requests_and_two_for_each_further_replica() {
+fn a_run_takes_six_requests_plus_two_per_extra_replica() {
     for replicas in [1, 2, 10] {
         script(async |world| {
             for name in 0..replicas {
                 world.join(name, Schedule::every(MINUTE), SECOND).await;
             }
-            // Until the first run, a replica hasn't seen the registrations of the later ones.
+            // Skip the first run, because until then a replica hasn't seen the replicas that
+            // registered after it.
             world.requests_until(90 * SECOND).await;
             let requests = world.requests_until(270 * SECOND).await;
 
-            // A replica that has only inferred the last run reads the state before its own. Nobody
-            // infers the first run.
+            // A replica that only inferred the previous run reads the job's state before it starts
+            // a run itself. The first run is never inferred.
             let runs = world.runs();
             let changes = runs
                 .windows(2)
@@ -37,8 +39,8 @@ fn a_run_takes_six_requests_and_two_for_each_further_replica() {
     }
 }
 
-/// Runs `jobs` empty jobs that are due each second. Returns the runs of each in ten seconds, and the
-/// longest time that an ordinary lock has taken meanwhile.
+/// Runs `jobs` no-op jobs that are due every second. Returns how often each job ran in ten seconds,
+/// and the worst latency of an ordinary lock during that time.
 async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
     let Replica { process, locks } = world.process(0, 0).await;
     let runs: Vec<_> = (0..jobs).map(|_| Arc::new(AtomicU32::new(0))).collect();
@@ -73,8 +75,8 @@ async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
 }
 
 #[test]
-fn too_many_jobs_take_turns_and_spare_other_locks() {
-    // The simulated store carries about this many runs in a second.
+fn overloaded_jobs_take_turns_without_delaying_other_locks() {
+    // The simulated store can handle about this many runs per second.
     const CAPACITY: usize = 150;
     for load in [1, 2, 4] {
         run(0, async || {
@@ -90,9 +92,9 @@ fn too_many_jobs_take_turns_and_spare_other_locks() {
     }
 }
 
-/// Each request takes 0.9 s, so a job that gets its turn late in a period can't start.
+/// Each request takes 0.9 s, so a job whose turn comes late in a period can't start in time.
 #[test]
-fn a_turn_that_comes_too_late_starves_no_job() {
+fn a_job_is_not_starved_if_its_turn_comes_too_late() {
     const JOBS: usize = 24;
     const PERIOD: Duration = Duration::from_secs(6);
     run(0, async || {

@@ -1,4 +1,4 @@
-//! A store that goes back in time, as Redis does when it restarts from a snapshot.
+//! A store that rolls back to an earlier state, as Redis does when it restarts from a snapshot.
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ impl World {
         self.operate(read).await
     }
 
-    /// Puts the state back, and loses the outcome of the run of minute 60.
+    /// Restores the job's state from a snapshot, and deletes the outcome of the run at minute 60.
     pub(super) async fn go_back_to(&self, snapshot: Value) {
         let restore = async |locks: LockManager| {
             let outcome = format!("job@{}", (BEGINNING + HOUR).as_secs());
@@ -58,7 +58,7 @@ fn a_lost_pause_is_restored() {
 }
 
 #[test]
-fn a_pause_after_the_loss_is_kept() {
+fn a_pause_set_after_a_rollback_is_preserved() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         sleep(MINUTE).await;
@@ -75,7 +75,7 @@ fn a_pause_after_the_loss_is_kept() {
 }
 
 #[test]
-fn a_pause_whose_end_was_removed_is_restored_without_it() {
+fn a_pause_made_indefinite_stays_indefinite_after_a_rollback() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;

@@ -1,4 +1,5 @@
-//! The records of an older version of distlock, which changes them with idempotent calls.
+//! Compatibility with older versions of distlock, which update job records through idempotent
+//! calls.
 
 use serde_json::{Value, json};
 
@@ -39,7 +40,7 @@ fn status_after(minute: u32) -> Value {
 }
 
 #[test]
-fn an_older_status_or_its_copy_is_the_state() {
+fn state_is_read_from_a_legacy_status_record_or_its_copy() {
     for key in ["job@status", "job@copy"] {
         script(async |world| {
             until(125 * MINUTE).await;
@@ -54,7 +55,7 @@ fn an_older_status_or_its_copy_is_the_state() {
 }
 
 #[test]
-fn each_version_finds_the_outcome_of_the_other() {
+fn old_and_new_versions_read_each_others_outcomes() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         let outcome = |minute| {
@@ -70,7 +71,7 @@ fn each_version_finds_the_outcome_of_the_other() {
 }
 
 #[test]
-fn a_pause_and_an_older_write_do_not_undo_each_other() {
+fn a_pause_and_a_legacy_write_do_not_overwrite_each_other() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(MINUTE).await;
@@ -106,7 +107,7 @@ fn a_pause_and_an_older_write_do_not_undo_each_other() {
 }
 
 #[test]
-fn garbage_in_the_state_stops_no_job() {
+fn a_job_keeps_running_despite_corrupt_state() {
     let far = u64::MAX;
     let skip = json!({ "due": seconds(0), "result": "skipped", "count": far, "ended": far });
     for (member, garbage) in [

@@ -1,4 +1,4 @@
-//! Triggers and pauses.
+//! Triggering and pausing jobs.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -38,7 +38,7 @@ impl World {
 }
 
 #[test]
-fn a_trigger_runs_once_and_moves_no_due_time() {
+fn a_trigger_runs_once_and_does_not_shift_the_schedule() {
     script(async |world| {
         world.three_replicas(5 * SECOND).await;
         let run = world.trigger_and_wait().await.unwrap();
@@ -68,7 +68,7 @@ fn triggers_wait_for_the_run_in_progress_and_share_one_run() {
 }
 
 #[test]
-fn a_job_that_is_always_late_still_takes_a_trigger() {
+fn a_job_that_is_always_late_can_still_be_triggered() {
     script(async |world| {
         for name in 0..3 {
             world.join(name, Schedule::every(MINUTE), 90 * SECOND).await;
@@ -80,7 +80,7 @@ fn a_job_that_is_always_late_still_takes_a_trigger() {
 }
 
 #[test]
-fn a_trigger_runs_between_two_attempts_and_has_only_one() {
+fn a_triggered_run_starts_between_retries_and_is_not_retried_itself() {
     script(async |world| {
         let job = (Schedule::every(PERIOD).attempts(12), Duration::ZERO);
         world.start(0, 0, job, || Err("no paper".to_owned())).await;
@@ -138,7 +138,7 @@ fn a_revoked_trigger_is_not_repeated() {
 }
 
 #[test]
-fn a_successful_trigger_ends_the_failure_of_a_job() {
+fn a_successful_trigger_clears_the_last_error() {
     script(async |world| {
         let failing = world
             .start(0, 0, (hourly(), SECOND), || Err("no paper".to_owned()))
@@ -169,14 +169,14 @@ fn an_unknown_key_is_an_error() {
                 "{error:?}"
             );
         }
-        // A job that is deployed later isn't paused.
+        // The failed pause must not affect a job that is deployed later.
         world.join(0, hourly(), SECOND).await;
         assert_eq!(world.dues_at(65).await, [60]);
     });
 }
 
 #[test]
-fn a_pause_lets_a_run_finish_and_outlasts_a_deployment() {
+fn a_pause_lets_the_current_run_finish_and_survives_a_deployment() {
     script(async |world| {
         let replicas = world.three_replicas(5 * MINUTE).await;
         until(61 * MINUTE).await;
@@ -203,7 +203,7 @@ fn a_pause_lets_a_run_finish_and_outlasts_a_deployment() {
 }
 
 #[test]
-fn a_resumption_from_a_fast_clock_counts_at_once() {
+fn resuming_from_a_host_with_a_fast_clock_takes_effect_immediately() {
     script(async |world| {
         world.join(0, Schedule::every(10 * SECOND), SECOND).await;
         until(5 * SECOND).await;
@@ -222,7 +222,7 @@ fn a_resumption_from_a_fast_clock_counts_at_once() {
 }
 
 #[test]
-fn a_pause_ends_after_its_time() {
+fn a_timed_pause_expires_automatically() {
     script(async |world| {
         world.three_replicas(SECOND).await;
         world.pause(Some(2 * HOUR)).await;
@@ -232,7 +232,7 @@ fn a_pause_ends_after_its_time() {
 }
 
 #[test]
-fn a_due_time_of_a_pause_without_replicas_is_not_made_up_for() {
+fn runs_missed_while_paused_are_not_caught_up_even_if_no_replica_was_up() {
     script(async |world| {
         for replica in world.three_replicas(SECOND).await {
             replica.shut_down(MINUTE).await;
@@ -272,7 +272,7 @@ fn a_revoked_run_stays_stopped_after_a_short_pause() {
 }
 
 #[test]
-fn a_run_that_crashes_in_a_pause_is_not_made_up_for() {
+fn a_run_that_crashes_during_a_pause_is_not_retried() {
     script(async |world| {
         let schedule = || Schedule::every(10 * MINUTE);
         let hanging = world.start_hanging(0, schedule()).await;
@@ -286,7 +286,7 @@ fn a_run_that_crashes_in_a_pause_is_not_made_up_for() {
 }
 
 #[test]
-fn a_later_pause_stops_the_repeat_of_a_trigger() {
+fn a_later_pause_prevents_a_crashed_triggered_run_from_being_retried() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         sleep(MINUTE).await;
@@ -329,7 +329,7 @@ fn a_job_registers_again_after_the_store_has_lost_its_data() {
             }
         });
         flush.await;
-        // That is the poll interval on virtual time.
+        // Wait for one poll interval, which is an hour in the simulation.
         sleep(HOUR).await;
         world.pause(None).await;
     });

@@ -1,4 +1,4 @@
-//! Due times run in their order, and a corrected clock silences no job.
+//! Scheduled runs happen in order, and correcting a clock doesn't stop a job from running.
 
 use super::traps::script;
 use super::*;
@@ -8,7 +8,7 @@ fn each_minute() -> (Schedule, Duration) {
 }
 
 #[test]
-fn a_slow_clock_runs_nothing_before_the_first_run() {
+fn a_replica_with_a_slow_clock_skips_times_before_the_first_run() {
     script(async |world| {
         until(10 * MINUTE + 30 * SECOND).await;
         world.start(0, 0, each_minute(), || Ok(())).await;
@@ -20,7 +20,7 @@ fn a_slow_clock_runs_nothing_before_the_first_run() {
 }
 
 #[test]
-fn a_job_goes_on_after_its_clock_was_set_back() {
+fn a_job_keeps_running_after_its_clock_is_set_back() {
     for (ahead, corrected, expected) in [(8 * 3_600, 1, &[2, 3][..]), (30 * 60, 110, &[31, 3])] {
         script(async |world| {
             until(10 * SECOND).await;
@@ -29,7 +29,8 @@ fn a_job_goes_on_after_its_clock_was_set_back() {
             set_clock(&replica.process, 0);
             until(190 * SECOND).await;
             let mut dues = world.dues_at(3).await;
-            // The replica notices the step when it wakes, which is close to a due time.
+            // The replica only notices the clock change when it wakes up, which is close to a due
+            // time.
             dues.retain(|due| expected.contains(due));
             assert_eq!(dues, expected);
         });
@@ -37,7 +38,7 @@ fn a_job_goes_on_after_its_clock_was_set_back() {
 }
 
 #[test]
-fn a_run_in_the_future_delays_a_restarted_job_by_one_period() {
+fn a_future_dated_run_delays_a_restarted_job_by_one_period() {
     script(async |world| {
         let ahead = world.start(0, 30 * 60, each_minute(), || Ok(())).await;
         until(150 * SECOND).await;
@@ -49,7 +50,7 @@ fn a_run_in_the_future_delays_a_restarted_job_by_one_period() {
 }
 
 #[test]
-fn a_run_far_in_the_future_delays_no_restarted_job() {
+fn a_run_dated_far_in_the_future_does_not_delay_a_restarted_job() {
     script(async |world| {
         let ahead = world.start(0, 8 * 3_600, each_minute(), || Ok(())).await;
         until(90 * SECOND).await;
@@ -61,7 +62,7 @@ fn a_run_far_in_the_future_delays_no_restarted_job() {
 }
 
 #[test]
-fn a_clock_that_is_almost_an_hour_behind_runs_nothing_out_of_order() {
+fn runs_stay_in_order_when_a_clock_is_almost_an_hour_behind() {
     script(async |world| {
         until(10 * SECOND).await;
         world.start(0, 59 * 60, each_minute(), || Ok(())).await;
@@ -72,7 +73,8 @@ fn a_clock_that_is_almost_an_hour_behind_runs_nothing_out_of_order() {
     });
 }
 
-/// If a clock is set back to a run that has left the history, only this outcome prevents a repeat.
+/// If a clock is set back to a run that has dropped out of the history, only the saved outcome
+/// prevents that run from repeating.
 #[test]
 fn an_outcome_is_kept_for_three_periods_and_an_hour() {
     run(0, async || {
@@ -97,7 +99,7 @@ fn a_run_in_the_history_is_not_repeated_after_its_outcome_is_lost() {
         let delete = async move |locks| older::delete_record(&locks, &key).await;
         assert!(world.operate(delete).await);
 
-        // By this replica's clock, the same due time is still to come.
+        // According to this replica's clock, the same run isn't due yet.
         world.start(1, -20, each_minute(), || Ok(())).await;
         until(100 * SECOND).await;
         assert_eq!(world.dues_at(1).await, [1]);

@@ -1,4 +1,4 @@
-//! `forget` with the key of a job.
+//! Removing a job by calling `forget` with its key.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -16,7 +16,7 @@ impl World {
 }
 
 #[test]
-fn a_job_that_comes_back_catches_nothing_up() {
+fn a_removed_job_does_not_catch_up_when_it_is_added_again() {
     script(async |world| {
         world.run_once().await;
         until(150 * MINUTE).await;
@@ -33,7 +33,7 @@ fn a_job_that_comes_back_catches_nothing_up() {
 }
 
 #[test]
-fn a_failure_is_removed_with_its_job() {
+fn removing_a_job_clears_its_failure() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
@@ -48,7 +48,7 @@ fn a_failure_is_removed_with_its_job() {
 }
 
 #[test]
-fn an_interrupted_run_is_removed_with_its_job() {
+fn removing_a_job_discards_its_interrupted_run() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(61 * MINUTE).await;
@@ -62,8 +62,8 @@ fn an_interrupted_run_is_removed_with_its_job() {
 }
 
 #[test]
-fn replicas_put_their_job_back_and_repeat_no_run() {
-    // Before, during and after the first run.
+fn live_replicas_restore_a_removed_job_without_repeating_runs() {
+    // Remove the job before, during and after its first run.
     for (minute, replicas) in [(30, 1), (62, 1), (62, 3), (70, 3)] {
         script(async |world| {
             for name in 0..replicas {
@@ -81,7 +81,7 @@ fn replicas_put_their_job_back_and_repeat_no_run() {
 }
 
 #[test]
-fn the_pause_stays_whether_or_not_a_replica_is_up() {
+fn a_pause_survives_removal_whether_or_not_a_replica_is_up() {
     for is_restarted in [false, true] {
         script(async |world| {
             let replica = world.join(0, hourly(), SECOND).await;

@@ -1,12 +1,12 @@
-//! When a standby takes over, and what it knows of the runs that it hasn't read in the state.
+//! When a standby takes over, and what it knows about runs that it never read from the job's state.
 
 use super::traps::{hourly, script};
 use super::*;
 
-/// The candidate and the start of each term.
+/// The candidate and start time of each leadership term.
 type Terms = Arc<Mutex<Vec<(usize, Duration)>>>;
 
-/// Starts a process that campaigns again and again, and steps down after `term`.
+/// Starts a process that campaigns in a loop, and steps down after leading for `term`.
 async fn candidate(world: &World, name: usize, term: Duration, terms: &Terms) -> Replica {
     let replica = world.process(name, 0).await;
     let (locks, terms) = (replica.locks.clone(), terms.clone());
@@ -22,7 +22,7 @@ async fn candidate(world: &World, name: usize, term: Duration, terms: &Terms) ->
 }
 
 #[test]
-fn the_next_leader_follows_two_shutdowns_and_a_crash() {
+fn a_standby_takes_over_after_each_shutdown_or_crash() {
     script(async |world| {
         let (terms, mut replicas) = (Terms::default(), Vec::new());
         for name in 0..4 {
@@ -37,7 +37,7 @@ fn the_next_leader_follows_two_shutdowns_and_a_crash() {
             assert_eq!(terms.lock().unwrap().len(), expected);
         }
 
-        // The lease has begun with the term, and hasn't been renewed yet.
+        // The lease started with the term, and hasn't been renewed yet.
         leader().process.crash();
         sleep(MINUTE).await;
         let [.., (_, crashed), (_, next)] = terms.lock().unwrap()[..] else {
@@ -66,12 +66,12 @@ fn a_leader_that_steps_down_lets_the_standby_go_first() {
 }
 
 #[test]
-fn a_replica_that_has_run_nothing_restores_lost_runs() {
-    // The snapshot is from between two runs, or from the middle of one. From the second run on,
-    // it has more writes than the replica has read, so only a missing run shows the loss.
+fn a_replica_that_never_ran_the_job_restores_its_lost_history() {
+    // Take the snapshot either between two runs or during one. From the second run on, the snapshot
+    // is newer than anything the replica has read, so only a missing run reveals the data loss.
     for minute in [70, 61, 130, 121, 241] {
         script(async |world| {
-            // The replica whose clock is ahead gets each run.
+            // The replica whose clock is ahead wins every run.
             let job = (hourly(), 2 * MINUTE);
             let runner = world.start(0, 2, job, || Ok(())).await;
             world.join(1, hourly(), 2 * MINUTE).await;
@@ -90,7 +90,7 @@ fn a_replica_that_has_run_nothing_restores_lost_runs() {
 }
 
 #[test]
-fn a_full_queue_does_not_starve_the_run_after_a_long_one() {
+fn a_busy_queue_does_not_starve_the_run_that_follows_a_long_run() {
     script(async |world| {
         for name in 0..2 {
             world
@@ -98,7 +98,8 @@ fn a_full_queue_does_not_starve_the_run_after_a_long_one() {
                 .await;
         }
 
-        // From the end of the first run on, one of these callers always waits for the job's lock.
+        // Once the first run has finished, one of these callers is always waiting for the job's
+        // lock.
         until(6 * MINUTE).await;
         for name in 2..5 {
             let Replica { process, locks } = world.process(name, 0).await;
@@ -120,7 +121,7 @@ fn steady_readers_do_not_starve_a_job_after_an_interrupted_run() {
         until(5 * MINUTE + 10 * SECOND).await;
         first.shut_down(Duration::ZERO).await;
 
-        // From now on, the readers never leave the job's lock free unless a writer queues for it.
+        // From now on, a reader always holds the job's lock, unless a writer queues for it.
         until(9 * MINUTE).await;
         for name in 2..5 {
             let Replica { process, locks } = world.process(name, 0).await;
@@ -165,7 +166,7 @@ fn a_restarted_leader_does_not_overtake_the_standby() {
 }
 
 #[test]
-fn a_call_behind_a_standby_learns_the_name_of_the_leader() {
+fn busy_error_names_the_leader_even_when_queued_behind_a_standby() {
     script(async |world| {
         let terms = Terms::default();
         candidate(&world, 0, HOUR, &terms).await;

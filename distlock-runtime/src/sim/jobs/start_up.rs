@@ -1,4 +1,4 @@
-//! A replica with many jobs registers them, and one of its jobs is due each second.
+//! A replica registers many jobs at startup, while one of its jobs is due every second.
 
 use futures_util::FutureExt;
 use serde_json::Value;
@@ -12,15 +12,15 @@ use crate::store::Store;
 /// The simulated store needs several seconds to register this many jobs.
 const JOBS: usize = 1_000;
 
-/// The time from the world's beginning to the next multiple of 100 days.
+/// The time from the start of the simulation to the next era. An era starts every 100 days.
 const UNTIL_NEW_ERA: Duration = Duration::from_secs(81 * 86_400);
 
 /// The delay of each run of the frequent job.
 type Delays = Arc<Mutex<Vec<Duration>>>;
 
 impl World {
-    /// Starts a replica whose clock is `ahead`. It has `JOBS` jobs with `period`, and behind those
-    /// the frequent one.
+    /// Starts a replica whose clock is `ahead`. It schedules `JOBS` jobs with the given `period`,
+    /// followed by one job that runs every second.
     async fn start_many(&self, ahead: Duration, period: Duration) -> Delays {
         let ahead = ahead.as_secs().try_into().unwrap();
         let Replica { process, locks } = self.process(0, ahead).await;
@@ -48,7 +48,7 @@ impl World {
         delays
     }
 
-    /// Returns the era in the list's entry of the last rare job.
+    /// Returns the era recorded in the job list for the last of the infrequent jobs.
     async fn listed_era(&self) -> Value {
         let key = format!("job:{}%distlock.job", JOBS - 1);
         let read = async move |locks| get_or_save(&locks, &key, Value::Null).await;
@@ -78,7 +78,7 @@ fn a_due_run_does_not_wait_for_the_registration_of_other_jobs() {
 }
 
 #[test]
-fn a_new_era_delays_no_run() {
+fn registering_for_a_new_era_does_not_delay_runs() {
     run(0, async || {
         let world = World::new();
         let ahead = UNTIL_NEW_ERA.saturating_sub(30 * SECOND);
@@ -93,14 +93,15 @@ fn a_new_era_delays_no_run() {
 }
 
 #[test]
-fn jobs_that_are_due_with_a_new_era_register_after_their_runs() {
+fn jobs_due_at_the_start_of_an_era_run_before_they_register_again() {
     run(0, async || {
         let world = World::new();
         world
             .start_many(UNTIL_NEW_ERA.saturating_sub(30 * SECOND), PERIOD)
             .await;
 
-        // The simulated store starts 150 runs a second, and far fewer beside their registrations.
+        // The simulated store can start 150 runs per second, but far fewer if jobs register at the
+        // same time.
         until(38 * SECOND).await;
         for number in 0..JOBS {
             let key = format!("job:{number}@{}", (BEGINNING + UNTIL_NEW_ERA).as_secs());
@@ -115,7 +116,7 @@ fn jobs_that_are_due_with_a_new_era_register_after_their_runs() {
 }
 
 #[test]
-fn constant_overload_does_not_starve_a_catch_up() {
+fn constant_overload_does_not_starve_a_catch_up_run() {
     run(0, async || {
         let mut world = World::new();
         let daily = || Schedule::every(PERIOD);
@@ -124,7 +125,7 @@ fn constant_overload_does_not_starve_a_catch_up() {
         old.shut_down(MINUTE).await;
         until(PERIOD + HOUR).await;
 
-        // This store is so slow that some of these jobs always wait for their turn.
+        // Make the store so slow that some of these jobs are always waiting for their turn.
         world.late = 0.5;
         let Replica { process, locks } = world.process(1, 0).await;
         for number in 0..60 {

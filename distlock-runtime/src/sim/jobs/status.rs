@@ -1,4 +1,4 @@
-//! The status tells what has run, and survives other schedules and long periods.
+//! A job's status reports what has run, and survives schedule changes and long periods.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -12,14 +12,14 @@ impl World {
         old.shut_down(MINUTE).await;
     }
 
-    /// Triggers the job from a process whose clock is `ahead` by some seconds.
+    /// Triggers the job from a process whose clock is `ahead` seconds fast.
     async fn trigger_by_clock(&self, ahead: i64) {
         let Replica { process, locks } = self.process(8, ahead).await;
         let trigger = process.spawn(async move { locks.trigger_job("job").await.map(drop) });
         trigger.await.unwrap().unwrap();
     }
 
-    /// Checks the job's problem at each of some minutes.
+    /// Asserts which problem the job reports at each of the given minutes.
     async fn assert_problems(&self, expected: &[(u32, Option<JobProblem>)]) {
         for &(minute, problem) in expected {
             until(minute * MINUTE).await;
@@ -29,7 +29,7 @@ impl World {
 }
 
 #[test]
-fn a_canary_costs_no_missed_run() {
+fn a_missed_run_is_caught_up_after_a_canary_with_another_schedule() {
     script(async |world| {
         world.run_once().await;
         let canary = world.join(1, Schedule::every(7 * HOUR), SECOND).await;
@@ -54,7 +54,7 @@ fn a_job_without_a_replica_becomes_overdue() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn a_monthly_job_without_a_replica_is_overdue_after_minutes() {
+fn a_monthly_job_without_a_replica_is_overdue_within_minutes() {
     script(async |world| {
         let monthly = Schedule::cron("0 2 1 * *", "UTC").unwrap();
         let replica = world.join(0, monthly, SECOND).await;
@@ -72,7 +72,7 @@ fn a_monthly_job_without_a_replica_is_overdue_after_minutes() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn a_trigger_hides_no_monthly_run_that_is_lost_after_it() {
+fn a_monthly_run_that_crashes_after_a_trigger_is_reported_as_overdue() {
     script(async |world| {
         let monthly = Schedule::cron("0 2 1 * *", "UTC").unwrap();
         let replica = world.join(0, monthly, 10 * MINUTE).await;
@@ -91,7 +91,7 @@ fn a_trigger_hides_no_monthly_run_that_is_lost_after_it() {
 }
 
 #[test]
-fn a_trigger_hides_no_run_that_a_shutdown_prevents() {
+fn a_trigger_does_not_hide_a_run_missed_because_of_a_shutdown() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(55 * MINUTE).await;
@@ -105,7 +105,7 @@ fn a_trigger_hides_no_run_that_a_shutdown_prevents() {
 }
 
 #[test]
-fn a_trigger_hides_no_due_time_that_it_makes_too_late() {
+fn a_run_that_a_trigger_delays_past_its_deadline_is_reported_as_overdue() {
     script(async |world| {
         world
             .join(0, hourly().start_within(MINUTE), 10 * MINUTE)
@@ -120,7 +120,7 @@ fn a_trigger_hides_no_due_time_that_it_makes_too_late() {
 }
 
 #[test]
-fn a_redo_hides_no_run_that_is_lost_after_it() {
+fn a_run_that_crashes_after_a_redo_is_reported_as_overdue() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(115 * MINUTE).await;
@@ -135,7 +135,7 @@ fn a_redo_hides_no_run_that_is_lost_after_it() {
 }
 
 #[test]
-fn a_late_run_hides_no_run_that_is_lost_after_it() {
+fn a_run_that_crashes_after_a_late_run_is_reported_as_overdue() {
     script(async |world| {
         world.run_once().await;
         until(175 * MINUTE).await;
@@ -148,7 +148,7 @@ fn a_late_run_hides_no_run_that_is_lost_after_it() {
 }
 
 #[test]
-fn a_trigger_from_a_fast_clock_hides_no_later_due_time() {
+fn a_trigger_from_a_fast_clock_does_not_hide_an_overdue_run() {
     script(async |world| {
         let replica = world.join(0, hourly(), 5 * MINUTE).await;
         until(HOUR.saturating_sub(20 * SECOND)).await;
@@ -161,7 +161,7 @@ fn a_trigger_from_a_fast_clock_hides_no_later_due_time() {
 }
 
 #[test]
-fn a_trigger_from_a_slow_clock_reopens_no_due_time() {
+fn a_trigger_from_a_slow_clock_does_not_make_a_finished_run_overdue() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(HOUR + 10 * SECOND).await;
@@ -173,7 +173,7 @@ fn a_trigger_from_a_slow_clock_reopens_no_due_time() {
 }
 
 #[test]
-fn a_further_attempt_without_a_replica_is_overdue() {
+fn a_retry_becomes_overdue_if_no_replica_is_up() {
     script(async |world| {
         let job = (Schedule::every(PERIOD).attempts(3), SECOND);
         let replica = world.start(0, 0, job, || Err("no paper".to_owned())).await;
@@ -186,12 +186,12 @@ fn a_further_attempt_without_a_replica_is_overdue() {
 }
 
 #[test]
-fn a_long_backoff_is_no_problem() {
+fn a_long_backoff_is_not_reported_as_a_problem() {
     script(async |world| {
         let job = (Schedule::every(PERIOD).attempts(10), SECOND);
         world.start(0, 0, job, || Err("no paper".to_owned())).await;
 
-        // The nine pauses take 85 minutes, and the last one takes half of that.
+        // The nine backoffs add up to 85 minutes, and the last one accounts for half of that.
         let calm: Vec<_> = (0..85).map(|minute| (24 * 60 + minute, None)).collect();
         world.assert_problems(&calm).await;
         world
@@ -220,7 +220,7 @@ fn a_job_that_keeps_killing_its_process_is_overdue_while_it_runs() {
 }
 
 #[test]
-fn a_due_time_that_waits_for_another_holder_is_no_problem() {
+fn a_run_waiting_for_another_lock_holder_is_not_reported_as_a_problem() {
     script(async |world| {
         let replica = world.join(0, hourly(), SECOND).await;
         until(59 * MINUTE).await;
@@ -235,7 +235,7 @@ fn a_due_time_that_waits_for_another_holder_is_no_problem() {
 }
 
 #[test]
-fn a_new_schedule_does_not_end_a_failure() {
+fn changing_the_schedule_does_not_clear_a_failure() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
@@ -249,7 +249,7 @@ fn a_new_schedule_does_not_end_a_failure() {
 }
 
 #[test]
-fn a_pause_excuses_only_its_own_due_times() {
+fn runs_missed_outside_a_pause_are_still_overdue() {
     for (pauses, is_overdue) in [
         (&[(185, 186)][..], true),
         (&[(121, 122), (130, 131)], true),
@@ -271,7 +271,7 @@ fn a_pause_excuses_only_its_own_due_times() {
 }
 
 #[test]
-fn a_schedule_that_was_rolled_back_hides_no_outage() {
+fn rolling_back_a_schedule_change_does_not_hide_an_outage() {
     script(async |world| {
         world.run_once().await;
         for (name, schedule) in [(1, Schedule::every(24 * HOUR)), (2, hourly())] {
@@ -286,7 +286,7 @@ fn a_schedule_that_was_rolled_back_hides_no_outage() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn a_new_spelling_costs_no_missed_run() {
+fn a_missed_run_is_caught_up_after_switching_to_an_equivalent_schedule() {
     script(async |world| {
         world.run_once().await;
         until(125 * MINUTE).await;
@@ -319,7 +319,7 @@ fn schedules_with_and_without_seconds_share_a_due_time() {
 }
 
 #[test]
-fn a_schedule_that_was_replaced_comes_back_as_a_new_one() {
+fn restoring_a_replaced_schedule_treats_it_as_new() {
     script(async |world| {
         world.run_once().await;
         let new = world.join(1, Schedule::every(3 * HOUR), SECOND).await;
@@ -331,7 +331,7 @@ fn a_schedule_that_was_replaced_comes_back_as_a_new_one() {
 }
 
 #[test]
-fn a_due_time_that_was_missed_before_a_new_schedule_is_reported() {
+fn a_run_missed_before_a_schedule_change_is_reported() {
     script(async |world| {
         world.run_once().await;
         until(125 * MINUTE).await;
@@ -343,7 +343,7 @@ fn a_due_time_that_was_missed_before_a_new_schedule_is_reported() {
 }
 
 #[test]
-fn a_hanging_run_is_seen() {
+fn status_reports_a_hanging_run() {
     script(async |world| {
         world.start_hanging(0, hourly()).await;
         for (minute, is_hanging) in [(119, false), (121, true)] {
@@ -358,7 +358,7 @@ fn a_hanging_run_is_seen() {
 }
 
 #[test]
-fn the_history_has_the_last_twenty_runs() {
+fn the_history_contains_the_last_twenty_runs() {
     script(async |world| {
         world.join(3, Schedule::every(MINUTE), 2 * SECOND).await;
         until(25 * MINUTE + 30 * SECOND).await;
@@ -372,7 +372,7 @@ fn the_history_has_the_last_twenty_runs() {
 }
 
 #[test]
-fn missed_due_times_share_an_entry() {
+fn consecutive_missed_runs_share_one_history_entry() {
     script(async |world| {
         world.run_once().await;
         until(310 * MINUTE).await;
@@ -386,7 +386,7 @@ fn missed_due_times_share_an_entry() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn the_status_outlasts_a_period_of_over_a_year() {
+fn the_status_does_not_expire_if_runs_are_over_a_year_apart() {
     run(0, async || {
         let world = World::new();
         let replica = world

@@ -4,7 +4,7 @@ use super::traps::{hourly, script};
 use super::*;
 
 impl World {
-    /// Starts a replica without `max_hold` whose runs never end.
+    /// Starts a replica without `max_hold` whose runs never finish.
     pub(super) async fn start_hanging(&self, name: usize, schedule: Schedule) -> Replica {
         let replica = self.process(name, 0).await;
         let runs = self.runs.clone();
@@ -20,7 +20,7 @@ impl World {
         replica
     }
 
-    /// Lets the run of minute 60 hang on one replica. Returns at `minute`, shortly after a healthy
+    /// Makes the run at minute 60 hang on one replica. Returns at `minute`, shortly after a healthy
     /// replica has joined.
     async fn hang_until(&self, schedule: Schedule, minute: u32) -> Replica {
         let hanging = self.start_hanging(0, schedule.clone()).await;
@@ -36,13 +36,13 @@ impl World {
     }
 }
 
-/// The key of the lock that the run of minute 60 holds beside the job's.
+/// The key of the lock that the run at minute 60 holds in addition to the job's own lock.
 fn outer_key() -> String {
     format!("job@{}", (BEGINNING + HOUR).as_secs())
 }
 
 #[test]
-fn a_crashed_run_is_taken_over_after_its_period() {
+fn a_crashed_run_is_taken_over_even_after_its_period_has_passed() {
     script(async |world| {
         let first = world.join(0, Schedule::every(MINUTE), 200 * SECOND).await;
         until(70 * SECOND).await;
@@ -55,7 +55,7 @@ fn a_crashed_run_is_taken_over_after_its_period() {
 }
 
 #[test]
-fn a_process_that_comes_back_at_once_does_not_cancel_the_takeover() {
+fn a_quick_restart_does_not_cancel_the_takeover() {
     for survivors in [0, 2] {
         script(async |world| {
             let schedule = || Schedule::every(10 * SECOND);
@@ -75,7 +75,7 @@ fn a_process_that_comes_back_at_once_does_not_cancel_the_takeover() {
 }
 
 #[test]
-fn a_later_run_that_is_first_in_the_queue_lets_the_repeat_go_first() {
+fn an_interrupted_run_is_retried_before_a_later_run_that_queued_first() {
     script(async |world| {
         let slow = world.join(0, Schedule::every(MINUTE), 5 * MINUTE).await;
         until(190 * SECOND).await;
@@ -88,7 +88,7 @@ fn a_later_run_that_is_first_in_the_queue_lets_the_repeat_go_first() {
 }
 
 #[test]
-fn a_repeat_that_is_too_late_is_skipped_and_kept_in_the_history() {
+fn a_retry_that_is_too_late_is_recorded_as_skipped() {
     for (schedule, crash, is_repeated) in [
         (hourly().start_within(10 * MINUTE), 65, true),
         (hourly().start_within(10 * MINUTE), 75, false),
@@ -111,7 +111,7 @@ fn a_repeat_that_is_too_late_is_skipped_and_kept_in_the_history() {
 }
 
 #[test]
-fn revoke_starts_no_stale_run() {
+fn a_revoked_stale_run_is_not_retried() {
     for key in ["job".to_owned(), outer_key()] {
         script(async |world| {
             world.hang_until(hourly(), 125).await;
@@ -126,20 +126,20 @@ fn revoke_starts_no_stale_run() {
 }
 
 #[test]
-fn revoke_starts_no_stale_run_that_blocks_its_thread() {
+fn a_revoked_stale_run_is_not_retried_if_it_blocks_its_thread() {
     script(async |world| {
         let hanging = world.hang_until(hourly(), 125).await;
         hanging.process.block(PERIOD);
         world.revoke("job".to_owned()).await;
         assert_eq!(world.dues_at(128).await, [60, 120]);
-        // The end of that process frees the lock of its due time.
+        // Killing the process frees the lock for its due time.
         hanging.process.crash();
         assert_eq!(world.dues_at(185).await, [60, 120, 180]);
     });
 }
 
 #[test]
-fn revoke_starts_no_stale_run_after_a_restart_of_its_process() {
+fn a_revoked_stale_run_is_not_retried_after_its_process_restarts() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         until(125 * MINUTE).await;
@@ -152,7 +152,7 @@ fn revoke_starts_no_stale_run_after_a_restart_of_its_process() {
 }
 
 #[test]
-fn a_repeat_under_a_new_schedule_starts_nothing_early() {
+fn a_retry_after_a_schedule_change_does_not_start_an_extra_run() {
     script(async |world| {
         let old = world.start_hanging(0, hourly()).await;
         until(100 * MINUTE).await;
@@ -186,7 +186,7 @@ fn a_run_without_a_replica_is_shown_as_interrupted() {
     });
 }
 
-/// An older version revokes only the lock, and doesn't note that in the job's state.
+/// Older versions only revoke the lock, without recording that in the job's state.
 #[test]
 fn a_stale_run_that_an_older_version_revokes_is_not_repeated() {
     run(0, async || {

@@ -1,4 +1,4 @@
-//! What other schedulers get wrong.
+//! Common pitfalls that other schedulers fall into.
 
 use super::*;
 
@@ -17,7 +17,7 @@ impl World {
         self.start(name, 0, (schedule, time), || Ok(())).await
     }
 
-    /// The due times that have run by some minute, in minutes.
+    /// Waits until `minute`, and returns the due times of all runs so far, in minutes.
     pub(super) async fn dues_at(&self, minute: u32) -> Vec<u64> {
         until(minute * MINUTE).await;
         self.runs()
@@ -40,7 +40,7 @@ fn a_new_job_waits_for_its_first_due_time() {
 }
 
 #[test]
-fn only_the_latest_due_time_is_made_up_for() {
+fn only_the_latest_missed_run_is_caught_up() {
     for (schedule, expected) in [
         (hourly(), &[60, 600][..]),
         (hourly().start_within(10 * MINUTE), &[60]),
@@ -59,7 +59,7 @@ fn only_the_latest_due_time_is_made_up_for() {
 }
 
 #[test]
-fn an_outage_leaves_only_the_latest_due_time() {
+fn only_the_latest_missed_run_is_caught_up_after_an_outage() {
     script(async |world| {
         world.join(0, Schedule::every(MINUTE), SECOND).await;
         until(90 * SECOND).await;
@@ -70,7 +70,7 @@ fn an_outage_leaves_only_the_latest_due_time() {
 }
 
 #[test]
-fn a_changed_schedule_starts_nothing_early() {
+fn changing_the_schedule_does_not_start_an_extra_run() {
     script(async |world| {
         let old = world.join(0, hourly(), SECOND).await;
         until(105 * MINUTE).await;
@@ -96,7 +96,7 @@ fn a_run_of_the_old_schedule_counts_for_the_new_one() {
         let new = world.join(1, rare(), SECOND).await;
         until(730 * MINUTE).await;
         tokio::join!(old.shut_down(MINUTE), new.shut_down(MINUTE));
-        // The hourly outcome has expired.
+        // By this time, the outcome saved under the hourly schedule has expired.
         until(1_200 * MINUTE).await;
         world.join(2, rare(), SECOND).await;
         assert_eq!(world.dues_at(1_210).await, [720]);
@@ -104,7 +104,7 @@ fn a_run_of_the_old_schedule_counts_for_the_new_one() {
 }
 
 #[test]
-fn an_emptied_store_starts_nothing_early() {
+fn wiping_the_store_does_not_start_an_extra_run() {
     script(async |world| {
         let old = world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;
@@ -119,7 +119,7 @@ fn an_emptied_store_starts_nothing_early() {
 }
 
 #[test]
-fn one_run_at_most_queues_behind_a_slow_one() {
+fn at_most_one_run_queues_behind_a_slow_run() {
     script(async |world| {
         for name in 0..2 {
             world
@@ -131,7 +131,7 @@ fn one_run_at_most_queues_behind_a_slow_one() {
 }
 
 #[test]
-fn a_restart_repeats_the_first_run_ever() {
+fn the_very_first_run_is_retried_if_a_restart_interrupts_it() {
     script(async |world| {
         let old = world.join(0, hourly(), 10 * MINUTE).await;
         until(65 * MINUTE).await;
@@ -142,7 +142,7 @@ fn a_restart_repeats_the_first_run_ever() {
 }
 
 #[test]
-fn attempts_count_over_all_replicas() {
+fn attempts_are_counted_across_all_replicas() {
     let fails: fn() -> Result<(), String> = || Err("no paper".to_owned());
     for (ends, time, cause) in [
         (fails, SECOND, "no paper"),
@@ -182,7 +182,7 @@ fn attempts_count_over_all_replicas() {
 }
 
 #[test]
-fn a_clock_that_is_set_back_repeats_nothing() {
+fn setting_the_clock_back_does_not_repeat_runs() {
     script(async |world| {
         let replica = world.join(0, hourly(), SECOND).await;
         until(125 * MINUTE).await;
@@ -211,7 +211,7 @@ fn a_shutdown_records_the_run_that_it_waits_for() {
 }
 
 #[test]
-fn a_replica_that_has_failed_lets_another_try() {
+fn a_failed_run_is_retried_on_a_different_replica() {
     script(async |world| {
         let job = || (hourly().attempts(3), Duration::ZERO);
         world
@@ -238,7 +238,8 @@ fn max_hold_frees_the_locks_of_a_blocked_run() {
         until(10 * MINUTE + 10 * SECOND).await;
         blocked.process.block(HOUR);
         world.join(1, schedule(), SECOND).await;
-        // The job's lock ends at minute 21. The blocked process keeps that of its due time.
+        // The job's lock expires at minute 21. The blocked process still holds the lock for its due
+        // time.
         assert_eq!(world.dues_at(45).await, [10, 20, 30, 40]);
         assert_eq!(
             world.history().await[..2],
@@ -248,7 +249,7 @@ fn max_hold_frees_the_locks_of_a_blocked_run() {
 }
 
 #[test]
-fn a_run_that_blocks_every_replica_is_not_repeated_for_ever() {
+fn a_run_that_blocks_every_replica_is_not_retried_forever() {
     let blocks = || {
         crate::sim::here().block(40 * MINUTE);
         Ok(())

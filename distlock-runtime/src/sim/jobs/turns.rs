@@ -1,4 +1,4 @@
-//! The order of triggers and due times, and triggers that redo a period.
+//! How triggered and scheduled runs are ordered, and triggers that redo an earlier period.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -21,7 +21,7 @@ impl World {
 }
 
 #[test]
-fn triggers_starve_no_due_time() {
+fn triggers_do_not_starve_scheduled_runs() {
     for replicas in [1, 3] {
         script(async |world| {
             for name in 0..replicas {
@@ -48,7 +48,7 @@ fn triggers_starve_no_due_time() {
 }
 
 #[test]
-fn a_trigger_follows_the_due_time_that_waited_before_it() {
+fn a_trigger_runs_after_a_scheduled_run_that_was_already_waiting() {
     for replicas in [1, 3] {
         script(async |world| {
             for name in 0..replicas {
@@ -64,7 +64,7 @@ fn a_trigger_follows_the_due_time_that_waited_before_it() {
 }
 
 #[test]
-fn a_trigger_queues_behind_a_due_time_that_waits_for_another_holder() {
+fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(59 * MINUTE).await;
@@ -79,13 +79,13 @@ fn a_trigger_queues_behind_a_due_time_that_waits_for_another_holder() {
 }
 
 #[test]
-fn a_period_is_redone_with_its_due_time_as_often_as_asked() {
+fn a_period_can_be_redone_repeatedly_with_its_original_due_time() {
     script(async |world| {
         world.join(0, hourly(), 5 * MINUTE).await;
         until(190 * MINUTE).await;
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Running);
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Queued);
-        // These would share the queued run, and so get the wrong period.
+        // These are rejected, because they would share the queued run and process the wrong period.
         assert!(world.redo(2 * HOUR).await.unwrap_err().is_busy());
         assert!(world.trigger().await.unwrap_err().is_busy());
         for wrong in [HOUR + SECOND, 4 * HOUR] {
@@ -115,7 +115,7 @@ fn a_redo_keeps_its_period_after_a_crash() {
 }
 
 #[test]
-fn only_the_redo_of_the_failed_period_ends_the_failure() {
+fn only_redoing_the_failed_period_clears_the_failure() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;

@@ -1,6 +1,6 @@
-//! Group commit, as lock managers see it on PostgreSQL and Redis: the members of a batch are late
-//! or lost together, a release may overtake an acquisition, and a cancelled member is left out
-//! unless its batch is on its way.
+//! Simulates group commit as lock managers see it on PostgreSQL and Redis. The requests in a batch
+//! are delayed or lost together, and a release may overtake an acquisition. A cancelled request is
+//! dropped from its batch, unless the batch has already been sent.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use super::{Link, Server};
 use crate::sim::{beside, here, thread};
 use crate::store::StoreError;
 
-/// One batch in so many is rolled back, after [`LOCK_TIMEOUT`].
+/// One in this many batches is rolled back after [`LOCK_TIMEOUT`].
 const ROLLED_BACK: u8 = 10;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -35,7 +35,7 @@ pub(crate) struct Batches {
 
 struct Pool {
     connections: Semaphore,
-    /// The open batch of each kind.
+    /// The batch that is currently collecting requests, for each kind of request.
     open: Mutex<[Vec<Member>; 2]>,
 }
 
@@ -89,7 +89,7 @@ impl Link {
         }
     }
 
-    /// A batch stays open until it has a connection.
+    /// Waits for a free connection and sends the batch. Requests can join the batch until then.
     async fn send_open_batch(self, pool: Arc<Pool>, kind: Kind) {
         let _connection = pool.connections.acquire().await.unwrap();
         let members = std::mem::take(&mut pool.open.lock().unwrap()[kind as usize]);

@@ -1,4 +1,4 @@
-//! One fault at a chosen request.
+//! Injects a single fault into a chosen request.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -18,23 +18,23 @@ pub(crate) enum Fault {
     Unanswered,
     /// The server applies this many other requests first.
     Late(usize),
-    /// As `Unanswered`, and then nothing reaches the server for this time.
+    /// Like `Unanswered`, but the server then stays unreachable for this long.
     Outage(Duration),
 }
 
-/// The fault of one run, and what it has done.
+/// The fault to inject in one run, and the effect that it had.
 pub(crate) struct PlannedFault {
-    /// The number of the request, counted from 0 over all processes.
+    /// The zero-based index of the request, counted across all processes.
     pub(crate) request: usize,
     pub(crate) fault: Fault,
-    /// The key whose result is noted in `change`.
+    /// The key whose result is recorded in `change`.
     pub(crate) watched: &'static str,
     /// The watched result before and after the request. Empty until the server has applied it.
     pub(crate) change: OnceLock<[Option<String>; 2]>,
 }
 
 impl PlannedFault {
-    /// Lets the fault hit `request`. Returns its reply, unless that is lost.
+    /// Applies the fault to `request`. Returns the reply, or `None` if it is lost.
     pub(super) async fn hit<T>(
         &self,
         server: &Server,

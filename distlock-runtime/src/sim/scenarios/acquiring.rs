@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_silent_store_costs_one_command_timeout() {
+fn acquire_fails_after_one_command_timeout_if_the_store_does_not_reply() {
     for (ttl, timeout) in [(ms(30_000), ms(3_000)), (ms(900), ms(300))] {
         scenario(async |locks, store| {
             store.drop_replies(1);
@@ -34,7 +34,7 @@ fn the_backoff_doubles_up_to_its_limit() {
 }
 
 #[test]
-fn a_wait_ends_on_time_anywhere_in_the_queue() {
+fn a_waiter_times_out_on_schedule_at_any_queue_position() {
     scenario(async |locks, store| {
         let _held = manager(&store).await.lock("k").acquire().await.unwrap();
         let gives_up = async |wait| {
@@ -62,7 +62,7 @@ fn a_wait_ends_on_time_anywhere_in_the_queue() {
 }
 
 #[test]
-fn a_short_wait_allows_for_a_slow_start_after_idling() {
+fn a_short_wait_tolerates_a_slow_first_request_after_an_idle_period() {
     slow_store::with_slow_store(async |locks, store| {
         let call = || locks.lock("k").wait(ms(200)).run(work(ms(0)));
         tokio::time::sleep(ms(20_000)).await;
@@ -85,7 +85,7 @@ fn a_short_wait_allows_for_a_slow_start_after_idling() {
 }
 
 #[test]
-fn a_busy_error_advises_wait_unless_the_call_has_ruled_it_out() {
+fn a_busy_error_suggests_wait_unless_the_call_opted_out_of_waiting() {
     scenario(async |locks, _| {
         let _guard = locks.lock("k").acquire().await.unwrap();
         let lock = || locks.lock("k");
@@ -109,7 +109,7 @@ fn a_busy_error_advises_wait_unless_the_call_has_ruled_it_out() {
 }
 
 #[test]
-fn a_crashed_predecessor_with_the_same_name_is_not_this_process() {
+fn a_busy_error_suggests_a_crash_if_an_earlier_process_had_the_same_name() {
     scenario(async |predecessor, store| {
         let _guard = predecessor.lock("k").acquire().await.unwrap();
         tokio::time::sleep(ms(5_000)).await;

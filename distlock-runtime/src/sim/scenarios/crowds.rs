@@ -9,7 +9,7 @@ use super::slow_store::{SlowStore, with_slow_store};
 use super::*;
 use crate::sim::here;
 
-/// Lets 200 calls wait for `k`.
+/// Starts 200 calls that wait for `k`.
 async fn crowd(locks: &LockManager) {
     for _ in 0..200 {
         here().spawn(
@@ -23,7 +23,8 @@ async fn crowd(locks: &LockManager) {
     }
 }
 
-/// The places in the store's queue, and all requests, in five seconds.
+/// Measures the load for five seconds. Returns the number of entries in the store's queue, and the
+/// total number of requests.
 async fn load(store: &SlowStore) -> (usize, usize) {
     sleep(ms(3_000)).await;
     store.take_requests();
@@ -40,7 +41,7 @@ async fn load(store: &SlowStore) -> (usize, usize) {
 }
 
 #[test]
-fn a_stalled_process_keeps_one_place() {
+fn a_stalled_process_still_uses_only_one_queue_entry() {
     for stall in [Process::freeze, Process::block] {
         with_slow_store(async |locks, store| {
             let _held = locks.lock("k").acquire().await.unwrap();
@@ -52,7 +53,7 @@ fn a_stalled_process_keeps_one_place() {
 }
 
 #[test]
-fn an_unpolled_front_has_one_successor() {
+fn only_one_waiter_takes_over_from_an_unpolled_first_waiter() {
     with_slow_store(async |locks, store| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let mut unpolled = Box::pin(locks.lock("k").wait(ms(60_000)).acquire());
@@ -63,7 +64,7 @@ fn an_unpolled_front_has_one_successor() {
 }
 
 #[test]
-fn max_waiters_refuses_only_calls_that_would_wait() {
+fn max_waiters_rejects_only_calls_that_would_wait() {
     scenario(async |_, store| {
         let locks = LockManager::builder()
             .store(store)

@@ -1,4 +1,4 @@
-//! How long a doubt lasts.
+//! How long a key stays in doubt.
 
 use tokio::time::sleep;
 
@@ -20,9 +20,10 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
     );
 }
 
-/// A doubt below 10 × (`ttl` + `settle`) is extended by that sum. The times are in seconds.
+/// If the retention time is less than 10 × (`ttl` + `settle`), it is extended by `ttl` + `settle`.
+/// All times are in seconds.
 #[test]
-fn a_short_doubt_is_extended_by_ttl_and_settle() {
+fn a_short_in_doubt_period_is_extended_by_ttl_and_settle() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
         scenario(async |locks, _| {
             let pay = || locks.lock("k").idempotent(keep * SECOND).at_most_once();
@@ -39,11 +40,11 @@ fn a_short_doubt_is_extended_by_ttl_and_settle() {
 }
 
 #[test]
-fn a_doubt_without_a_known_end_counts_from_its_horizon() {
+fn in_doubt_period_starts_at_the_horizon_if_no_end_was_recorded() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
 
-        // As after a crash, the store never learns of the attempt's end.
+        // The store never learns that the attempt has finished, just as after a crash.
         let first = pay().run(async {
             store.lose_all(|method, _| method == "replace_result");
             fail_after(30 * SECOND).await

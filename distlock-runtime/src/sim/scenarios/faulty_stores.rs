@@ -1,4 +1,4 @@
-//! Stores of other crates that are late, panic, or leave out answers.
+//! Third-party stores that reply late, panic, or omit replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,24 +13,24 @@ use crate::{FencingToken, MemoryStore, Severity};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// Answers the first attempt of a call after its ttl.
+    /// Replies to a call's first attempt only after its ttl has passed.
     LateGrant,
-    /// Panics in two of three batches.
+    /// Panics in two out of three batches.
     Panics,
-    /// Leaves two of three batches without answers.
+    /// Doesn't reply to two out of three batches.
     NoAnswers,
     /// The process is paused between a renewal and its answer.
     Paused,
-    /// Has no answer for the first lock of a batch, and has lost the others.
+    /// Fails to renew the first lock in a batch, and reports the others as lost.
     HalfLost,
     /// Renews only the first lock of a batch.
     HalfRenewed,
-    /// Refuses each renewal that carries a result.
+    /// Rejects every renewal that includes a result.
     RefusesResults,
     /// Reports the first release as unsettled, and keeps the lock as if a late request had set it.
     Unsettled,
     SilentQueue,
-    /// Never says whether there is a result.
+    /// Never replies to a result lookup.
     SilentResults,
     /// Gives each lock this fencing token.
     FixedToken(Option<FencingToken>),
@@ -136,7 +136,7 @@ fn with(fault: Fault, script: impl AsyncFn(LockManager)) {
 }
 
 #[test]
-fn a_late_grant_is_a_failed_attempt() {
+fn a_grant_that_arrives_after_the_ttl_is_treated_as_a_failed_attempt() {
     with(Fault::LateGrant, async |locks| {
         assert!(matches!(
             locks.lock("a").run(hang()).await,
@@ -156,7 +156,7 @@ fn a_late_grant_is_a_failed_attempt() {
 }
 
 #[test]
-fn a_panic_or_a_missing_answer_costs_one_attempt() {
+fn renewal_and_release_are_retried_after_a_panic_or_a_missing_reply() {
     for fault in [Fault::Panics, Fault::NoAnswers] {
         with(fault, async |locks| {
             let guard = locks.lock("k").acquire().await.unwrap();
@@ -169,7 +169,7 @@ fn a_panic_or_a_missing_answer_costs_one_attempt() {
 }
 
 #[test]
-fn a_late_extension_ends_the_call() {
+fn the_lock_is_lost_if_a_renewal_reply_arrives_after_expiry() {
     with(Fault::Paused, async |locks| {
         assert_eq!(
             loss(locks.lock("k").run(hang())).await.0,
@@ -179,7 +179,7 @@ fn a_late_extension_ends_the_call() {
 }
 
 #[test]
-fn one_lost_key_outweighs_a_missing_answer() {
+fn a_lost_key_is_reported_even_if_another_key_has_no_reply() {
     with(Fault::HalfLost, async |locks| {
         assert_eq!(
             loss(locks.lock_all(["a", "b"]).run(hang())).await.0,
@@ -189,7 +189,7 @@ fn one_lost_key_outweighs_a_missing_answer() {
 }
 
 #[test]
-fn a_waiter_behind_a_silent_one_is_busy() {
+fn a_waiter_behind_an_unanswered_waiter_fails_with_busy() {
     with(Fault::SilentQueue, async |locks| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let (_, second) = tokio::join!(
@@ -202,7 +202,7 @@ fn a_waiter_behind_a_silent_one_is_busy() {
 
 #[cfg(feature = "idempotent")]
 #[test]
-fn a_silent_result_poll_delays_no_waiter() {
+fn an_unanswered_result_lookup_does_not_delay_a_waiter() {
     with(Fault::SilentResults, async |locks| {
         let request = || locks.lock("k").wait(ms(60_000));
         tokio::try_join!(
@@ -215,7 +215,7 @@ fn a_silent_result_poll_delays_no_waiter() {
 }
 
 #[test]
-fn a_fencing_token_that_does_not_rise_is_diagnosed() {
+fn diagnose_reports_fencing_tokens_that_do_not_increase() {
     for token in [Some(FencingToken::MAX), None] {
         with(Fault::FixedToken(token), async |locks| {
             let findings = locks.diagnose().await;
@@ -240,7 +240,7 @@ fn a_lease_is_extended_only_if_all_its_locks_are() {
 
 #[cfg(feature = "idempotent")]
 #[test]
-fn a_refused_result_is_returned_to_a_nested_call_after_one_ttl() {
+fn a_nested_call_returns_after_one_ttl_if_the_store_rejects_its_result() {
     with(Fault::RefusesResults, async |locks| {
         let nested = locks.lock("k").idempotent(ms(3_600_000)).run(work(ms(0)));
         locks.lock("k").run(nested).await.unwrap();

@@ -1,4 +1,5 @@
-//! No function begins on a lease that its process knows to be lost, also after a local hand-over.
+//! A function must not start under a lease that its process knows is lost, even after a local
+//! handover.
 
 use std::pin::pin;
 
@@ -11,8 +12,8 @@ use crate::sim::here;
 use crate::store::{Lock, Store};
 use crate::{LockGuard, OnLost};
 
-/// Whether a local waiter begins under the lease of a holder that `release` ends. Nothing would
-/// stop it later: it has `on_lost = finish`.
+/// Returns whether a local waiter takes over the holder's lease after `release` has run. The waiter
+/// uses `on_lost = finish`, so nothing would stop it once it has started.
 async fn is_handed_over(locks: &LockManager, release: impl AsyncFnOnce(LockGuard)) -> bool {
     let request = || {
         locks
@@ -36,14 +37,14 @@ fn a_held_lock_is_handed_over() {
 }
 
 #[test]
-fn not_after_a_loss() {
+fn a_lost_lock_is_not_handed_over() {
     scenario(async |locks, store| {
         assert!(!is_handed_over(&locks, async |_holder| assert!(store.lose("k"))).await);
     });
 }
 
 #[test]
-fn not_after_a_pause_beyond_the_lease() {
+fn a_lock_is_not_handed_over_after_a_pause_longer_than_its_lease() {
     scenario(async |locks, _| {
         let release = async |holder| {
             drop(holder);
@@ -55,7 +56,7 @@ fn not_after_a_pause_beyond_the_lease() {
 }
 
 #[test]
-fn not_if_the_store_reports_the_loss_in_between() {
+fn a_handover_is_cancelled_if_the_store_reports_the_lock_lost() {
     scenario(async |locks, store| {
         let release = async |holder| {
             drop(holder);
@@ -66,11 +67,11 @@ fn not_if_the_store_reports_the_loss_in_between() {
 }
 
 #[test]
-fn not_if_a_renewal_finds_the_loss_in_between() {
+fn a_handover_is_cancelled_if_a_renewal_finds_the_lock_lost() {
     scenario(async |locks, store| {
         let release = async |holder: LockGuard| {
-            // The first renewal is sent by now. The second follows when a third of the ttl is used
-            // up, with 195 ms remaining.
+            // The first renewal has been sent by now. The second follows after a third of the ttl,
+            // when 195 ms remain.
             sleep(ms(101)).await;
             store
                 .release(&[Lock::new("k", holder.lease().token(), ms(0))], &|_, _| ())
@@ -101,7 +102,7 @@ fn a_hand_over_does_not_extend_the_lease() {
 }
 
 #[test]
-fn a_lock_is_released_at_once_if_its_successor_is_dropped() {
+fn a_lock_is_released_immediately_if_the_next_waiter_is_dropped() {
     scenario(async |locks, _| {
         let request = || locks.lock("k").wait(ms(60_000));
         let holder = request().acquire().await.unwrap();

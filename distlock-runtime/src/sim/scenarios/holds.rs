@@ -1,4 +1,4 @@
-//! `min_hold`.
+//! Tests for the `min_hold` option.
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use super::*;
 
 #[test]
-fn min_hold_outlasts_every_end_of_a_call() {
+fn min_hold_applies_no_matter_how_the_call_exits() {
     scenario(async |locks, _| {
         let lock = || locks.lock("k").min_hold(ms(5_000));
         for end in ["return", "error", "drop", "guard"] {
@@ -68,7 +68,7 @@ fn permits_with_min_hold_limit_the_rate() {
 
 #[test]
 fn a_shutdown_neither_waits_for_min_hold_nor_cuts_it_short() {
-    // Each function has ended before the shutdown, ends during it, or is stopped at its deadline.
+    // The function finishes before the shutdown, finishes during it, or is stopped at its deadline.
     for (work_millis, end_of_shutdown) in [(0, 1_000), (1_500, 1_500), (60_000, 3_000)] {
         for permits in [None, Some(1)] {
             scenario(async |locks, store| {
@@ -84,7 +84,7 @@ fn a_shutdown_neither_waits_for_min_hold_nor_cuts_it_short() {
                 let _ = tokio::join!(call, shutdown);
                 assert!(age() < ms(end_of_shutdown + 100), "{:?}", age());
 
-                // The lock ends with `min_hold`, and not with its ttl of 30 s.
+                // The lock must expire when `min_hold` is over, rather than after its 30 s ttl.
                 let next = lock(&manager(&store).await).wait(ms(60_000));
                 next.run(work(ms(0))).await.unwrap();
                 assert!((ms(5_000)..ms(5_200)).contains(&age()), "{:?}", age());
@@ -109,7 +109,7 @@ fn a_shutdown_releases_a_lock_whose_min_hold_has_passed() {
 }
 
 #[test]
-fn min_hold_is_refused_where_it_could_not_hold() {
+fn min_hold_is_rejected_where_it_cannot_be_enforced() {
     scenario(async |locks, _| {
         let lock = || locks.lock("k").min_hold(ms(5_000));
         for refused in [

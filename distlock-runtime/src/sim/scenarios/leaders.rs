@@ -26,7 +26,7 @@ async fn shut_down_at(time: Duration, locks: &LockManager) -> Duration {
 }
 
 #[test]
-fn a_shutdown_hands_over_after_the_cleanup() {
+fn a_shutdown_hands_over_leadership_after_the_leader_cleans_up() {
     scenario(async |locks, store| {
         let (other, terms) = (manager(&store).await, RefCell::default());
         let next = async {
@@ -48,7 +48,7 @@ fn a_shutdown_hands_over_after_the_cleanup() {
 }
 
 #[test]
-fn a_shutdown_ends_a_campaign_and_a_deaf_task() {
+fn a_shutdown_stops_both_a_candidate_and_a_leader_that_ignores_it() {
     scenario(async |locks, _| {
         let lead = async || {
             (
@@ -63,7 +63,7 @@ fn a_shutdown_ends_a_campaign_and_a_deaf_task() {
 }
 
 #[test]
-fn it_campaigns_again_after_a_revocation_and_an_outage() {
+fn a_leader_campaigns_again_after_a_revocation_or_an_outage() {
     scenario(async |locks, store| {
         let terms = RefCell::default();
         let faults = async {
@@ -91,7 +91,7 @@ fn it_campaigns_again_after_a_revocation_and_an_outage() {
 }
 
 #[test]
-fn a_task_that_returns_after_a_loss_runs_again() {
+fn a_task_that_returns_after_losing_its_lock_runs_again() {
     scenario(async |locks, store| {
         let mut terms = 0;
         let task = |lease: crate::Lease| {
@@ -117,7 +117,7 @@ fn a_task_that_returns_after_a_loss_runs_again() {
 }
 
 #[test]
-fn a_release_ends_the_wait_for_a_stop() {
+fn stopping_resolves_when_the_lock_is_released() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let lease = guard.lease().clone();
@@ -127,7 +127,7 @@ fn a_release_ends_the_wait_for_a_stop() {
 }
 
 #[test]
-fn a_deadline_or_a_wrong_key_is_refused() {
+fn lead_rejects_wait_retry_and_invalid_keys() {
     scenario(async |locks, _| {
         for request in [
             locks.lock("k").wait(ms(1)),

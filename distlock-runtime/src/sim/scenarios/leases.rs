@@ -11,14 +11,15 @@ use crate::Lease;
 use crate::sim::here;
 use crate::store::{Lock, Store};
 
-/// The ttl less its drift of 1 % and 2 ms.
+/// The ttl minus the allowance for clock drift, which is 1% plus 2 ms.
 const LEASE: Duration = ms(29_698);
 
-/// What is left of it a millisecond before a renewal: two thirds of the ttl, less the drift.
+/// The time left on the lease one millisecond before a renewal: two thirds of the ttl, minus the
+/// drift allowance.
 const LEAST_LEFT: Duration = ms(19_699);
 
 #[test]
-fn a_lease_counts_from_before_the_request() {
+fn a_lease_is_measured_from_when_the_request_was_sent() {
     scenario(async |locks, store| {
         store.delay(ms(900));
         assert_eq!(
@@ -51,9 +52,9 @@ fn a_lease_survives_a_shorter_outage() {
     });
 }
 
-/// Takes the store away just before a renewal, when the least of the lease is left.
+/// Makes the store fail just before a renewal, when the lease has the least time left.
 async fn fail_before_a_renewal(lease: &Lease, store: &TestStore) {
-    // The first renewal comes at a random time, and the later ones each third of the ttl.
+    // The first renewal happens at a random time, and later ones follow every third of the ttl.
     sleep(ms(10_001)).await;
     sleep(lease.remaining().saturating_sub(LEAST_LEFT)).await;
     store.fail(u32::MAX);
@@ -93,7 +94,7 @@ fn an_outage_of_two_thirds_of_the_ttl_can_repeat_the_work() {
 }
 
 #[test]
-fn a_renewal_waits_longer_than_a_call() {
+fn a_renewal_has_a_longer_timeout_than_a_call() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.delay(ms(7_000));
@@ -103,7 +104,7 @@ fn a_renewal_waits_longer_than_a_call() {
 }
 
 #[test]
-fn renewals_go_on_while_the_runtime_is_blocked() {
+fn renewals_continue_while_the_runtime_is_blocked() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         here().block(ms(300_000));
@@ -138,7 +139,7 @@ fn max_hold_bounds_the_remaining_time() {
 }
 
 #[test]
-fn a_silent_release_ends_with_its_timeout_or_within_the_lease() {
+fn an_unanswered_release_returns_on_timeout_or_before_the_lease_expires() {
     for (worked, returned) in [(ms(0), ms(3_000)), (ms(29_598), ms(29_688))] {
         scenario(async |locks, store| {
             let call = locks.lock("k").watchdog(false).run(async {
@@ -152,7 +153,7 @@ fn a_silent_release_ends_with_its_timeout_or_within_the_lease() {
 }
 
 #[test]
-fn a_paused_process_takes_no_step_after_its_lease() {
+fn a_paused_function_does_not_resume_after_its_lease_expires() {
     scenario(async |locks, _| {
         let call = locks.lock("k").run(async {
             here().freeze(LEASE);
@@ -164,7 +165,7 @@ fn a_paused_process_takes_no_step_after_its_lease() {
 }
 
 #[test]
-fn a_grant_that_is_read_after_its_lease_is_refused() {
+fn acquire_fails_if_the_reply_is_read_after_the_lease_has_expired() {
     scenario(async |locks, store| {
         store.delay(ms(10));
         let (outcome, ()) = tokio::join!(locks.lock("k").acquire(), async { here().freeze(LEASE) });
@@ -175,9 +176,9 @@ fn a_grant_that_is_read_after_its_lease_is_refused() {
     });
 }
 
-/// Some releases meet a renewal in flight.
+/// Some of the releases happen while a renewal is in flight.
 #[test]
-fn a_release_during_a_renewal_is_no_loss() {
+fn a_release_during_a_renewal_is_not_reported_as_a_lost_lock() {
     scenario(async |locks, store| {
         store.delay(ms(900));
         let calls = (10..20).map(|key| locks.lock(key.to_string()).run(work(ms(500 * key))));
@@ -186,7 +187,7 @@ fn a_release_during_a_renewal_is_no_loss() {
 }
 
 #[test]
-fn a_panicking_waker_does_not_end_the_watchdog() {
+fn a_panicking_waker_does_not_kill_the_watchdog() {
     struct Panics;
     impl Wake for Panics {
         fn wake(self: Arc<Self>) {
@@ -205,7 +206,7 @@ fn a_panicking_waker_does_not_end_the_watchdog() {
 }
 
 #[test]
-fn a_lease_is_not_renewed_for_a_cleanup_that_the_full_schedule_drops() {
+fn renewals_stop_if_a_cleanup_is_dropped_because_the_queue_is_full() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let lease = guard.lease();
@@ -219,7 +220,7 @@ fn a_lease_is_not_renewed_for_a_cleanup_that_the_full_schedule_drops() {
 }
 
 #[test]
-fn a_renewed_lease_counts_from_before_the_request() {
+fn a_renewed_lease_is_measured_from_when_the_renewal_was_sent() {
     scenario(async |locks, store| {
         store.delay(ms(2_000));
         let guard = locks.lock("k").acquire().await.unwrap();
@@ -232,9 +233,10 @@ fn a_renewed_lease_counts_from_before_the_request() {
     });
 }
 
-/// The store still has the lock, and the release may come before the watchdog notices the pause.
+/// The store still holds the lock, and the release may happen before the watchdog notices the
+/// pause.
 #[test]
-fn a_release_just_after_the_lease_reports_the_loss() {
+fn a_release_just_after_expiry_reports_the_lock_as_lost() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         here().freeze(LEASE + ms(100));
@@ -263,7 +265,7 @@ fn a_release_reports_the_loss_of_any_key() {
 }
 
 #[test]
-fn a_failed_release_is_repeated() {
+fn a_failed_release_is_retried() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.fail(1);

@@ -1,5 +1,5 @@
-//! A call with a mark keeps its lock on a slow store, as a call without one does. It closes its mark
-//! in time.
+//! On a slow store, a call with a mark must keep its lock just like a call without one, and must
+//! clean up its mark in time.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -36,7 +36,8 @@ async fn has_mark(locks: &LockManager, key: &str) -> bool {
         .is_some()
 }
 
-/// One request for each mark in each renewal would take the store longer than a lease.
+/// If every renewal sent one request per mark, the store would need longer than a lease to process
+/// them.
 #[test]
 fn many_long_calls_keep_their_locks() {
     with_slow_store(async |locks, store| {
@@ -55,7 +56,7 @@ fn many_long_calls_keep_their_locks() {
 }
 
 #[test]
-fn a_burst_costs_no_lock() {
+fn no_lock_is_lost_during_a_burst_of_calls() {
     with_slow_store(async |locks, _| {
         let long = pay(&locks, "long".to_owned(), ms(30_000));
         let burst = join_all((0..500).map(|order| pay(&locks, format!("k{order}"), ms(50))));
@@ -68,7 +69,7 @@ fn a_burst_costs_no_lock() {
 }
 
 #[test]
-fn a_long_round_trip_costs_no_lock() {
+fn no_lock_is_lost_on_a_high_latency_link() {
     with_slow_store(async |locks, store| {
         store.delay(ms(1_200));
         pay(&locks, "k".to_owned(), ms(200_000)).await.unwrap();
@@ -84,9 +85,9 @@ fn an_hour_of_work_rewrites_its_mark_a_few_times() {
     });
 }
 
-/// Otherwise a successor would take the running call for one that has long been over.
+/// Otherwise, the next holder would mistake the running call for one that finished long ago.
 #[test]
-fn a_call_stops_before_a_horizon_that_it_cannot_move() {
+fn a_call_stops_in_time_if_it_cannot_extend_its_horizon() {
     with_slow_store(async |locks, store| {
         let begin = age();
         let refuse_marks = async {
@@ -102,9 +103,9 @@ fn a_call_stops_before_a_horizon_that_it_cannot_move() {
     });
 }
 
-/// Each write of the mark times out after a second. The retries then pause as the call says.
+/// Each write of the mark times out after a second. The retries must then use the call's backoff.
 #[test]
-fn the_retries_of_a_mark_follow_the_backoff() {
+fn mark_writes_are_retried_with_the_calls_backoff() {
     with_slow_store(async |locks, store| {
         store.lose_all(|method, _| method == "replace_result");
         let backoff = crate::Backoff::new(ms(8_000), ms(8_000)).unwrap();
@@ -118,7 +119,7 @@ fn the_retries_of_a_mark_follow_the_backoff() {
 
 /// The store becomes slower than the call's timeout, which is a third of its ttl.
 #[test]
-fn a_slow_store_gets_no_repeats_from_the_background() {
+fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
     with_slow_store(async |locks, store| {
         let request = locks.lock("k").ttl(ms(5_000)).idempotent(ms(3_600_000));
         let slow_down = async {
@@ -137,9 +138,10 @@ fn a_slow_store_gets_no_repeats_from_the_background() {
     });
 }
 
-/// The body outlasts the first horizon of its mark, on a store that is slower than the call's timeout.
+/// The body runs past its mark's initial horizon, on a store that is slower than the call's
+/// timeout.
 #[test]
-fn a_slow_store_still_moves_the_horizon() {
+fn the_horizon_is_extended_even_on_a_slow_store() {
     with_slow_store(async |locks, store| {
         let request = locks.lock("k").ttl(ms(7_000)).idempotent(ms(3_600_000));
         let slow_down = async {
@@ -176,9 +178,9 @@ fn a_call_deletes_its_mark_before_it_returns() {
     });
 }
 
-/// Otherwise the next holder would find an attempt that seems to be running.
+/// Otherwise, the next holder would see an attempt that appears to be still running.
 #[test]
-fn a_dropped_call_ends_its_mark_before_its_release() {
+fn a_dropped_call_updates_its_mark_before_releasing_the_lock() {
     with_slow_store(async |locks, store| {
         let call = pay(&locks, "k".to_owned(), ms(1_000));
         tokio::time::timeout(ms(100), call).await.unwrap_err();
@@ -192,9 +194,9 @@ fn a_dropped_call_ends_its_mark_before_its_release() {
 }
 
 #[test]
-fn a_shutdown_waits_for_the_deletion_of_a_mark_that_a_commit_has_left() {
+fn a_shutdown_waits_until_a_mark_left_by_a_transaction_is_deleted() {
     scenario(async |locks, store| {
-        // This stands for a PostgreSQL transaction that saves the result, but can't delete the mark.
+        // Simulate a PostgreSQL transaction that saves the result but can't delete the mark.
         let commit = async {
             let lease = Lease::current().unwrap();
             let mut lock = Lock::new("k", lease.token(), ms(30_000));

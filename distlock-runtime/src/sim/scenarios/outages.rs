@@ -14,7 +14,7 @@ fn start(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
     here().spawn(request.run(work(ms(0))))
 }
 
-/// Returns when the store is known to be down.
+/// Pauses the store, and waits until the lock manager knows that it is down.
 async fn take_down(locks: &LockManager, store: &SlowStore) {
     store.pause(true);
     locks.lock("first").acquire().await.unwrap_err();
@@ -23,7 +23,7 @@ async fn take_down(locks: &LockManager, store: &SlowStore) {
 }
 
 #[test]
-fn only_the_probe_goes_to_a_store_that_is_down() {
+fn only_pings_are_sent_to_a_store_that_is_down() {
     with_slow_store(async |locks, store| {
         let held = locks.lock("held").ttl(ms(600_000)).acquire().await.unwrap();
         let queued = start(locks.lock("held").wait(ms(60_000)));
@@ -61,7 +61,8 @@ fn only_the_probe_goes_to_a_store_that_is_down() {
     });
 }
 
-/// An answer has to come within half a ttl: the next renewal is sent only then.
+/// Replies must arrive within half a ttl, because the next renewal isn't sent until the previous
+/// one has completed.
 #[test]
 fn a_renewal_may_use_the_rest_of_its_lease() {
     with_slow_store(async |locks, store| {
@@ -73,7 +74,7 @@ fn a_renewal_may_use_the_rest_of_its_lease() {
 }
 
 #[test]
-fn a_renewal_that_a_ping_overtakes_is_repeated() {
+fn a_renewal_is_retried_if_a_later_ping_is_answered_first() {
     with_slow_store(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.lose_next("renew");
@@ -83,7 +84,7 @@ fn a_renewal_that_a_ping_overtakes_is_repeated() {
 }
 
 #[test]
-fn new_calls_pass_the_backlog() {
+fn new_calls_do_not_wait_behind_the_backlog() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
         let backlog: Vec<_> = (0..200)
@@ -109,7 +110,7 @@ fn new_calls_pass_the_backlog() {
 }
 
 #[test]
-fn a_dead_shard_stops_no_other() {
+fn a_dead_shard_does_not_affect_other_shards() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
         start(locks.lock("b")).await.unwrap().unwrap();
@@ -134,7 +135,7 @@ fn a_successful_ping_ends_the_outage() {
 }
 
 #[test]
-fn a_late_request_blocks_neither_its_call_nor_the_next() {
+fn a_delayed_request_does_not_block_its_own_call_or_the_next_one() {
     with_slow_store(async |locks, store| {
         store.pause(true);
         let waits = start(locks.lock("waits").ttl(ms(5_000)).wait(ms(10_000)));
@@ -157,7 +158,7 @@ fn a_late_request_blocks_neither_its_call_nor_the_next() {
 }
 
 #[test]
-fn overload_costs_neither_throughput_nor_a_lock() {
+fn overload_does_not_reduce_throughput_or_lose_locks() {
     with_slow_store(async |locks, _| {
         let (held, mut calls) = (
             locks.lock("held").ttl(ms(1_500)).acquire().await.unwrap(),
@@ -234,7 +235,7 @@ fn a_nested_result_is_saved_after_a_known_outage() {
     });
 }
 
-/// Virtual time stands still while a task spins, so this counts polls.
+/// Virtual time doesn't advance while a task spins, so this test counts polls instead.
 #[test]
 fn waiters_of_one_task_do_not_wake_each_other() {
     with_slow_store(async |locks, _| {
@@ -259,7 +260,7 @@ fn waiters_of_one_task_do_not_wake_each_other() {
 }
 
 #[test]
-fn a_late_save_goes_before_the_retry_in_another_process() {
+fn a_delayed_save_completes_before_another_process_retries() {
     with_slow_store(async |locks, store| {
         let other = LockManager::builder()
             .store(store.clone())
@@ -292,8 +293,8 @@ fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError
 #[test]
 fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
     with_slow_store(async |locks, store| {
-        // Each failed save is followed by a renewal of its own, with the short timeout of a call.
-        // Only the watchdog's arrive here.
+        // Each failed save is followed by a separate renewal that uses the call's short timeout.
+        // Drop those too, so that only the watchdog's renewals arrive.
         store.lose_all(|method, lock| {
             lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000)
         });
@@ -314,7 +315,7 @@ fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
 
 #[cfg(feature = "idempotent")]
 #[test]
-fn a_release_after_a_saved_result_is_repeated_for_one_ttl() {
+fn release_retries_eventually_stop_once_the_result_is_saved() {
     with_slow_store(async |locks, store| {
         store.lose_all(|method, _| method == "release");
         save_result(&locks).await.unwrap();

@@ -41,7 +41,7 @@ fn waiters_and_candidates_pause_after_every_kind_of_error() {
 
 /// Each failed release wakes the watchdog, which then also looks for renewals that are almost due.
 #[test]
-fn a_failed_renewal_pauses_however_often_the_watchdog_wakes() {
+fn a_failed_renewal_backs_off_even_if_the_watchdog_wakes_often() {
     with_polled_store(async |locks, store| {
         let mut guards = Vec::new();
         for key in 0..30 {

@@ -16,7 +16,7 @@ const DAY: Duration = ms(86_400_000);
 struct Provider {
     settle: Duration,
     search_time: Duration,
-    /// The age of the world at which the first attempt's charge becomes visible.
+    /// The simulation time at which the first attempt's charge becomes visible.
     visible_at: Duration,
     searches: AtomicU32,
 }
@@ -84,7 +84,7 @@ fn a_retry_searches_once_a_second_while_settle_fits_into_max_hold() {
 }
 
 #[test]
-fn a_slow_search_leaves_time_for_the_one_after_settle() {
+fn slow_searches_leave_time_for_a_final_search_after_settle() {
     for seconds in 1..=9 {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, seconds * SECOND);
@@ -95,7 +95,7 @@ fn a_slow_search_leaves_time_for_the_one_after_settle() {
 }
 
 #[test]
-fn a_retry_that_cannot_outlast_settle_is_in_doubt() {
+fn a_retry_returns_in_doubt_if_it_cannot_wait_for_settle() {
     for (settle, search_millis) in [(30, 2), (45, 2), (45, 4_000), (28, 4_000)] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(search_millis));
@@ -111,7 +111,7 @@ fn a_retry_that_cannot_outlast_settle_is_in_doubt() {
 }
 
 #[test]
-fn a_retry_after_a_crash_is_in_doubt() {
+fn a_retry_soon_after_a_crash_returns_in_doubt() {
     scenario(async |locks, store| {
         advance_between_readings();
 
@@ -144,7 +144,7 @@ fn a_charge_that_appears_late_in_max_hold_is_found() {
 }
 
 #[test]
-fn a_short_wait_or_an_unrenewed_lock_ends_the_searches() {
+fn searches_stop_early_with_a_short_wait_or_an_unrenewed_lock() {
     for is_renewed in [true, false] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, ms(2));
@@ -170,9 +170,9 @@ fn the_max_hold_of_a_reentrant_retry_is_ignored() {
     });
 }
 
-/// For a whole second, the store says that 2 ms of `settle` are left.
+/// Because of rounding, the store reports for a whole second that 2 ms of `settle` remain.
 #[test]
-fn a_rounded_age_causes_no_burst_of_searches() {
+fn a_rounded_mark_age_does_not_cause_a_burst_of_searches() {
     with_polled_store(async |locks, store| {
         store.rounds_up.set(()).unwrap();
         let provider = Provider::new(ms(5_002), ms(2));

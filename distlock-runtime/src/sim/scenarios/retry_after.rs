@@ -1,12 +1,12 @@
-//! The pauses that errors recommend to a client.
+//! The `retry_after` delays that errors recommend to clients.
 
 use tokio::time::sleep;
 
 use super::slow_store::with_slow_store;
 use super::*;
 
-/// Asks the replicas in turn, and pauses as their errors say, until one grants the lock. Returns the
-/// pauses in seconds.
+/// Tries the replicas in turn until one acquires the lock, sleeping for each error's `retry_after`.
+/// Returns those delays in seconds.
 async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
     let mut pauses = Vec::new();
     for locks in replicas.iter().cycle() {
@@ -21,7 +21,7 @@ async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
 }
 
 #[test]
-fn the_pause_grows_with_an_outage_and_ends_with_it() {
+fn retry_after_grows_during_an_outage_and_resets_afterwards() {
     with_slow_store(async |locks, store| {
         let replicas = [locks];
         for _outage in 0..2 {
@@ -39,7 +39,7 @@ fn the_pause_grows_with_an_outage_and_ends_with_it() {
 }
 
 #[test]
-fn the_pause_grows_although_pings_succeed() {
+fn retry_after_grows_even_if_pings_succeed() {
     scenario(async |locks, store| {
         let replicas = [locks];
         store.fail(u32::MAX);
@@ -56,7 +56,7 @@ fn the_pause_grows_although_pings_succeed() {
 }
 
 #[test]
-fn eight_retries_outlast_a_holder_on_two_replicas() {
+fn eight_retries_across_two_replicas_cover_a_thirty_second_hold() {
     for is_renewed in [false, true] {
         scenario(async |holder, store| {
             let replicas = [manager(&store).await, manager(&store).await];
@@ -74,7 +74,7 @@ fn eight_retries_outlast_a_holder_on_two_replicas() {
 }
 
 #[test]
-fn a_key_with_many_short_holds_says_one_second() {
+fn retry_after_stays_at_one_second_for_many_short_holds() {
     scenario(async |holder, store| {
         let other = manager(&store).await;
         for _ in 0..100 {
@@ -89,7 +89,7 @@ fn a_key_with_many_short_holds_says_one_second() {
 }
 
 #[test]
-fn a_new_holder_with_another_ttl_says_one_second() {
+fn retry_after_is_one_second_for_a_new_holder_regardless_of_its_ttl() {
     scenario(async |locks, _| {
         for ttl in [5_000, 600_000] {
             let key = ttl.to_string();
@@ -101,9 +101,9 @@ fn a_new_holder_with_another_ttl_says_one_second() {
     });
 }
 
-/// A Redis that is out of memory still answers a standby's polls.
+/// A Redis server that is out of memory still answers a standby's polls.
 #[test]
-fn the_pause_grows_although_refusals_succeed() {
+fn retry_after_grows_even_if_the_store_still_answers_for_busy_keys() {
     scenario(async |locks, store| {
         let _leader = locks.lock("leader").acquire().await.unwrap();
         let mut pause = Duration::ZERO;

@@ -1,4 +1,4 @@
-//! A result whose save gets no reply, or is rejected.
+//! What happens to a result when the request to save it is rejected or goes unanswered.
 
 use std::pin::pin;
 
@@ -15,8 +15,8 @@ async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
     request.idempotent(KEEP).run(async { Ok(receipt) }).await
 }
 
-/// Pays with the receipt 1, and retains the lock as `Lease::spawn_blocking` does. So the save is no
-/// part of a release.
+/// Pays with receipt 1 and retains the lock, as `Lease::spawn_blocking` does, so the result is
+/// saved separately from the release.
 async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
     let mut retentions = Vec::new();
     let retain = async {
@@ -26,18 +26,18 @@ async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
     locks.lock("k").idempotent(KEEP).run(retain).await
 }
 
-/// Loses each request with a result. Plain renewals still arrive.
+/// Drops every request that includes a result. Plain renewals still arrive.
 fn lose_saves(store: &SlowStore) {
     store.lose_all(|_, lock| lock.save.is_some());
 }
 
-/// Polls a call until it waits for the reply to its save.
+/// Polls a call until it is waiting for the store to confirm the save.
 async fn poll_until_saving(call: impl Future<Output = Result<u32, LockError>>) {
     timeout(ms(100), call).await.unwrap_err();
 }
 
 #[test]
-fn the_caller_gets_its_result_after_the_command_timeout() {
+fn an_unconfirmed_result_is_returned_after_the_command_timeout() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay(locks.lock("k"), 1).await.unwrap(), 1);
@@ -123,7 +123,7 @@ fn a_nested_call_waits_for_its_save_beyond_the_command_timeout() {
 }
 
 #[test]
-fn a_nested_call_whose_save_is_rejected_is_lost() {
+fn a_nested_call_reports_a_lost_lock_if_its_save_is_rejected() {
     scenario(async |locks, store| {
         let other = manager(&store).await;
         let lose_to_a_rival = async {
@@ -136,7 +136,7 @@ fn a_nested_call_whose_save_is_rejected_is_lost() {
             Ok(())
         };
 
-        // The outer function runs on, to see the outcome of the nested call.
+        // The outer function keeps running, so that it can check the outcome of the nested call.
         let outer = locks.lock("k").on_lost(OnLost::Finish).run(async {
             let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
             assert_eq!(loss(nested).await.0, LostReason::Gone);

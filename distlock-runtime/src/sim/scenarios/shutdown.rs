@@ -1,4 +1,4 @@
-//! What a shutdown waits for, for how long, and who still gets locks.
+//! What a shutdown waits for, how long it waits, and who can still acquire locks during it.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -7,7 +7,7 @@ use super::*;
 use crate::sim::here;
 use crate::{LockRequest, OnLost};
 
-/// Begins a shutdown at 100 ms. Returns when it ended.
+/// Starts a shutdown at 100 ms, and returns the time at which it finished.
 async fn shut_down(locks: &LockManager, deadline: Duration) -> Duration {
     sleep(ms(100)).await;
     locks.shutdown(deadline).await;
@@ -15,7 +15,7 @@ async fn shut_down(locks: &LockManager, deadline: Duration) -> Duration {
 }
 
 #[test]
-fn it_ends_with_the_last_function() {
+fn shutdown_returns_when_the_last_function_finishes() {
     scenario(async |locks, _| {
         let (outcome, ended) = tokio::join!(
             locks.lock("k").run(work(ms(3_000))),
@@ -26,7 +26,7 @@ fn it_ends_with_the_last_function() {
 }
 
 #[test]
-fn it_stops_functions_at_the_deadline() {
+fn shutdown_stops_functions_at_the_deadline() {
     scenario(async |locks, store| {
         let ended = tokio::join!(
             loss(locks.lock("k").run(hang())),
@@ -56,7 +56,7 @@ fn an_acquisition_in_flight_is_undone() {
 }
 
 #[test]
-fn an_outage_adds_two_seconds() {
+fn an_outage_delays_shutdown_by_two_seconds() {
     scenario(async |locks, store| {
         let _guard = locks.lock("k").acquire().await.unwrap();
         store.fail(u32::MAX);
@@ -64,14 +64,14 @@ fn an_outage_adds_two_seconds() {
     });
 }
 
-/// Works for a second, and then for another one under a further lock.
+/// Works for one second, and then for another second under an additional lock.
 async fn job(locks: &LockManager, key: &str) -> Result<(), LockError> {
     work(ms(1_000)).await?;
     locks.lock(key).run(work(ms(1_000))).await
 }
 
 #[test]
-fn holders_take_further_locks() {
+fn holders_can_acquire_more_locks_during_shutdown() {
     scenario(async |locks, _| {
         let function = locks.lock("function").run(job(&locks, "a"));
         let leader = locks.lock("leader").lead(|_| job(&locks, "b"));
@@ -91,7 +91,7 @@ fn holders_take_further_locks() {
 }
 
 #[test]
-fn a_task_takes_further_locks_while_it_has_an_earlier_guard() {
+fn a_task_can_acquire_more_locks_while_holding_a_pre_shutdown_guard() {
     scenario(async |locks, _| {
         let task = async |locks: LockManager, key: &'static str| {
             let first = locks.lock(format!("{key}:first")).acquire().await.unwrap();
@@ -122,7 +122,7 @@ fn a_task_takes_further_locks_while_it_has_an_earlier_guard() {
     });
 }
 
-/// Calls that wait for the lock `busy` in each way.
+/// Returns one request for each way of waiting for the `busy` lock.
 fn patient(locks: &LockManager) -> [LockRequest; 3] {
     let wait = ms(60_000);
     [
@@ -133,7 +133,7 @@ fn patient(locks: &LockManager) -> [LockRequest; 3] {
 }
 
 #[test]
-fn nested_calls_go_on_waiting() {
+fn nested_calls_keep_waiting_during_shutdown() {
     for way in 0..3 {
         scenario(async |locks, store| {
             let other = manager(&store).await;
@@ -155,7 +155,7 @@ fn nested_calls_go_on_waiting() {
 }
 
 #[test]
-fn the_deadline_ends_the_wait_of_a_holder_that_is_not_stopped() {
+fn holders_that_keep_running_stop_waiting_for_locks_at_the_deadline() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let refused = async |request: LockRequest| {
@@ -181,7 +181,7 @@ fn the_deadline_ends_the_wait_of_a_holder_that_is_not_stopped() {
 }
 
 #[test]
-fn a_holder_does_not_campaign() {
+fn a_holder_cannot_campaign_for_leadership_during_shutdown() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let function = locks.lock("k").run(async {
@@ -195,7 +195,7 @@ fn a_holder_does_not_campaign() {
 }
 
 #[test]
-fn a_sleep_may_outlast_the_longest_timer() {
+fn a_sleep_can_exceed_the_maximum_timer_duration() {
     run(0, async || {
         let time = crate::base::clock::MAX_TIMER * 5 / 2;
         let process = async {

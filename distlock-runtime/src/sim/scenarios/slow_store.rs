@@ -1,5 +1,5 @@
-//! A store with a capacity, which can be paused. Keys that begin with `b` are on a second shard,
-//! which is never paused.
+//! A store with limited throughput that can be paused. Keys that start with `b` are on a second
+//! shard, which is never paused.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ use crate::store::{
 
 pub(super) const MAX_IN_FLIGHT: usize = 8;
 
-/// The time for one request other than a ping. So the store bears 50 calls a second.
+/// The time to process any request other than a ping. This limits the store to 50 calls per second.
 const SERVICE_TIME: Duration = ms(10);
 
 #[derive(Clone, Debug, Default)]
@@ -29,7 +29,7 @@ pub(super) struct SlowStore {
     latency: Arc<Mutex<Duration>>,
     /// The method whose next request gets lost.
     lost: Arc<Mutex<Option<&'static str>>>,
-    /// Decides which further requests get lost.
+    /// Selects additional requests to drop.
     loses: Arc<Mutex<Option<Filter>>>,
     /// How long each of the next `replace_result` requests takes to arrive.
     write_delays: Arc<Mutex<VecDeque<Duration>>>,
@@ -56,12 +56,12 @@ pub(super) fn with_slow_store(script: impl AsyncFn(LockManager, SlowStore)) {
 }
 
 impl SlowStore {
-    /// Pending requests run when the pause ends.
+    /// Pauses or resumes the store. Pending requests run when it resumes.
     pub(super) fn pause(&self, is_paused: bool) {
         self.is_paused.send_replace(is_paused);
     }
 
-    /// Each answer takes this much longer.
+    /// Delays each reply by `latency`.
     pub(super) fn delay(&self, latency: Duration) {
         *self.latency.lock().unwrap() = latency;
     }
@@ -80,7 +80,7 @@ impl SlowStore {
         self.write_delays.lock().unwrap().extend(delays);
     }
 
-    /// Looks into the store at once, ahead of all requests in flight.
+    /// Checks the store directly, bypassing any requests in flight.
     #[cfg(feature = "idempotent")]
     pub(super) fn has_result(&self, key: &str) -> bool {
         now(self.memory.result(Lock::new(key, "", ms(0))))
@@ -138,7 +138,7 @@ impl SlowStore {
             }
             run(
                 &store.memory,
-                // Each change of a mark takes a request of its own.
+                // Strip the mark, so that each change to a mark needs a separate request.
                 &sent
                     .iter()
                     .map(|lock| Lock {

@@ -1,5 +1,5 @@
-//! No function starts after its lease has ended. The calls have `on_lost = finish`, so nothing would
-//! stop them later.
+//! A function must not start after its lease has expired. These calls use `on_lost = finish`, so
+//! nothing would stop them once they had started.
 
 use std::pin::pin;
 
@@ -21,7 +21,7 @@ fn must_not_start() -> impl Future<Output = Result<(), LockError>> {
 }
 
 #[test]
-fn not_after_a_pause_while_a_nested_call_looks_for_its_result() {
+fn nested_body_does_not_start_if_the_lease_expires_during_result_lookup() {
     scenario(async |locks, store| {
         let outer = request(&locks).run(async {
             store.delay(ms(100));
@@ -37,7 +37,7 @@ fn not_after_a_pause_while_a_nested_call_looks_for_its_result() {
 }
 
 #[test]
-fn not_after_a_loss_during_recover() {
+fn body_does_not_start_if_the_lock_is_lost_during_recover() {
     scenario(async |locks, store| {
         let pay = || request(&locks).idempotent(HOUR).at_most_once();
         let fail = async { Err(LockError::NotInstalled) };
@@ -51,7 +51,7 @@ fn not_after_a_loss_during_recover() {
         let retry = pay().recover(ms(1_000), find_nothing).run(must_not_start());
         assert_eq!(loss(retry).await.0, LostReason::Gone);
 
-        // Only the holder of the lock may end a doubt.
+        // The key must still be in doubt, because only the lock's holder may clear it.
         let next = pay().run(work(ms(0))).await;
         assert!(matches!(next, Err(LockError::InDoubt { .. })), "{next:?}");
     });

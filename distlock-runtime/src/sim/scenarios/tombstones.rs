@@ -1,4 +1,4 @@
-//! A write that is meant to replace a tombstone arrives after its call has ended.
+//! A write that should replace a tombstone arrives after its call has finished.
 
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +36,7 @@ async fn mark(locks: &LockManager) -> Option<String> {
 }
 
 #[test]
-fn repeated_cancellations_leave_no_doubt() {
+fn repeated_cancellations_do_not_leave_the_key_in_doubt() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 
@@ -50,9 +50,10 @@ fn repeated_cancellations_leave_no_doubt() {
     });
 }
 
-/// The write times out, the call succeeds with another write, and only then does the first arrive.
+/// The first write times out, the call succeeds with a second write, and only then does the first
+/// one arrive.
 #[test]
-fn a_late_write_leaves_no_mark_beside_a_result() {
+fn a_late_write_does_not_recreate_the_mark_after_a_result_is_saved() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 
@@ -65,7 +66,7 @@ fn a_late_write_leaves_no_mark_beside_a_result() {
 }
 
 #[test]
-fn a_cancellation_spares_an_attempt_that_has_replaced_the_tombstone() {
+fn a_cancelled_call_does_not_clear_another_attempts_mark() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 

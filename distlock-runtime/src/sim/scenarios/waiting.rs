@@ -1,4 +1,4 @@
-//! What waiters are told, and who may delay them.
+//! Which errors waiters receive, and what may delay them.
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
@@ -7,7 +7,7 @@ use super::*;
 use crate::Mode;
 
 #[test]
-fn an_outage_ends_all_local_waits_on_time_with_its_error() {
+fn local_waiters_time_out_with_a_store_error_during_an_outage() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
         scenario(async |locks, store| {
             fault(&store, u32::MAX);
@@ -28,9 +28,9 @@ fn an_outage_ends_all_local_waits_on_time_with_its_error() {
     }
 }
 
-/// Each reaches the front of the local queue with too little time for a request.
+/// Each waiter reaches the front of the local queue with too little time left for a request.
 #[test]
-fn a_request_that_the_deadline_cuts_short_is_no_outage() {
+fn a_request_cut_short_by_the_deadline_is_not_treated_as_an_outage() {
     scenario(async |locks, store| {
         let _held = manager(&store).await.lock("k").acquire().await.unwrap();
         store.delay(ms(20));
@@ -47,7 +47,7 @@ fn a_request_that_the_deadline_cuts_short_is_no_outage() {
 }
 
 #[test]
-fn the_guard_of_a_lost_lock_blocks_nobody() {
+fn the_guard_of_a_lost_lock_does_not_block_other_callers() {
     scenario(async |locks, store| {
         let _kept = locks
             .lock("k")
@@ -74,7 +74,7 @@ fn the_guard_of_a_lost_lock_blocks_nobody() {
 }
 
 #[test]
-fn a_dropped_waiter_delays_no_other_mode() {
+fn a_dropped_waiter_does_not_delay_waiters_in_other_modes() {
     scenario(async |locks, store| {
         let (other, request) = (manager(&store).await, || locks.lock("k").wait(ms(60_000)));
         let ended = tokio::join!(
@@ -89,7 +89,7 @@ fn a_dropped_waiter_delays_no_other_mode() {
 }
 
 #[test]
-fn a_local_hand_over_costs_no_request() {
+fn a_local_handover_sends_no_requests() {
     scenario(async |locks, store| {
         store.delay(ms(10));
         let call = || locks.lock("k").wait(ms(60_000)).run(work(ms(1)));

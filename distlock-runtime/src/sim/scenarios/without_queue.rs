@@ -1,4 +1,4 @@
-//! Who goes first on a store that has no queue.
+//! Fairness on stores that have no queue.
 
 use tokio::time::{sleep, timeout};
 
@@ -7,7 +7,7 @@ use super::*;
 use crate::Mode;
 use crate::sim::here;
 
-/// Starts three processes whose shares of the lock always overlap.
+/// Starts three processes that hold the lock in shared mode, overlapping so that it is never free.
 async fn keep_sharing(store: &PolledStore, share: fn(&LockManager) -> crate::LockRequest) {
     for _ in 0..3 {
         let locks = store.manager().await;
@@ -43,7 +43,7 @@ fn shared_locks_do_not_starve_a_waiting_writer() {
 }
 
 #[test]
-fn a_reservation_ends_soon_after_its_writer_gives_up() {
+fn a_reservation_expires_soon_after_its_writer_gives_up() {
     with_polled_store(async |locks, store| {
         let other = store.manager().await;
         let _reader = read(&other).acquire().await.unwrap();
@@ -57,7 +57,7 @@ fn a_reservation_ends_soon_after_its_writer_gives_up() {
 }
 
 #[test]
-fn a_standby_reserves_nothing() {
+fn a_standby_does_not_reserve_the_lock() {
     with_polled_store(async |locks, store| {
         let other = store.manager().await;
         let _reader = read(&other).acquire().await.unwrap();

@@ -11,7 +11,7 @@ use crate::servers::redis::server::free_port;
 
 const NAME: &str = "store.locks.test";
 
-/// A name has no port, so both servers get the same port on two loopback addresses.
+/// DNS doesn't resolve ports, so both servers use the same port on different loopback addresses.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
 
 pub struct MovingName {
@@ -38,12 +38,12 @@ impl MovingName {
         name
     }
 
-    /// `name:port`, for a URL.
+    /// Returns `name:port` for use in a URL.
     pub fn address(&self) -> String {
         format!("{NAME}:{}", self.port)
     }
 
-    /// What a child needs in its environment to resolve the name.
+    /// Returns the environment variables that a child process needs to resolve the name.
     pub fn environment(&self) -> [(&'static str, String); 3] {
         [
             ("LD_PRELOAD", self.library.display().to_string()),
@@ -58,7 +58,7 @@ impl MovingName {
     }
 
     fn answer(&self, address: Ipv4Addr) {
-        // Renamed into place, so that the child never reads half of it.
+        // Write a temporary file and rename it, so that the child never reads a partial address.
         let draft = self.folder.path().join("draft");
         std::fs::write(&draft, address.to_string()).unwrap();
         std::fs::rename(draft, self.file()).unwrap();

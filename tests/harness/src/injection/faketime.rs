@@ -1,4 +1,4 @@
-//! A wall clock that jumps, for one child process: libfaketime, or `clock.c`.
+//! An adjustable wall clock for one child process, based on libfaketime or `clock.c`.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::injection::preload;
 
-/// The wall clock of a child. Monotonic clocks are left alone.
+/// The wall clock of a child process. Monotonic clocks aren't affected.
 pub struct FakeClock {
     library: String,
     folder: tempfile::TempDir,
@@ -18,15 +18,15 @@ impl FakeClock {
         Self::with_library(|_| library)
     }
 
-    /// Makes a clock for a program that reads it in signal handlers, as PostgreSQL does. There,
-    /// libfaketime's allocations would corrupt the heap.
+    /// Creates a clock for a program that reads the time in signal handlers, as PostgreSQL does.
+    /// libfaketime allocates memory, which would corrupt the heap in a signal handler.
     pub fn signal_safe() -> Self {
         Self::with_library(|folder| preload::compile(folder, include_str!("clock.c")))
     }
 
-    /// `library` gets the clock's folder, and returns the library to preload.
+    /// `library` is called with the clock's folder, and returns the library to preload.
     fn with_library(library: impl FnOnce(&Path) -> PathBuf) -> Self {
-        // The child may be of another user.
+        // The child may run as a different user.
         let everybody = Permissions::from_mode(0o755);
         let folder = tempfile::Builder::new()
             .prefix("distlock-it-clock-")
@@ -41,7 +41,7 @@ impl FakeClock {
         clock
     }
 
-    /// What a child needs in its environment to run by this clock.
+    /// Returns the environment variables that make a child process use this clock.
     pub fn environment(&self) -> [(&'static str, String); 4] {
         [
             ("LD_PRELOAD", self.library.clone()),
@@ -49,7 +49,7 @@ impl FakeClock {
                 "FAKETIME_TIMESTAMP_FILE",
                 self.file().to_str().unwrap().to_owned(),
             ),
-            // Else the file is read again only every ten seconds.
+            // Without this, libfaketime rereads the file only every ten seconds.
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ]
@@ -57,7 +57,7 @@ impl FakeClock {
 
     /// Sets the offset of the child's wall clock from the real time. It applies from the next read.
     pub fn jump_to(&self, seconds: i64) {
-        // Renamed into place, so that the child never reads half of it.
+        // Write a temporary file and rename it, so that the child never reads a partial value.
         let draft = self.folder.path().join("draft");
         std::fs::write(&draft, format!("{seconds:+}\n")).unwrap();
         std::fs::rename(draft, self.file()).unwrap();

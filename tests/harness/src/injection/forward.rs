@@ -1,9 +1,10 @@
 //! Forwards methods of `distlock::store::Store`, for tests that wrap a store.
 
-/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards these methods to the field
-/// `inner`.
+/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards the listed methods to the
+/// `inner` field.
 ///
-/// The caller imports the types of their signatures, because this crate doesn't depend on distlock.
+/// The caller must import the types used in their signatures, because this crate doesn't depend on
+/// distlock.
 #[macro_export]
 #[rustfmt::skip]
 macro_rules! forward_store {

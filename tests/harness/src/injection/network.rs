@@ -1,11 +1,11 @@
-//! Hosts in network namespaces, and a switch between them that can drop their packets.
+//! Hosts in network namespaces, connected by a switch that can drop their packets.
 //!
-//! A proxy or a paused process can't imitate packet loss, because the kernel still acknowledges
+//! A proxy or a paused process can't simulate packet loss, because the kernel still acknowledges
 //! every packet. Here the packets really disappear.
 //!
-//! The switch is a bridge in a namespace of its own, which also holds the nftables rules. No
-//! interface leads to the machine's own network, so its routes and firewall stay untouched. The
-//! namespaces have no names, and disappear with their last process.
+//! The switch is a bridge in its own namespace, which also holds the nftables rules. Nothing is
+//! connected to the machine's real network, so its routes and firewall aren't touched. The
+//! namespaces are anonymous, and disappear when their last process exits.
 
 use std::io::{BufRead, BufReader};
 use std::net::Ipv4Addr;
@@ -21,10 +21,11 @@ use crate::processes::daemon::{Daemon, words};
 use crate::processes::tied;
 use crate::waiting::admission::admit;
 
-/// The addresses of all hosts. Every network can use the same ones.
+/// The subnet of all hosts. Networks are isolated from each other, so they can all use it.
 pub const SUBNET: &str = "192.0.2.0/24";
 
-/// A switch with its hosts. Each fault is in effect from when its call returns until [`heal`](Self::heal).
+/// A switch and its hosts. A fault is in effect from the time its method returns until
+/// [`heal`](Self::heal) is called.
 pub struct Network {
     switch: Namespace,
     hosts: AtomicU8,
@@ -45,8 +46,8 @@ struct Namespace {
 }
 
 impl Network {
-    /// Creates a network without hosts. If the machine doesn't allow that, skips the test and
-    /// returns `None`.
+    /// Creates an empty network. If the machine doesn't allow that, skips the test and returns
+    /// `None`.
     pub async fn create() -> Option<Network> {
         admit();
 
@@ -93,8 +94,8 @@ impl Network {
         }
     }
 
-    /// Drops all packets between `side` and the other hosts, which makes a black hole. The hosts of
-    /// `side` can still reach each other.
+    /// Silently drops all packets between `side` and the other hosts. The hosts in `side` can still
+    /// reach each other.
     ///
     /// To make a host vanish, isolate it and then kill its processes. Its peers never learn that
     /// the connections were closed.
@@ -108,13 +109,13 @@ impl Network {
         .await;
     }
 
-    /// Drops all packets on their way to `host`. Its own packets still arrive.
+    /// Drops all packets sent to `host`. Its outgoing packets still arrive.
     pub async fn cut_incoming(&self, host: &Host) {
         self.drop_packets(&[format!("oifname {}", host.port)]).await;
     }
 
-    /// Drops the packets of the connections that `client` has open, like a firewall that has lost
-    /// its state. New connections work.
+    /// Drops all packets on `client`'s open connections, like a firewall that has lost its state.
+    /// New connections still work.
     pub async fn forget_connections(&self, client: &Host) {
         // Each line has two queue lengths, the local address and the peer's address.
         let connections = client.run("ss --no-header -tn state established").await;
@@ -132,13 +133,13 @@ impl Network {
         .await;
     }
 
-    /// Ends all faults.
+    /// Clears all faults.
     pub async fn heal(&self) {
         self.switch.run("nft flush chain bridge faults drops").await;
     }
 
-    /// Adds a rule for each condition, all in one transaction. ARP still passes, because a sender
-    /// would otherwise get the error "no route to host" instead of silence.
+    /// Adds a drop rule for each condition, in one transaction. ARP is still allowed, because
+    /// senders would otherwise get a "no route to host" error instead of a timeout.
     async fn drop_packets(&self, conditions: &[String]) {
         let rule =
             |condition| format!("add rule bridge faults drops ether type ip {condition} drop");
@@ -148,20 +149,21 @@ impl Network {
 }
 
 impl Host {
-    /// Returns a command that runs the program and arguments of `command` on this host. Set its
-    /// environment and its output afterwards.
+    /// Returns a command that runs the program and arguments of `command` on this host. The
+    /// environment and output settings aren't copied, so set them on the returned command.
     pub fn enter(&self, command: &Command) -> Command {
         let mut entered = self.namespace.nsenter();
         entered.arg(command.get_program()).args(command.get_args());
         entered
     }
 
-    /// Runs a command line without quotes, and returns its output. Panics if it fails.
+    /// Runs a command line and returns its output. Quoting isn't supported. Panics if the command
+    /// fails.
     pub async fn run(&self, line: &str) -> String {
         self.namespace.run(line).await
     }
 
-    /// Starts a server from a command line without quotes.
+    /// Starts a server from a command line. Quoting isn't supported.
     pub async fn daemon(&self, line: &str, log: PathBuf) -> Daemon {
         let arguments = format!("{} {line}", self.namespace.nsenter_arguments());
         Daemon::start("nsenter", words(&arguments), log).await
@@ -179,7 +181,8 @@ impl Namespace {
             keeper: keeper.ok()?,
         };
 
-        // Until it has printed its line, the keeper may still be in the machine's own namespace.
+        // Wait for the keeper to print a line. Until then, it may still be in the machine's own
+        // namespace.
         let output = namespace.keeper.stdout.take()?;
         BufReader::new(output).lines().next()?.ok()?;
         Some(namespace)

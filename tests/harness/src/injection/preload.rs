@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Compiles C into a library in `folder`, and returns its path.
+/// Compiles C source code into a shared library in `folder`, and returns the library's path.
 pub(crate) fn compile(folder: &Path, text: &str) -> PathBuf {
     let (source, library) = (folder.join("preload.c"), folder.join("preload.so"));
     std::fs::write(&source, text).unwrap();

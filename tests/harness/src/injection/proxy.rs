@@ -1,11 +1,12 @@
-//! A TCP proxy that injects faults, at once or at a chosen command.
+//! A TCP proxy that injects faults, either immediately or when it sees a chosen command.
 //!
-//! The proxy of `redis-server-wrapper` (0.5.0) doesn't fit. After one `reset_peer` it also resets
-//! every new connection, it can't drop buffered data, and it can't tie a fault to a command, such
-//! as the second renewal.
+//! The proxy in `redis-server-wrapper` (0.5.0) isn't suitable. After one `reset_peer` it also
+//! resets every new connection, it can't drop buffered data, and it can't tie a fault to a specific
+//! command, such as the second renewal.
 //!
-//! This proxy knows no protocol: it searches each read from a client for a text. A command is one
-//! write and smaller than a packet, so no read splits it.
+//! This proxy doesn't parse any protocol. It just searches each read from a client for a string.
+//! That works because a command is a single write and smaller than a packet, so it is never split
+//! across reads.
 
 mod link;
 
@@ -20,7 +21,7 @@ use self::link::{Link, State, Trigger, listen};
 use crate::servers::redis::server::{Server, free_port};
 use crate::waiting::eventually::soon;
 
-/// A direction of the traffic.
+/// A direction of traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     Requests,
@@ -30,26 +31,27 @@ pub enum Way {
 /// What happens to the command that triggers a fault, and to its connection.
 #[derive(Clone, Copy, Debug)]
 pub enum Trip {
-    /// The server gets the command; its reply is lost, and the connection is closed after this time
-    /// of silence. TCP loses no part of a stream, so a lost reply is always a lost connection too.
+    /// The server receives the command, but its reply is lost, and the connection is closed after
+    /// this delay. TCP never drops part of a stream, so a lost reply always means a lost
+    /// connection.
     LoseReply(Duration),
-    /// The server never gets the command; the connection is reset at once.
+    /// The connection is reset immediately, and the server never receives the command.
     Reset,
-    /// The connection is reset at once, and the server gets the command after this time all the
-    /// same.
+    /// The connection is reset immediately, but the server still receives the command after this
+    /// delay.
     ResetThenLate(Duration),
-    /// The server never gets the command, and nobody is told: the connection stays open and silent.
+    /// The command is silently dropped. The connection stays open, but stops responding.
     Silence,
     /// The command and all data after it are delayed by this time, as after packet loss.
     Late(Duration),
-    /// The server gets the command at once. Its reply and all later replies are delayed by this
-    /// time.
+    /// The server receives the command immediately. Its reply and all later replies are delayed by
+    /// this time.
     LateReply(Duration),
     /// The command or its reply is held back until [`Proxy::pass`], along with all later data in
     /// that direction.
     Hold(Way),
-    /// The server never gets the command. The proxy answers with what this function makes of it,
-    /// and falls silent.
+    /// The server never receives the command. The proxy uses this function to build a reply from
+    /// the command, and then stops responding.
     Answer(fn(&[u8]) -> Vec<u8>),
 }
 
@@ -98,9 +100,9 @@ impl Proxy {
         }
     }
 
-    /// Returns a separate proxy at the same address, for new connections whose first bytes contain
-    /// `text`, such as a user name. Its faults are independent, except for [`Self::refuse`], which
-    /// only the original proxy controls.
+    /// Returns a separate proxy at the same address. It handles new connections whose first bytes
+    /// contain `text`, such as a user name. Its faults are independent, except for
+    /// [`Self::refuse`], which only the original proxy controls.
     pub fn split(&self, text: &str) -> Self {
         let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
         self.link
@@ -116,12 +118,12 @@ impl Proxy {
         }
     }
 
-    /// Where it listens: `127.0.0.1:port`.
+    /// Returns the address that the proxy listens on, as `127.0.0.1:port`.
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    /// The server's URL over this link.
+    /// Returns the URL for connecting to the server through this proxy.
     pub fn url(&self) -> String {
         self.url.clone()
     }
@@ -176,7 +178,8 @@ impl Proxy {
         self.link.state.send_modify(|state| state.resets += 1);
     }
 
-    /// The open connections fall silent for good, as when a NAT forgets them. New ones work.
+    /// Makes the open connections stop responding permanently, as when a NAT drops its state. New
+    /// connections still work.
     pub fn forget(&self) {
         self.link
             .state
@@ -188,7 +191,7 @@ impl Proxy {
         let acceptor = self.acceptor.lock().unwrap().take();
         if let Some(acceptor) = acceptor {
             acceptor.abort();
-            // The listener is closed when its task has ended.
+            // Wait for the task to finish, which closes the listener.
             let _ = acceptor.await;
         }
         self.reset();
@@ -208,7 +211,7 @@ impl Proxy {
         self.arm_when(matches, to_pass, trip);
     }
 
-    /// Like [`Self::arm`], for the commands that `matches` accepts.
+    /// Like [`Self::arm`], but uses `matches` to select the commands.
     pub fn arm_when(
         &self,
         matches: impl Fn(&[u8]) -> bool + Send + 'static,
@@ -222,8 +225,8 @@ impl Proxy {
         });
     }
 
-    /// Waits until a fault has been triggered `times` since the start; with [`Trip::LoseReply`]
-    /// or a held reply, until the server has answered.
+    /// Waits until faults have been triggered a total of `times` times. For [`Trip::LoseReply`] or
+    /// a held reply, also waits until the server has replied.
     pub async fn tripped(&self, times: u32) {
         let mut tripped = self.link.tripped.subscribe();
         soon(
@@ -234,7 +237,7 @@ impl Proxy {
         .unwrap();
     }
 
-    /// Waits until the command of [`Trip::Late`] has reached the server.
+    /// Waits until the command delayed by [`Trip::Late`] has reached the server.
     pub async fn delivered(&self) {
         soon(
             "the late command",
@@ -244,28 +247,28 @@ impl Proxy {
         .unwrap();
     }
 
-    /// Connections that are open now.
+    /// Returns the number of connections that are currently open.
     pub fn open_connections(&self) -> usize {
         Arc::strong_count(&self.link.open) - 1
     }
 
-    /// Connections that were made over this link so far.
+    /// Returns the total number of connections made through this proxy.
     pub fn connections(&self) -> u64 {
         self.link.connections.load(Ordering::Relaxed)
     }
 
-    /// Returns what has passed this link so far.
+    /// Returns statistics on the traffic so far.
     pub fn traffic(&self) -> Traffic {
         *self.link.traffic.lock().unwrap()
     }
 }
 
-/// The data that has passed a proxy.
+/// Statistics on the traffic that has passed through a proxy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// The packets to the server.
+    /// The number of packets sent to the server.
     pub requests: u64,
-    /// The bytes in both directions.
+    /// The number of bytes sent in both directions.
     pub bytes: u64,
 }
 

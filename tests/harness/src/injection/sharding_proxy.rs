@@ -1,7 +1,7 @@
-//! Stand-ins for a proxy that shards Redis by hash tags. Each ends with the test's runtime.
+//! Mock proxies that shard Redis by hash tag. They stop when the test's runtime shuts down.
 //!
-//! [`two_shards`] imitates what we have observed of Envoy 1.40. Unlike Envoy, it never ejects a
-//! shard, which would move that shard's keys.
+//! [`two_shards`] imitates the behavior that we observed in Envoy 1.40. Unlike Envoy, it never
+//! ejects a shard, which would move that shard's keys.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -10,11 +10,11 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufRead
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The reply to `HELLO` of a proxy that speaks RESP3, without the fields that don't matter here.
+/// A RESP3 proxy's reply to `HELLO`, without the fields that don't matter here.
 const HELLO: &str = "%2\r\n$6\r\nserver\r\n$5\r\nproxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
-/// The keys of each script that has named keys of another shard than its own.
+/// The keys of each script that was sent with keys from more than one shard.
 pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
 /// The newest protocol that the proxy speaks.
@@ -25,14 +25,14 @@ pub enum Protocol {
     Resp3,
 }
 
-/// Tells how the proxy handles a script that names no key.
+/// How the proxy handles a script that has no keys.
 #[derive(Clone, Copy)]
 pub enum Keyless {
     IsUnknownCommand,
     ClosesConnection,
 }
 
-/// Starts a proxy that never answers `CROSSSLOT`, as Envoy does, and returns its address.
+/// Starts a proxy and returns its address. Like Envoy, the proxy never replies with `CROSSSLOT`.
 pub async fn two_shards(shards: [String; 2], protocol: Protocol, misrouted: Misrouted) -> String {
     listen(move |client| {
         let shards = shards.clone().map(Shard::at);
@@ -63,7 +63,7 @@ where
     address
 }
 
-/// Hashes the tag of a name. Like Envoy's hash, this one has nothing to do with the slot.
+/// Picks a shard by hashing the key's hash tag. As in Envoy, this is unrelated to the cluster slot.
 pub fn shard_of(name: &str) -> usize {
     let tag = name.split(['{', '}']).nth(1).unwrap_or(name);
     tag.bytes().map(usize::from).sum::<usize>() % 2
@@ -116,7 +116,7 @@ async fn scan_all(shards: &mut [Shard; 2], command: &[u8]) -> Vec<u8> {
     joined
 }
 
-/// A shard, and the connection to it unless that has failed.
+/// A shard and its connection, which is `None` initially and after a failure.
 struct Shard {
     address: String,
     connection: Option<BufReader<TcpStream>>,
@@ -170,7 +170,7 @@ async fn forward(
         let is_script = words[0].to_ascii_uppercase().starts_with("EVAL");
         if is_script && words[2] == "0" {
             match keyless {
-                // The server sends the error, so that the replies of a pipeline keep their order.
+                // Let the server generate the error, so that pipelined replies stay in order.
                 Keyless::IsUnknownCommand => words[0] = "KEYLESS".into(),
                 Keyless::ClosesConnection => return Ok(()),
             }

@@ -1,5 +1,5 @@
-//! A small file system that a test can fill. It is mounted in a namespace of its own, so it needs
-//! no root, and is gone with the test process.
+//! A small file system that a test can fill up. It is mounted in its own namespace, so it doesn't
+//! need root, and it disappears when the test process exits.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind};
@@ -14,7 +14,7 @@ use crate::processes::tied;
 const MOUNT: &str = r#"mount -t tmpfs -o size=1m,nr_inodes=1000 none "$0" && echo && exec cat"#;
 
 pub struct Tmpfs {
-    /// Keeps the namespace until its standard input is closed.
+    /// A process that keeps the namespace alive until its stdin is closed.
     keeper: Child,
     folder: TempDir,
 }
@@ -34,7 +34,7 @@ impl Tmpfs {
         Tmpfs { keeper, folder }
     }
 
-    /// The mount point, for a program that starts with [`Self::enter`].
+    /// Returns the mount point as seen by a program started with [`Self::enter`].
     pub fn path(&self) -> &Path {
         self.folder.path()
     }
@@ -68,7 +68,7 @@ impl Tmpfs {
         assert!(mount.arg(self.path()).status().unwrap().success());
     }
 
-    /// The mount point, for this process.
+    /// Returns the mount point as seen by this process.
     fn outside_path(&self) -> PathBuf {
         format!("/proc/{}/root{}", self.keeper.id(), self.path().display()).into()
     }

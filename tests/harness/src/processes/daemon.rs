@@ -1,4 +1,4 @@
-//! A server process with a log file, which can be paused, killed and started again.
+//! A server process with a log file, which can be paused, killed and restarted.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -34,7 +34,8 @@ impl Daemon {
         daemon
     }
 
-    /// Kills the process, if it runs, and starts it with its data. It may not answer yet.
+    /// Kills the process if it is running, and restarts it with its data intact. Doesn't wait for
+    /// it to be ready.
     pub async fn relaunch(&self) {
         self.kill();
         let log = File::options()
@@ -45,7 +46,8 @@ impl Daemon {
         let mut command = tied::tied(&self.program);
         command
             .args(&self.arguments)
-            // etcd and the API server otherwise spend much of their start on garbage collection.
+            // Without this, etcd and the API server spend much of their startup time on garbage
+            // collection.
             .env("GOGC", "400")
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -75,7 +77,8 @@ impl Daemon {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
     }
 
-    /// Polls until `is_ready`. Fails with the log if the process ends or takes too long.
+    /// Polls until `is_ready` returns `true`. Panics with the log if the process exits or takes too
+    /// long.
     pub async fn until<F: Future<Output = bool>>(&self, mut is_ready: impl FnMut() -> F) {
         let begin = Instant::now();
         while !is_ready().await {
@@ -91,7 +94,7 @@ impl Daemon {
                 self.program.display(),
                 self.log()
             );
-            // The pause between two polls.
+            // Wait before polling again.
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -103,7 +106,7 @@ impl Drop for Daemon {
     }
 }
 
-/// Splits a command line without quotes.
+/// Splits a command line at whitespace. Quoting isn't supported.
 pub fn words(line: &str) -> Vec<String> {
     line.split_whitespace().map(str::to_owned).collect()
 }

@@ -1,14 +1,14 @@
-//! The log of holders: one file that all processes append to, so that a checker can find
-//! overlapping holders.
+//! The holder log: a file that all processes append to, so that a checker can find overlapping
+//! holders.
 //!
-//! Each line is one write to a file opened with `O_APPEND`, so lines are never mixed, and carries a
-//! `CLOCK_MONOTONIC` stamp, which is the same clock for all processes of a machine. A body writes
-//! `start` as its first step, `step` at each further one, and `end` when it is dropped. Behind that
-//! stand its token, what it is ([`Kind`]) and its key.
+//! Each line is a single write to a file opened with `O_APPEND`, so lines never interleave. It
+//! starts with a timestamp from `CLOCK_MONOTONIC`, which all processes on a machine share. A body
+//! writes `start` at its first step, `step` at each later step, and `end` when it is dropped. The
+//! rest of the line contains its token, its [`Kind`] and its key.
 //!
-//! A body holds its key from its first to its last step. `end` doesn't count: a paused process
-//! drops its body only when it resumes, long after another has the lock, which is right as long as
-//! the body does nothing in between.
+//! A body is considered to hold its key from its first step to its last. The `end` line is ignored,
+//! because a paused process only drops its body when it resumes, long after another process has
+//! taken the lock. That is safe as long as the body does nothing in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -83,7 +83,7 @@ impl FromStr for Kind {
     }
 }
 
-/// A writer of the log of holders.
+/// A writer for the holder log.
 pub struct Log(PathBuf);
 
 impl Log {
@@ -126,8 +126,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Records a step of the body. Returns `false` if a pause of the process has interrupted the
-    /// step, which then doesn't count.
+    /// Records a step of the body. Returns `false` if the process was paused during the step, in
+    /// which case the step doesn't count.
     pub fn step(&self) -> bool {
         // Read the clock first, so that a slow write doesn't make the step look late.
         let stamp = now();
@@ -152,8 +152,9 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// The time from the start of a poll after which a step counts as interrupted. It is longer than a
-/// normal step, and shorter than both any injected pause and the drift allowance of a 500 ms lease.
+/// A step is treated as interrupted if it happens this long after the start of its poll. This is
+/// longer than a normal step, but shorter than any injected pause and than the drift allowance of a
+/// 500 ms lease.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
 /// Returns whether the process was paused during this poll, between the check of the lease and the
@@ -164,7 +165,7 @@ fn interrupted(stamp: u64) -> bool {
         .is_some_and(|began| Duration::from_nanos(stamp - began) > INTERRUPTION)
 }
 
-/// Whether the process was stopped between the poll of the call and now.
+/// Returns whether the process has been paused since the current poll of the call began.
 pub fn is_interrupted() -> bool {
     interrupted(now())
 }
@@ -189,7 +190,7 @@ impl<F: Future> Future for NotingPolls<F> {
     }
 }
 
-/// The time for which one token held its key.
+/// The period during which one token held its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold {
     pub key: String,
@@ -201,7 +202,7 @@ pub struct Hold {
     pub interrupted: usize,
 }
 
-/// Reads a log into holds, in order of their beginnings.
+/// Parses a log into holds, sorted by start time.
 pub fn holds(log: &str) -> Vec<Hold> {
     let mut holds: BTreeMap<&str, Hold> = BTreeMap::new();
     for line in log.lines() {
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn only_readers_or_the_smallest_number_of_permits_go_together() {
+    fn only_readers_or_permits_within_the_smallest_limit_may_overlap() {
         let go_together = |kinds: &str| {
             Kind::go_together(
                 &kinds

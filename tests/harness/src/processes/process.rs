@@ -1,9 +1,9 @@
 //! Client processes that a test can pause, resume and kill.
 //!
 //! A child re-executes the current program, with a [`role`] in its environment. A test binary then
-//! runs only the test [`ENTRY`], which does nothing without a role. Any other program checks for a
-//! role before it parses its arguments. So a role is an ordinary function of the tests, and needs
-//! no binary of its own.
+//! runs only the [`ENTRY`] test, which does nothing unless a role is set. Other programs check for
+//! a role before parsing their arguments. This way, a role is an ordinary function in the tests and
+//! doesn't need its own binary.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{ExitStatus, Stdio};
@@ -15,16 +15,16 @@ use tokio::sync::mpsc;
 use crate::processes::tied;
 use crate::waiting::eventually::SOON;
 
-/// The test of a test binary that plays the role of a child.
+/// The test that serves as the entry point when a test binary runs as a child.
 pub const ENTRY: &str = "roles::child_entry";
 const ROLE: &str = "DISTLOCK_IT_ROLE";
 const ARGUMENTS: &str = "DISTLOCK_IT_ARGUMENTS";
-/// The separator of the arguments. No key, path or URL contains it.
+/// The argument separator, which never appears in a key, path or URL.
 const SEPARATOR: char = '\u{1f}';
 /// The prefix that distinguishes events from libtest's output.
 const EVENT: char = '@';
 
-/// A client process; killed on drop, by process id, also when it is stopped.
+/// A client process. It is killed by process ID on drop, even if it is paused.
 pub struct Child {
     role: String,
     process: Mutex<std::process::Child>,
@@ -32,14 +32,14 @@ pub struct Child {
     output: Arc<Mutex<String>>,
 }
 
-/// How a child ended, and all it printed.
+/// A child's exit status and everything that it printed.
 pub struct Ended {
     pub status: ExitStatus,
     pub output: String,
 }
 
 impl Child {
-    /// Starts a child that runs a role of `roles.rs`.
+    /// Starts a child that runs a role from `roles.rs`.
     pub async fn spawn(role: &str, arguments: &[&str]) -> Self {
         Self::spawn_with(role, arguments, &[]).await
     }
@@ -115,16 +115,16 @@ impl Child {
         tied::cont(&self.process.lock().unwrap());
     }
 
-    /// Crashes the process: SIGKILL. Returns when it is gone.
+    /// Crashes the process with SIGKILL, and waits until it has exited.
     pub fn kill(&self) {
         tied::end(&mut self.process.lock().unwrap());
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit on its own.
     pub async fn wait(&self) -> Ended {
         let begin = Instant::now();
         loop {
-            // Taken in a statement of its own, so that the lock isn't held while we wait.
+            // Use a separate statement, so that the mutex isn't held while we wait.
             let ended = self.process.lock().unwrap().try_wait().unwrap();
             if let Some(status) = ended {
                 return Ended {
@@ -138,7 +138,7 @@ impl Child {
                 self.role,
                 self.output()
             );
-            // The pause between two polls.
+            // Wait before polling again.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -158,7 +158,7 @@ impl Drop for Child {
     }
 }
 
-/// Reads a stream to its end on a thread of its own.
+/// Reads a stream until EOF on a dedicated thread.
 fn collect(
     stream: impl Read + Send + 'static,
     output: Arc<Mutex<String>>,
@@ -178,7 +178,7 @@ fn collect(
 /// Sends an event from a child to its test.
 pub fn emit(name: &str, rest: impl std::fmt::Display) {
     // A direct write bypasses libtest's output capture, and keeps the line in one piece. Stdout is
-    // a pipe that the test reads to its end.
+    // a pipe that the test reads until EOF.
     let line = format!("{EVENT}{name} {rest}\n");
     let mut stdout = std::io::stdout().lock();
     stdout

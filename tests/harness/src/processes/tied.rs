@@ -7,11 +7,12 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process,
 
 use crate::runtime::{on_runtime, runtime};
 
-/// A command whose process the kernel kills when the test process ends, however that ends.
+/// Creates a command whose process the kernel kills when the test process exits for any reason.
 ///
-/// `setpriv` (util-linux, on every Debian) sets the parent-death signal and then execs the program,
-/// so the process id stays the same. Setting the signal here would need `unsafe` code between fork
-/// and exec. Without `setpriv`, the process is killed only when its owner is dropped.
+/// `setpriv` (part of util-linux, so always present on Debian) sets the parent-death signal and
+/// then execs the program, so the process ID stays the same. Setting the signal here would need
+/// `unsafe` code between fork and exec. Without `setpriv`, the process is killed only when its
+/// owner is dropped.
 pub fn tied(program: impl AsRef<Path>) -> Command {
     with_privileges(&["--pdeathsig", "KILL"], program.as_ref())
 }
@@ -59,9 +60,9 @@ pub(crate) fn on_path(name: &str) -> Option<std::path::PathBuf> {
         .find_map(|folder| folder.join(name).canonicalize().ok())
 }
 
-/// Starts the process from a thread that lives as long as the test process: the kernel sends the
-/// parent-death signal when the *thread* that forked ends, and libtest gives each test a thread of
-/// its own.
+/// Spawns the process from a thread that lives as long as the test process. This is necessary
+/// because the kernel sends the parent-death signal when the forking *thread* exits, and libtest
+/// runs each test on its own thread.
 pub async fn spawn(mut command: Command) -> Child {
     on_runtime(async move {
         let what = format!("{command:?}");
@@ -72,7 +73,7 @@ pub async fn spawn(mut command: Command) -> Child {
     .await
 }
 
-/// Runs a program to its end, and returns what it printed.
+/// Runs a program to completion, and returns its output.
 pub async fn finish(mut command: Command) -> String {
     command
         .stdin(Stdio::null())
@@ -116,7 +117,7 @@ fn id(process: &Child) -> Pid {
 
 /// Kills a process with SIGKILL and reaps it. That takes milliseconds, even if it is paused.
 pub fn end(process: &mut Child) {
-    // An error says that it has ended already.
+    // An error means that the process has already exited.
     let _ = process.kill();
     let _ = process.wait();
 }

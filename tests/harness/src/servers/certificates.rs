@@ -1,11 +1,12 @@
-//! A private certificate authority, and what it has signed.
+//! A private certificate authority and the certificates that it has signed.
 
 use std::process::Command;
 
 use tempfile::TempDir;
 
-/// `ca.pem`; `cert.pem` and `key.pem` of a server on this machine; `client.pem` and `client.key`;
-/// and the self-signed `stranger.pem` and `stranger.key`.
+/// A folder with the CA certificate (`ca.pem`), a server certificate for this machine (`cert.pem`,
+/// `key.pem`), a client certificate (`client.pem`, `client.key`), and a self-signed certificate
+/// (`stranger.pem`, `stranger.key`).
 pub struct Certificates {
     pub folder: TempDir,
 }

@@ -1,4 +1,4 @@
-//! A real etcd cluster. `DISTLOCK_ETCD` names another binary than that on the PATH.
+//! A real etcd cluster. Set `DISTLOCK_ETCD` to use a different binary from the one on the PATH.
 
 use std::ops::Deref;
 use std::process::Command;
@@ -18,13 +18,13 @@ use crate::waiting::eventually::soon;
 
 pub struct Etcd {
     quorum: Quorum,
-    /// The links that were split off need these listeners.
+    /// Keeps the listeners alive, because the split-off links depend on them.
     _listeners: Vec<Proxy>,
 }
 
 pub struct Lease {
     pub id: String,
-    /// The remaining time.
+    /// The time until the lease expires.
     pub ttl: Duration,
     pub keys: Vec<String>,
 }
@@ -34,13 +34,13 @@ pub struct Options {
     pub members: usize,
     /// Whether members can be isolated.
     pub has_links: bool,
-    /// After how many milliseconds of silence a leader is replaced. With a short time, a slow
-    /// machine causes elections.
+    /// How many milliseconds a leader may be unresponsive before it is replaced. If this is short,
+    /// a slow machine triggers elections.
     pub election_timeout: u32,
-    /// Whether a write waits for the disk. Without that, only a crash of the machine loses
-    /// anything, and a busy disk stalls no test.
+    /// Whether writes are synced to disk. Without syncing, only a machine crash can lose data, and
+    /// a busy disk can't stall tests.
     pub is_durable: bool,
-    /// Further flags. `{client}` is the plain URL of the member.
+    /// Extra command-line flags. `{client}` is replaced with the member's plain HTTP URL.
     pub flags: String,
 }
 
@@ -82,7 +82,7 @@ impl Options {
         } else {
             peers.clone()
         };
-        // A member names its own address in each request to another one.
+        // Split the links by sender. Each member includes its own address in requests to its peers.
         let pairs =
             (0..listeners.len()).flat_map(|to| (0..self.members).map(move |from| [from, to]));
         let links = pairs
@@ -154,7 +154,7 @@ impl Etcd {
         format!("etcd://{}", self.addresses.join(","))
     }
 
-    /// Sends a request to the JSON gateway, until a member answers it.
+    /// Sends a request to the JSON gateway, retrying until a member replies.
     pub async fn post(&self, path: &str, request: &Value) -> Value {
         let request = request.to_string();
         let request = format!(
@@ -170,14 +170,14 @@ impl Etcd {
                 {
                     return answer;
                 }
-                // The pause before the next member is asked.
+                // Wait before trying another member.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
         soon(&format!("an answer of etcd to {request}"), answered).await
     }
 
-    /// The keys that begin with a text, with their values.
+    /// Returns the keys that start with `prefix`, along with their values.
     pub async fn list(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         let end = [prefix.as_bytes(), &[0xff]].concat();
         let answer = self
@@ -203,7 +203,7 @@ impl Etcd {
         for listed in list["leases"].as_array().into_iter().flatten() {
             let request = json!({ "ID": listed["ID"], "keys": true });
             let lease = self.post("lease/timetolive", &request).await;
-            // A lease that has just ended has the ttl -1.
+            // A lease that has just expired has a ttl of -1.
             let seconds = lease["TTL"].as_str().and_then(|ttl| ttl.parse().ok());
             let keys = lease["keys"].as_array().into_iter().flatten();
             leases.push(Lease {

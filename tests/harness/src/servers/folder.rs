@@ -9,11 +9,12 @@ use tempfile::TempDir;
 
 use crate::waiting::admission::admit;
 
-/// The free space that shared memory must have. A server takes 61 MB, and many start at once.
+/// The minimum free space in shared memory. Each server needs 61 MB, and many start at the same
+/// time.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
-/// Creates a folder in shared memory. Uses the disk if that has too little room, as in a container
-/// with Docker's default of 64 MB.
+/// Creates a folder in shared memory. Falls back to the disk if there isn't enough space, as in a
+/// container with Docker's default of 64 MB.
 pub(crate) fn in_memory() -> TempDir {
     let has_room = rustix::fs::statvfs("/dev/shm")
         .is_ok_and(|memory| memory.f_bavail * memory.f_frsize >= MIN_FREE_BYTES);
@@ -47,7 +48,7 @@ impl Folder {
         format!("file://{}", self.root().display())
     }
 
-    /// All files in the subfolders of `below`, which is a folder in the root.
+    /// Returns all files in the subfolders of `below`, which is relative to the root.
     pub fn files(&self, below: &str) -> Vec<PathBuf> {
         let list = |folder: &Path| {
             fs::read_dir(folder)
@@ -64,8 +65,8 @@ impl Folder {
             .collect()
     }
 
-    /// Each holder, waiter and result with its key, as `holds`, `waits` or `result`. A waiter that
-    /// has expired is `waited`.
+    /// Lists each holder, waiter and result with its key, labeled `holds`, `waits` or `result`. An
+    /// expired waiter is labeled `waited`.
     pub fn entries(&self, below: &str) -> Vec<(String, &'static str)> {
         let records = self
             .files(below)
@@ -86,7 +87,8 @@ impl Folder {
         entries
     }
 
-    /// The path and the first line of each file at any depth. The line of a record has its key.
+    /// Returns the path and first line of every file, recursively. A record's first line contains
+    /// its key.
     pub fn contents(&self) -> Vec<String> {
         let (mut paths, mut contents) = (vec![self.root()], Vec::new());
         while let Some(path) = paths.pop() {
@@ -102,8 +104,8 @@ impl Folder {
         contents
     }
 
-    /// Moves each record that expires within `time` into the past by that time. No call may use
-    /// these records meanwhile.
+    /// Backdates each record that expires within `time` by that amount. No call may use these
+    /// records while this runs.
     pub fn age(&self, below: &str, time: Duration) {
         for path in self.files(below) {
             let text = fs::read_to_string(&path).unwrap_or_default();
@@ -124,13 +126,13 @@ impl Folder {
     }
 }
 
-/// Whether a time in microseconds is in the future, by less than `time`.
+/// Returns whether a timestamp in microseconds lies between now and `time` from now.
 pub fn expires_within(expires: &str, time: Duration) -> bool {
     let now = UNIX_EPOCH.elapsed().unwrap();
     (now..now + time).contains(&Duration::from_micros(expires.parse().unwrap()))
 }
 
-/// Subtracts `time` from each time in microseconds that a record has, and from its fencing token.
+/// Subtracts `time` from every microsecond timestamp in a record, and from its fencing token.
 pub fn aged(record: &str, time: Duration) -> String {
     let shift = |word: &str| {
         let digits = word.trim_end();
@@ -151,7 +153,7 @@ fn crc32c(text: &str) -> u32 {
         .fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(byte), step))
 }
 
-/// Returns the kind of each entry of a record, as [`Folder::entries`] names it.
+/// Returns the kind of each entry in a record, using the same labels as [`Folder::entries`].
 pub fn kinds(record: &str) -> Vec<&'static str> {
     let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
     let lasts = |until: &str| until.parse::<u128>().unwrap() > now;

@@ -1,6 +1,7 @@
-//! A real `kube-apiserver` with RBAC, on an etcd of its own. It has no nodes and no controllers.
+//! A real `kube-apiserver` with RBAC and a dedicated etcd. It has no nodes and no controllers.
 //!
-//! `DISTLOCK_KUBE_APISERVER` names another binary. A relative path begins at the repository's root.
+//! Set `DISTLOCK_KUBE_APISERVER` to use a different binary. Relative paths are resolved from the
+//! repository root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use crate::servers::redis::server::free_port;
 use crate::waiting::admission::heavy_start;
 use crate::waiting::eventually::SOON;
 
-/// The bearer token of the user `app`, who has only the rights from
+/// The bearer token for the user `app`, who only has the permissions granted by
 /// [`Kubernetes::create_namespace`].
 pub const APP_TOKEN: &str = "app-token";
 pub const ADMIN_TOKEN: &str = "admin-token";
@@ -26,10 +27,11 @@ pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete
 pub struct Kubernetes {
     pub server: Daemon,
     pub address: String,
-    /// `kubectl proxy`, which passes plain HTTP on as the administrator, over one connection.
+    /// A `kubectl proxy`, which forwards plain HTTP requests as the administrator over a single
+    /// connection.
     _admin_proxy: Daemon,
     pub admin_address: String,
-    /// The certificates. Their folder also has the file `token`, with [`APP_TOKEN`].
+    /// The certificates. Their folder also contains a `token` file with [`APP_TOKEN`].
     pub files: Certificates,
     pub etcd: Etcd,
 }
@@ -66,7 +68,7 @@ impl Kubernetes {
         fs::write(files.path("token"), format!("{APP_TOKEN}\n")).unwrap();
         let [users, certificate, key, authority] =
             ["users.csv", "cert.pem", "key.pem", "ca.pem"].map(|name| files.path(name));
-        // As JSON, tests can read the Leases straight from etcd.
+        // Store objects as JSON, so that tests can read Leases directly from etcd.
         let line = format!(
             "--etcd-servers=http://{} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port} \
              --endpoint-reconciler-type=none --tls-cert-file={certificate} --tls-private-key-file={key} --client-ca-file={authority} \
@@ -120,7 +122,7 @@ impl Kubernetes {
         self.ready().await;
     }
 
-    /// Returns the URL with which `app` connects through `address`.
+    /// Returns the URL that `app` uses to connect through `address`.
     pub fn url_at(&self, namespace: &str, address: &str) -> String {
         let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
         format!(
@@ -132,8 +134,8 @@ impl Kubernetes {
         self.url_at(namespace, &self.address)
     }
 
-    /// Creates a namespace in which `app`, the service account `app` and the certificate `client`
-    /// may lock.
+    /// Creates a namespace in which the user `app`, the service account `app` and the `client`
+    /// certificate are allowed to use locks.
     pub async fn create_namespace(&self, name: &str) {
         self.create_namespace_with(name, &VERBS).await;
     }
@@ -163,8 +165,8 @@ impl Kubernetes {
             .await;
     }
 
-    /// Waits until a new Role lets `app` send a request for Leases. `asked` has its `namespace`,
-    /// its `verb`, and perhaps a `name`.
+    /// Waits until a new Role allows `app` to send a request for Leases. `asked` specifies the
+    /// request's `namespace`, its `verb`, and optionally a `name`.
     pub async fn until_allowed(&self, mut asked: Value) {
         asked["group"] = json!("coordination.k8s.io");
         asked["resource"] = json!("leases");
@@ -193,7 +195,7 @@ impl Kubernetes {
             .map(|answer| serde_json::from_str(&answer).unwrap_or_default())
     }
 
-    /// The sum of the server's metrics whose lines contain all these texts.
+    /// Returns the sum of the server metrics whose lines contain all of these strings.
     pub async fn count(&self, texts: &[&str]) -> u64 {
         let metrics = self.send("GET", "/metrics", None).await.unwrap();
         let lines = metrics
@@ -204,7 +206,7 @@ impl Kubernetes {
             .sum()
     }
 
-    /// Returns the body of the response, if its status is a success.
+    /// Returns the response body, or `None` if the request didn't succeed.
     async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Option<String> {
         let body = body.map(|body| body.to_string()).unwrap_or_default();
         let request = format!(
@@ -219,7 +221,7 @@ impl Kubernetes {
         head.starts_with("HTTP/1.0 2").then(|| body.to_owned())
     }
 
-    /// The Leases of a namespace, as etcd has them.
+    /// Reads a namespace's Leases directly from etcd.
     pub async fn leases(&self, namespace: &str) -> Vec<Value> {
         let leases = self
             .etcd

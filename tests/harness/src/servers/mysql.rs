@@ -1,5 +1,5 @@
-//! A real MariaDB. With `DISTLOCK_MYSQLD`, it is the MySQL at that path. A relative path begins at
-//! the repository's root.
+//! A real MariaDB server. To use MySQL instead, set `DISTLOCK_MYSQLD` to the path of its binary.
+//! Relative paths are resolved from the repository root.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -34,7 +34,7 @@ impl Mysql {
         Mysql::start_in(in_memory(), None, flags).await
     }
 
-    /// Starts a server on a host of a network, at the default port.
+    /// Starts a server on a host in a test network, using the default port.
     pub async fn on(host: &Host, flags: &str) -> Mysql {
         Mysql::start_in(in_memory(), Some(host), flags).await
     }
@@ -104,13 +104,13 @@ impl Mysql {
         format!("mysql://app:secret@{address}/shop")
     }
 
-    /// Whether the tests run on MariaDB, and not on MySQL.
+    /// Returns whether the tests run on MariaDB rather than MySQL.
     pub fn is_mariadb() -> bool {
         std::env::var_os("DISTLOCK_MYSQLD").is_none()
     }
 
-    /// Makes this server a replica of `primary`. Both must be new, and need `--log-bin` and a
-    /// `--server-id` of their own. MySQL needs version 8.4, and GTIDs.
+    /// Makes this server a replica of `primary`. Both must be freshly started, with `--log-bin` and
+    /// distinct `--server-id` values. MySQL must be version 8.4 with GTIDs enabled.
     pub async fn follow(&self, primary: &Mysql) {
         let (ip, port) = (primary.address.ip(), primary.address.port());
         let (reset, follow) = if Mysql::is_mariadb() {
@@ -127,13 +127,14 @@ impl Mysql {
             ("RESET BINARY LOGS AND GTIDS", follow)
         };
 
-        // Each server has already created its database and its user, so replication starts here.
+        // Both servers have already created their database and user, so reset the binary logs to
+        // start replicating from this point.
         let grant = "CREATE USER copier; GRANT REPLICATION SLAVE ON *.* TO copier";
         primary.run(&format!("{grant}; {reset}")).await;
         self.run(&format!("{reset}; {follow}; START REPLICA")).await;
     }
 
-    /// Makes a replica the primary.
+    /// Promotes a replica to primary.
     pub async fn promote(&self) {
         self.run("STOP REPLICA; RESET REPLICA ALL; SET GLOBAL read_only = 0")
             .await;
@@ -145,7 +146,7 @@ impl Mysql {
             .await;
     }
 
-    /// Kills the server, and starts it with its data.
+    /// Kills the server and restarts it with its data intact.
     pub async fn restart(&self) {
         self.daemon.relaunch().await;
         self.ready().await;
@@ -160,7 +161,8 @@ impl Mysql {
         .await
     }
 
-    /// Runs statements as the superuser. Its locks last until the session is dropped.
+    /// Runs statements as the superuser. Any locks that they take are held until the returned
+    /// session is dropped.
     pub async fn run(&self, sql: &str) -> Conn {
         let mut session = self.connect().await.unwrap();
         soon(sql, session.query_drop(sql)).await.unwrap();
@@ -190,7 +192,7 @@ impl Mysql {
     pub async fn disconnect(&self) {
         let mut session = self.connect().await.unwrap();
         for id in self.sessions().await {
-            // The session may have ended meanwhile.
+            // The session may have closed in the meantime.
             let _ = session.query_drop(format!("KILL {id}")).await;
         }
     }
@@ -220,7 +222,7 @@ impl Deref for Mysql {
     }
 }
 
-/// The programs and flags in which MariaDB and MySQL differ.
+/// The binaries and flags that differ between MariaDB and MySQL.
 struct Program {
     server: PathBuf,
     flags: &'static str,
@@ -261,8 +263,8 @@ impl Program {
     }
 }
 
-/// Returns a folder with the data of a new server. The first test on a machine makes it, because a
-/// copy is far quicker than an installation.
+/// Returns a folder with a freshly initialized data directory. The first test on a machine creates
+/// it, because copying it is much faster than running the installer.
 async fn template() -> PathBuf {
     let program = Program::find();
     let mut version = Command::new(&program.server);
@@ -293,7 +295,7 @@ async fn template() -> PathBuf {
 
     // MySQL keeps its UUID in this file, and each server needs its own.
     let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
-    // This fails if another process was faster.
+    // This fails if another process has already created the template.
     let _ = std::fs::rename(folder.path().join("data"), &template);
     template
 }

@@ -1,7 +1,7 @@
-//! Real PostgreSQL servers on free ports of the loopback interface, or on a [`Host`].
+//! Real PostgreSQL servers on free loopback ports, or on a [`Host`].
 //!
-//! Most tests take a [`Database`] of their own on a server that all share. A test that breaks the
-//! server starts a [`Postgres`].
+//! Most tests use their own [`Database`] on a shared server. A test that injects server faults
+//! starts its own [`Postgres`].
 
 mod database;
 mod faults;
@@ -32,7 +32,7 @@ use folder::{Folder, program};
 
 const SETTINGS: [[&str; 2]; 6] = [
     ["listen_addresses", "127.0.0.1"],
-    // Only a crash of the machine would lose anything.
+    // Without fsync, only a machine crash can lose data.
     ["fsync", "off"],
     ["max_connections", "500"],
     ["shared_buffers", "32MB"],
@@ -41,7 +41,7 @@ const SETTINGS: [[&str; 2]; 6] = [
     ["max_wal_senders", "5"],
 ];
 
-/// A running server; killed on drop, with all its processes, also when it is frozen.
+/// A running server. All its processes are killed on drop, even if they are frozen.
 pub struct Postgres {
     port: u16,
     options: Options,
@@ -63,31 +63,31 @@ pub struct Options {
 }
 
 impl Options {
-    /// Adds a line of postgresql.conf.
+    /// Adds a setting, as in `postgresql.conf`.
     pub fn setting(mut self, name: &str, value: &str) -> Self {
         self.settings.push([name.to_owned(), value.to_owned()]);
         self
     }
 
-    /// Sets a password for the user `postgres`, and asks for it.
+    /// Sets a password for the `postgres` user, and requires it for TCP connections.
     pub fn password(mut self, password: &str) -> Self {
         self.password = Some(password.to_owned());
         self
     }
 
-    /// Takes only encrypted connections. Certificate and key are PEM.
+    /// Accepts only encrypted connections. The certificate and key must be in PEM format.
     pub fn tls(mut self, certificate: &[u8], key: &[u8]) -> Self {
         self.tls = Some([certificate.to_owned(), key.to_owned()]);
         self.setting("ssl", "on")
     }
 
-    /// Lets the test set the server's clock: [`Postgres::clock`].
+    /// Lets the test set the server's clock through [`Postgres::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
         self
     }
 
-    /// Runs the server on a host of a network, at the default port.
+    /// Runs the server on a host in a test network, using the default port.
     pub fn on(mut self, host: &Host) -> Self {
         self.host = Some(host.clone());
         self.setting("listen_addresses", &host.address.to_string())
@@ -109,7 +109,7 @@ impl Options {
         server
     }
 
-    /// Starts a server with the data of a folder.
+    /// Starts a server on the data in `folder`.
     async fn start_in(self, folder: Folder) -> Postgres {
         folder.write("pg_hba.conf", self.hba_conf().as_bytes());
         for (name, text) in ["server.crt", "server.key"]
@@ -146,7 +146,8 @@ impl Options {
         panic!("postgres ended at once, five times; its log is above");
     }
 
-    /// Returns the text of `pg_hba.conf`. It always admits the harness through the Unix socket.
+    /// Returns the contents of `pg_hba.conf`. The harness can always connect through the Unix
+    /// socket.
     fn hba_conf(&self) -> String {
         let kind = if self.tls.is_some() {
             "hostssl"
@@ -176,7 +177,7 @@ impl Options {
 }
 
 impl Postgres {
-    /// Starts a plain server: no password, and no wait for the disk.
+    /// Starts a default server, with no password and no fsync.
     pub async fn start() -> Self {
         Self::options().start().await
     }
@@ -209,21 +210,20 @@ impl Postgres {
         format!("postgres://postgres{password}@{address}/postgres")
     }
 
-    /// Its wall clock, with [`Options::own_clock`].
+    /// Returns the server's wall clock, if it was started with [`Options::own_clock`].
     pub fn clock(&self) -> Option<&FakeClock> {
         self.clock.as_ref()
     }
 
-    /// What the server wrote to its log, for messages.
+    /// Returns the server's log, for use in failure messages.
     pub fn log(&self) -> String {
         self.folder.read("log")
     }
 
-    /// Starts the server's processes, and waits until it answers. Returns `false` when it ended
-    /// instead.
+    /// Starts the server and waits until it responds. Returns `false` if it exits instead.
     async fn launch(&self) -> bool {
         let folder = self.folder.path();
-        // The clock is for the server alone, and not for `setpriv`.
+        // Use `env`, so that the fake clock applies only to the server and not to `setpriv`.
         let mut command = self.options.command("/usr/bin/env");
         let clock = self.clock.iter().flat_map(FakeClock::environment);
         command.args(clock.map(|(name, value)| format!("{name}={value}")));
@@ -275,7 +275,7 @@ impl Postgres {
                 self.port,
                 self.log()
             );
-            // The pause between two polls.
+            // Wait before polling again.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         true

@@ -1,4 +1,4 @@
-//! Servers that elect a leader: the members of etcd or of ZooKeeper.
+//! A group of servers that elect a leader, such as an etcd cluster or a ZooKeeper ensemble.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use crate::processes::daemon::Daemon;
 
 pub struct Quorum {
     pub members: Vec<Daemon>,
-    /// Where each member listens for clients.
+    /// The client address of each member.
     pub addresses: Vec<String>,
-    /// The links between two members, if they can be cut.
+    /// The proxies between each pair of members. Empty unless members can be isolated.
     pub(crate) links: Vec<([usize; 2], Proxy)>,
-    /// A status request in plain text, and a parser that returns whether the reply is a leader's.
-    /// The parser returns `None` if the member doesn't serve clients.
+    /// A plain-text status request, and a parser that returns whether the reply came from the
+    /// leader. The parser returns `None` if the member isn't serving clients.
     pub(crate) status: (&'static str, fn(&str) -> Option<bool>),
     pub folder: TempDir,
 }
@@ -31,7 +31,7 @@ impl Quorum {
         }
     }
 
-    /// Waits until a member says that it leads.
+    /// Waits until a member reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> usize {
         let mut candidates = (0..self.members.len()).cycle();
         let found = async {
@@ -40,14 +40,14 @@ impl Quorum {
                 if self.leads(index).await == Some(true) {
                     return index;
                 }
-                // The pause between two polls.
+                // Wait before polling again.
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         crate::waiting::eventually::soon("a leader", found).await
     }
 
-    /// Kills all members, and starts them with their data.
+    /// Kills all members and restarts them with their data intact.
     pub async fn restart(&self) {
         self.members.iter().for_each(Daemon::kill);
         for member in &self.members {
@@ -64,7 +64,7 @@ impl Quorum {
         self.members.iter().for_each(Daemon::thaw);
     }
 
-    /// Cuts a member off from the others, and not from its clients.
+    /// Cuts a member off from its peers. Clients can still reach it.
     pub fn isolate(&self, member: usize) {
         assert!(
             !self.links.is_empty(),
@@ -80,7 +80,7 @@ impl Quorum {
         self.links.iter().for_each(|(_, link)| link.pass());
     }
 
-    /// Sends a text to each member, and returns all their answers.
+    /// Sends a request to each member, and returns the concatenated replies.
     pub async fn ask_all(&self, request: &str) -> String {
         let mut answers = String::new();
         for address in &self.addresses {
@@ -102,7 +102,7 @@ impl Quorum {
     }
 }
 
-/// Sends a text, and reads until the server closes the connection.
+/// Sends a request, and reads the reply until the server closes the connection.
 pub async fn exchange(address: &str, request: &str) -> Option<String> {
     let (mut stream, mut answer) = (TcpStream::connect(address).await.ok()?, String::new());
     stream.write_all(request.as_bytes()).await.ok()?;

@@ -1,4 +1,5 @@
-//! Redis: one server, a cluster or sentinels, with their faults and a view of their data.
+//! Redis as a single server, a cluster or a Sentinel setup, with fault injection and direct access
+//! to the data.
 
 pub mod server;
 pub mod cluster;

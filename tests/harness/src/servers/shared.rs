@@ -1,4 +1,4 @@
-//! A server for all tests that leave it intact, and look only at keys of their own.
+//! A server shared by tests that don't disrupt it and only use their own keys.
 
 use std::sync::{Arc, Weak};
 
@@ -6,8 +6,8 @@ use tokio::sync::Mutex;
 
 use crate::waiting::admission::admit;
 
-/// A shared server, for use in a `static`. It runs only while a test uses it, so that its folder is
-/// removed in the end.
+/// A shared server, for use in a `static`. It only runs while a test is using it, so that its
+/// folder is eventually removed.
 pub struct Shared<T>(Mutex<Weak<T>>);
 
 impl<T> Shared<T> {

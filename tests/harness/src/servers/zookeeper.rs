@@ -17,7 +17,7 @@ use crate::servers::redis::server::free_port;
 use crate::waiting::admission::heavy_start;
 use crate::waiting::eventually::soon;
 
-/// These flags make a short-lived JVM start quickly, and stay small.
+/// These flags make a short-lived JVM start quickly and use little memory.
 pub const JAVA: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xmx512m";
 
 pub struct ZooKeeper {
@@ -28,11 +28,11 @@ pub struct ZooKeeper {
 #[derive(Clone)]
 pub struct Options {
     pub members: usize,
-    /// Whether members can be isolated. Only their elections still get through then.
+    /// Whether members can be isolated. An isolated member's election traffic still gets through.
     pub has_links: bool,
-    /// Further lines of the configuration, which replace the defaults.
+    /// Extra configuration lines, which override the defaults.
     pub config: String,
-    /// Further flags of the JVM.
+    /// Extra JVM flags.
     pub flags: String,
 }
 
@@ -158,7 +158,7 @@ impl ZooKeeper {
         soon("a session", synced).await
     }
 
-    /// All znodes below a path that have no children, with their data.
+    /// Returns all leaf znodes under `path`, with their data.
     pub async fn list(&self, path: &str) -> Vec<(String, Vec<u8>, Stat)> {
         loop {
             if let Ok(found) = leaves(&self.client().await, path).await {
@@ -172,7 +172,7 @@ async fn leaves(client: &Client, root: &str) -> Result<Vec<(String, Vec<u8>, Sta
     let (mut level, mut found) = (vec![root.to_owned()], Vec::new());
     while !level.is_empty() {
         let paths = std::mem::take(&mut level);
-        // The client sends each request at once.
+        // The client sends each request immediately, so they all run concurrently.
         let requests: Vec<_> = paths
             .iter()
             .map(|path| (path, client.get_data(path), client.list_children(path)))

@@ -1,11 +1,12 @@
-//! Admission control: a test or a heavy server starts when the processors have room for it.
+//! Admission control: a test or a heavyweight server only starts when there is spare CPU capacity.
 //!
-//! Some tests wait for seconds and others compute, so no fixed number of threads is right. With too
-//! many, a server that several tests share gets a twentieth of a core, and misses the renewals of
-//! all of them.
+//! Some tests sleep for seconds while others are CPU-bound, so no fixed thread count works well.
+//! With too many threads, a server shared by several tests gets only a twentieth of a core, and
+//! their renewals all time out.
 //!
-//! Each function of the harness that gives a test a server calls [`admit`], so no test can forget
-//! it. The load is that of the whole machine, so test programs that run side by side share the room.
+//! Every harness function that gives a test a server calls [`admit`], so tests can't forget to. The
+//! load is measured for the whole machine, so test programs that run in parallel share the
+//! capacity.
 
 use std::cell::OnceCell;
 use std::num::NonZero;
@@ -14,26 +15,29 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The number of a program's tests that may run at any load, because other programs may cause it.
+/// This many tests per program may run regardless of the load, because other programs may be
+/// causing it.
 const MIN_TESTS: usize = 3;
 
-/// The longest run queue, for each core, at which another test starts.
+/// The maximum run queue length per core at which another test may start.
 const MAX_RUNNABLE: usize = 4;
 
-/// A heavy server starts after this time whatever the load.
+/// A heavyweight server starts after this delay regardless of the load.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 const POLL: Duration = Duration::from_millis(20);
 
 static RUNNING: AtomicUsize = AtomicUsize::new(0);
 
-/// Blocks until there is room for the calling test. Further calls of that test return at once.
+/// Blocks until there is capacity for the calling test. Later calls from the same test return
+/// immediately.
 ///
-/// Each test has a thread of its own, and counts as running until that thread ends.
+/// Each test runs on its own thread, and counts as running until that thread exits.
 pub fn admit() {
     thread_local!(static ADMITTED: OnceCell<Admitted> = const { OnceCell::new() });
 
-    // A spawned task belongs to a test that is already running, and its thread serves other tasks.
+    // Don't block in a spawned task. Its test is already running, and its thread also runs other
+    // tasks.
     if tokio::task::try_id().is_none() {
         ADMITTED.with(|admitted| _ = admitted.get_or_init(Admitted::wait));
     }
@@ -48,7 +52,7 @@ impl Admitted {
         let _turn = TURN.lock().unwrap();
 
         while RUNNING.load(Ordering::Relaxed) >= MIN_TESTS {
-            // The test before needs a moment to show in the load.
+            // Give the previously admitted test a moment to show up in the load.
             thread::sleep(POLL);
             if has_room() {
                 break;
@@ -74,7 +78,7 @@ pub(crate) async fn heavy_start() -> tokio::sync::MutexGuard<'static, ()> {
 
     let (turn, begin) = (TURN.lock().await, Instant::now());
     while !has_room() && begin.elapsed() < MAX_DELAY {
-        // The pause between two polls.
+        // Wait before polling again.
         tokio::time::sleep(POLL).await;
     }
     turn

@@ -1,4 +1,4 @@
-//! Forwards the connections of a proxy, and applies its faults to them.
+//! Forwards a proxy's connections and applies faults to them.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -23,17 +23,17 @@ pub(super) struct Link {
     pub(super) state: watch::Sender<State>,
     pub(super) trigger: Mutex<Option<Trigger>>,
     pub(super) tripped: watch::Sender<u32>,
-    /// Whether a command was passed on after [`Trip::Late`].
+    /// Whether a command delayed by [`Trip::Late`] has been delivered.
     pub(super) delivered: watch::Sender<bool>,
     /// Whether [`Trip::Hold`] is waiting for the reply to its command.
     holds_next_reply: AtomicBool,
     pub(super) connections: AtomicU64,
     pub(super) traffic: Mutex<Traffic>,
-    /// Each open connection has a clone.
+    /// Each open connection holds a clone, so the reference count gives their number.
     pub(super) open: Arc<()>,
-    /// Until when the bandwidth of each direction is used up.
+    /// For each direction, the time until which the throttled bandwidth is in use.
     busy: Mutex<[Instant; 2]>,
-    /// Separate links for the connections whose first bytes contain a text.
+    /// Separate links for connections whose first bytes contain a given string.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
 }
 
@@ -41,9 +41,9 @@ pub(super) struct Link {
 pub(super) struct State {
     pub(super) requests: Flow,
     pub(super) replies: Flow,
-    /// Connections made before the last reset are reset.
+    /// The number of resets so far. Connections opened before the latest one are reset.
     pub(super) resets: u64,
-    /// Whether they fall silent instead.
+    /// Whether those connections stop responding instead of being reset.
     pub(super) is_silent: bool,
 }
 
@@ -68,9 +68,10 @@ pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr,
         let bound = async {
             loop {
                 match TcpListener::bind(address).await {
-                    // A child process has the previous listener until it calls `exec`.
+                    // A forked child process keeps the previous listener open until it calls
+                    // `exec`.
                     Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                        // The pause before the next try.
+                        // Wait briefly before trying again.
                         tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     bound => return bound.unwrap(),
@@ -84,7 +85,7 @@ pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr,
                 let resets = link.resets();
                 let link = link.clone();
                 tokio::spawn(async move {
-                    // An error is the end of this connection, for both sides.
+                    // An I/O error simply closes the connection on both sides.
                     match link.branch(&client).await {
                         Some(branch) => branch.serve(client, branch.resets()).await,
                         None => link.serve(client, resets).await,
@@ -97,7 +98,7 @@ pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr,
     .await
 }
 
-/// Why a connection ends.
+/// The reason why a connection stopped forwarding.
 enum End {
     Closed,
     Reset,
@@ -125,7 +126,8 @@ impl Link {
         self.state.borrow().resets
     }
 
-    /// The separate link of this connection, if it has one. A Redis client sends first.
+    /// Returns the separate link for this connection, if any. This relies on the client sending
+    /// first, as Redis clients do.
     async fn branch(&self, client: &TcpStream) -> Option<Arc<Link>> {
         if self.branches.lock().unwrap().is_empty() {
             return None;
@@ -177,7 +179,7 @@ impl Link {
         }
     }
 
-    /// Forwards one direction. `late` is the delay of the next reply.
+    /// Forwards traffic in one direction. `late` is an extra delay for the next reply.
     async fn pump<R, W>(
         &self,
         way: Way,
@@ -191,7 +193,8 @@ impl Link {
         W: AsyncWrite + Unpin,
     {
         let mut buffer = vec![0; 16 * 1024];
-        // What has arrived during a delay. An answer in two packets must not take twice as long.
+        // Data that arrived during a delay. Reading ahead keeps a reply that spans two packets from
+        // being delayed twice.
         let mut early = VecDeque::<(Instant, Vec<u8>)>::new();
         loop {
             let (arrived, data) = if let Some(early) = early.pop_front() {
@@ -227,7 +230,7 @@ impl Link {
                 }
             }
             if !delay.is_zero() {
-                // The delay is the fault that the test asked for.
+                // This delay is the injected fault.
                 let end = tokio::time::Instant::now() + delay.saturating_sub(arrived.elapsed());
                 while early.len() < 16
                     && !self.state.borrow().flow(way).delay.is_zero()
@@ -271,7 +274,7 @@ impl Link {
         let passes = state
             .wait_for(|state| state.resets > resets || !state.flow(way).held)
             .await;
-        // An error says that the link is gone.
+        // An error means that the link has been dropped.
         passes.map_or(true, |state| state.resets > resets)
     }
 
@@ -300,7 +303,7 @@ impl Link {
                 server.write_all(command).await?;
                 let _lost = server.read(&mut [0; 1024]).await?;
                 self.tripped.send_modify(|times| *times += 1);
-                // The silence is the fault that the test asked for.
+                // This silence is the injected fault.
                 tokio::time::sleep(silence).await;
             }
             Trip::Reset => {
@@ -310,7 +313,7 @@ impl Link {
             Trip::ResetThenLate(time) => {
                 reset_on_close(&client)?;
                 drop(client);
-                // The delay is the fault that the test asked for.
+                // This delay is the injected fault.
                 tokio::time::sleep(time).await;
                 server.write_all(command).await?;
                 let _lost = server.read(&mut [0; 1024]).await?;
@@ -346,7 +349,8 @@ impl State {
     }
 }
 
-/// Does the same as `TcpStream::set_zero_linger`, which the oldest supported Tokio lacks.
+/// Equivalent to `TcpStream::set_zero_linger`, which the oldest supported Tokio version doesn't
+/// have.
 fn reset_on_close(stream: &TcpStream) -> std::io::Result<()> {
     Ok(set_socket_linger(stream, Some(Duration::ZERO))?)
 }

@@ -38,7 +38,7 @@ impl Database {
         }
     }
 
-    /// Starts a proxy whose URL leads to this database.
+    /// Starts a proxy whose URL points to this database.
     pub async fn proxy(&self) -> Proxy {
         let mut proxy = Proxy::before_postgres(&self.shared.server).await;
         proxy.url = format!("postgres://postgres@{}/{}", proxy.address(), self.name);

@@ -1,4 +1,4 @@
-//! Faults of the server itself. Each is in effect when its call returns.
+//! Faults in the server itself. Each one has taken effect by the time its method returns.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ impl Postgres {
     /// Pauses all processes of the server until [`Self::thaw`]. The kernel still accepts
     /// connections.
     pub fn freeze(&self) {
-        // Pause the postmaster first, so that it forks no new backend meanwhile.
+        // Pause the postmaster first, so that it can't fork a new backend in the meantime.
         tied::stop(
             self.process
                 .lock()
@@ -27,7 +27,8 @@ impl Postgres {
         self.signal_all(Signal::CONT);
     }
 
-    /// Crashes the server: SIGKILL to all its processes. Returns when they are gone.
+    /// Crashes the server by sending SIGKILL to all its processes, and waits until they have
+    /// exited.
     pub fn kill(&self) {
         if let Some(mut process) = self.process.lock().unwrap().take() {
             tied::end(&mut process);
@@ -36,7 +37,8 @@ impl Postgres {
         until(|| self.folder.processes().is_empty());
     }
 
-    /// Shuts the server down cleanly, as `pg_ctl stop --mode=fast` does. Returns when it is gone.
+    /// Shuts the server down cleanly, like `pg_ctl stop --mode=fast`, and waits until it has
+    /// exited.
     pub async fn shut_down(&self) {
         let mut postmaster = self.process.lock().unwrap().take().unwrap();
         kill_process(Pid::from_child(&postmaster), Signal::INT).unwrap();
@@ -45,8 +47,8 @@ impl Postgres {
         assert!(stopped.await.unwrap().unwrap().success(), "{}", self.log());
     }
 
-    /// Starts the server again on its port, after [`Self::kill`] or instead of it, with all that
-    /// was committed.
+    /// Restarts the server on the same port with all committed data. Calling [`Self::kill`] first
+    /// is optional.
     pub async fn restart(&self) {
         self.kill();
         assert!(
@@ -59,13 +61,14 @@ impl Postgres {
 
     fn signal_all(&self, signal: Signal) {
         for process in self.folder.processes() {
-            // An error says that it has ended.
+            // An error means that the process has already exited.
             let _ = kill_process(process, signal);
         }
     }
 }
 
-/// Returns whether a process is paused. Its state follows its name: `17 (postgres: a b) T 1 ..`.
+/// Returns whether a process is paused. In `stat`, the state comes after the name, as in
+/// `17 (postgres: a b) T 1 ..`.
 fn is_stopped(process: Pid) -> bool {
     let path = format!("/proc/{}/stat", process.as_raw_nonzero());
     let stat = std::fs::read_to_string(path).unwrap_or_default();
@@ -76,7 +79,7 @@ fn is_stopped(process: Pid) -> bool {
 /// Polls until `check` passes. It blocks, because signals take effect within microseconds.
 fn until(check: impl Fn() -> bool) {
     while !check() {
-        // The pause between two polls.
+        // Wait before polling again.
         std::thread::sleep(Duration::from_millis(1));
     }
 }

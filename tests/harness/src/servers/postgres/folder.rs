@@ -1,4 +1,4 @@
-//! The folder of a server, and how it is filled and removed.
+//! Creates, populates and removes a server's folder.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -13,10 +13,10 @@ use tokio::sync::OnceCell;
 use crate::processes::tied::{self, finish};
 
 /// The cleanup script. It waits for EOF on stdin, which comes when the folder is dropped or the
-/// test process ends. Then it kills all processes that work in the folder, even paused ones, and
-/// removes what is left of the server.
+/// test process exits. It then kills all processes running in the folder, even paused ones, and
+/// removes whatever the server left behind.
 ///
-/// The seventh line of `postmaster.pid` ends with the id of a piece of shared memory.
+/// The seventh line of `postmaster.pid` ends with the ID of a shared memory segment.
 const CLEAN_UP: &str = r#"
 read -r _
 for process in /proc/[0-9]*; do
@@ -26,7 +26,7 @@ ipcrm --shmem-id "$(sed -n '7s/.* //p' "$0/data/postmaster.pid")"
 until rm -rf "$0"; do sleep 0.1; done
 "#;
 
-/// A folder that belongs to the user of the server. It has the data in `data`.
+/// A folder owned by the server's user. The data directory is its `data` subfolder.
 pub(super) struct Folder {
     path: PathBuf,
     cleaner: Child,
@@ -37,7 +37,7 @@ impl Folder {
         let path = PathBuf::from(create().await).canonicalize().unwrap();
         let mut cleaner = tied::untied_as_postgres("/bin/sh");
         cleaner.args(["-c", CLEAN_UP]).arg(&path);
-        // In a process group of its own, Ctrl-C doesn't end it.
+        // Give the cleaner its own process group, so that Ctrl-C doesn't kill it.
         cleaner.current_dir("/").process_group(0);
         cleaner
             .stdin(Stdio::piped())
@@ -92,7 +92,7 @@ impl Folder {
         .collect()
     }
 
-    /// Copies the data of a new server, which is far quicker than `initdb`.
+    /// Copies a freshly initialized data directory, which is much faster than running `initdb`.
     pub(super) async fn fill_from_template(&self) {
         static TEMPLATE: OnceCell<PathBuf> = OnceCell::const_new();
         let template = TEMPLATE.get_or_init(template).await;
@@ -106,12 +106,13 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // `wait` closes the input first.
+        // `wait` closes stdin first, which starts the cleanup.
         let _ = self.cleaner.wait();
     }
 }
 
-/// Returns a folder with the data of a new server. The first test on a machine makes it.
+/// Returns a folder with a freshly initialized data directory. The first test on a machine creates
+/// it.
 async fn template() -> PathBuf {
     let initdb = program("initdb");
     let mut version = Command::new(&initdb);
@@ -137,14 +138,14 @@ async fn template() -> PathBuf {
             .current_dir("/");
         finish(make).await;
         if std::fs::rename(&folder, &template).is_err() {
-            // Another process was faster.
+            // Another process has already created the template.
             std::fs::remove_dir_all(folder).unwrap();
         }
     }
     template
 }
 
-/// Creates an empty folder that belongs to the user of the server.
+/// Creates an empty folder owned by the server's user.
 async fn create() -> String {
     let mut make = tied::tied_as_postgres("mktemp");
     make.args([
@@ -155,8 +156,9 @@ async fn create() -> String {
     finish(make).await.trim().to_owned()
 }
 
-/// A program of the PostgreSQL that `DISTLOCK_POSTGRES` names, or else of the one on the PATH, or
-/// else of Debian's newest. A relative path begins at the repository's root.
+/// Returns the path of a PostgreSQL program. Tries the installation that `DISTLOCK_POSTGRES` points
+/// to, then the one on the PATH, and then the newest Debian package. Relative paths are resolved
+/// from the repository root.
 pub(super) fn program(name: &str) -> PathBuf {
     if let Some(postgres) = std::env::var_os("DISTLOCK_POSTGRES") {
         let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));

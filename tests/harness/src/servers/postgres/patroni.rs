@@ -66,7 +66,7 @@ impl Patroni {
         addresses.join(",")
     }
 
-    /// Returns the address at which the load balancer leads to the primary.
+    /// Returns the address of the load balancer, which routes to the primary.
     pub fn haproxy(&self) -> String {
         self.haproxy_address.clone()
     }
@@ -84,7 +84,7 @@ impl Patroni {
                         return index;
                     }
                 }
-                // The pause between two polls.
+                // Wait before polling again.
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
         };
@@ -99,19 +99,19 @@ impl Patroni {
         }
     }
 
-    /// Hands the primary's role to the synchronous standby.
+    /// Performs a planned switchover to the synchronous standby.
     pub async fn switch_over(&self) {
         let leader = self.node(self.find("primary").await);
         let candidate = self.node(self.find("sync").await);
         let body =
             json!({ "leader": name(leader.api_port), "candidate": name(candidate.api_port) });
 
-        // On a slow machine, the reply says that the result is still unknown.
+        // Ignore the reply, because on a slow machine it says that the result is still unknown.
         leader.request("POST /switchover", &body.to_string()).await;
         candidate.until_role("primary").await;
     }
 
-    /// Starts a node's agent again, which also starts or demotes its server.
+    /// Restarts a node's agent, which also starts or demotes its server.
     pub async fn revive(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.agent = start_agent(&node.folder).await;
@@ -144,7 +144,7 @@ impl Node {
     pub fn crash(&self) {
         self.agent.kill();
         for process in self.folder.processes() {
-            // An error says that the process has already exited.
+            // An error means that the process has already exited.
             let _ = kill_process(process, Signal::KILL);
         }
     }

@@ -1,5 +1,4 @@
-//! A pgbouncer in front of a server. By default, it gives a connection to a client for one
-//! transaction at a time.
+//! A pgbouncer in front of a server. It uses transaction pooling by default.
 
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
@@ -75,7 +74,7 @@ impl Pooler {
                 "no answer from pgbouncer on port {}",
                 self.port
             );
-            // The pause between two polls.
+            // Wait before polling again.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         true
@@ -90,7 +89,7 @@ impl Drop for Pooler {
 
 async fn launch(server: &Postgres, address: &str, port: u16, overrides: &str) -> Child {
     let folder = server.folder.path();
-    // Connections that nobody uses are closed soon, since each test has a database of its own.
+    // Close idle connections quickly, because each test uses its own database.
     let settings = format!(
         "[databases]
 * = host=127.0.0.1 port={}

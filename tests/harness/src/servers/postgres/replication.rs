@@ -1,4 +1,4 @@
-//! Standbys, which follow a server and can take its place.
+//! Standbys that replicate a server and can be promoted to replace it.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -12,13 +12,13 @@ use crate::processes::tied;
 use crate::waiting::eventually::eventually;
 
 impl Postgres {
-    /// Starts a standby with the same options. With `synchronous`, a commit waits from now on until
-    /// the standby has it, too.
+    /// Starts a standby with the same options. If `synchronous` is set, all later commits wait
+    /// until the standby has received them.
     pub async fn standby(&self, synchronous: bool) -> Postgres {
         self.start_standby(self.options.clone(), synchronous).await
     }
 
-    /// Like [`Self::standby`], on another host of this server's network.
+    /// Like [`Self::standby`], but on another host in this server's network.
     pub async fn standby_on(&self, host: &Host, synchronous: bool) -> Postgres {
         self.start_standby(self.options.clone().on(host), synchronous)
             .await
@@ -44,8 +44,8 @@ impl Postgres {
         primary.until_followed(&name, false).await;
     }
 
-    /// Discards this server's data, and restarts it at the same address as it was first installed,
-    /// on the first timeline.
+    /// Discards this server's data, and restarts it at the same address as a fresh installation on
+    /// the first timeline.
     pub async fn restore(&self) {
         self.discard_data();
         self.folder.fill_from_template().await;
@@ -108,7 +108,7 @@ impl Postgres {
     pub async fn archiver(&self, name: &str) -> Daemon {
         let archive = self.folder.path().join(format!("archive_{name}"));
         std::fs::create_dir(&archive).unwrap();
-        // The server's user removes the folder after the test.
+        // The server's user needs permission to remove this folder after the test.
         std::fs::set_permissions(&archive, PermissionsExt::from_mode(0o777)).unwrap();
 
         let source = format!(
@@ -125,9 +125,10 @@ impl Postgres {
         archiver
     }
 
-    /// Makes a standby the primary. Returns when it takes writes.
+    /// Promotes a standby to primary, and waits until it accepts writes.
     pub async fn promote(&self) {
-        // The setting may have come from the old primary. The new one has no standby yet.
+        // Clear any synchronous standbys inherited from the old primary, because the new primary
+        // has none yet.
         self.wait_for("").await;
         self.run("SELECT pg_promote(false)").await;
         let is_primary = || async {

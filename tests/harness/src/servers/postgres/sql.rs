@@ -52,19 +52,19 @@ impl Postgres {
     }
 }
 
-/// Runs statements at any URL, and returns the rows or the server's text.
+/// Runs statements against any URL, and returns the rows or the error message.
 pub async fn query_at(url: &str, sql: &str) -> Result<Rows, String> {
     query(url.parse().unwrap(), sql, QUERY_TIMEOUT).await
 }
 
-/// Runs statements over a connection of their own, so that no fault that a test makes reaches it.
+/// Runs statements on a new connection, so that faults injected earlier can't affect them.
 pub(super) async fn query(config: Config, sql: &str, patience: Duration) -> Result<Rows, String> {
     let sql = sql.to_owned();
     let answer = async move { connect(config).await?.simple_query(&sql).await };
     rows(on_runtime(timeout(patience, answer)).await, patience)
 }
 
-/// A connection for many statements. To start a session takes the server longer than most of them.
+/// A reusable connection. Starting a session takes longer than running most statements.
 pub struct Session(Arc<Client>);
 
 impl Session {
@@ -111,7 +111,7 @@ fn values(message: &SimpleQueryMessage) -> Option<Vec<Option<String>>> {
     )
 }
 
-/// The server's own text, if the error is the server's.
+/// Returns the server's own message if the error came from the server.
 fn text(error: &Error) -> String {
     error
         .as_db_error()

@@ -8,8 +8,8 @@ use crate::waiting::eventually::eventually;
 
 const SLOTS: usize = 16_384;
 
-/// A running cluster. The first nodes are the initial primaries. Each further node replicates one
-/// of them.
+/// A running cluster. The first nodes are the initial primaries, and each remaining node is a
+/// replica of one of them.
 pub struct Cluster {
     pub nodes: Vec<Server>,
     primaries: usize,
@@ -106,7 +106,7 @@ impl Cluster {
     /// Makes one node the replica of another, and waits until it has caught up.
     async fn make_replica(&self, replica: usize, primary: usize) {
         let (replica, id) = (&self.nodes[replica], self.nodes[primary].id().await);
-        // The replica refuses until it has learned of the primary by gossip.
+        // The replica rejects this until it has learned about the primary through gossip.
         let accepts = || async {
             replica
                 .query::<()>(cmd("CLUSTER").arg("REPLICATE").arg(&id))
@@ -122,8 +122,8 @@ impl Cluster {
                 .contains("master_link_status:up\r")
         };
         eventually("the replica to follow", make_replica).await;
-        // Replication begins with the replica's first acknowledgement, up to a second after the
-        // sync. This write leaves no key.
+        // Replication only starts with the replica's first acknowledgement, up to a second after
+        // the sync. Wait for it by replicating a write that doesn't create a key.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
         replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
@@ -143,7 +143,7 @@ impl Cluster {
         self.links_of(node).for_each(Proxy::blackhole);
     }
 
-    /// Heals the partition of [`Self::cut_off`].
+    /// Heals the partition created by [`Self::cut_off`].
     pub fn join_again(&self, node: usize) {
         self.links_of(node).for_each(Proxy::pass);
     }
@@ -157,13 +157,13 @@ impl Cluster {
             .chain(self.nodes[node].link())
     }
 
-    /// A URL with all nodes.
+    /// Returns a URL that lists all nodes.
     pub fn url(&self) -> String {
         let hosts: Vec<_> = self.nodes.iter().map(Server::address).collect();
         format!("redis-cluster://{}", hosts.join(","))
     }
 
-    /// The slot of a lock.
+    /// Returns the hash slot of a lock.
     pub async fn slot(&self, key: &str) -> u16 {
         self.nodes[0]
             .ask(cmd("CLUSTER").arg("KEYSLOT").arg(format!("lock:{{{key}}}")))
@@ -239,9 +239,9 @@ impl Cluster {
         self.wait_for_same_epoch().await;
     }
 
-    /// Waits until all nodes know of the latest migration. A node that takes a slot back earlier
-    /// may pick the same epoch as the slot's owner. The owner then resolves the collision with a
-    /// higher epoch, and gets the slot again.
+    /// Waits until all nodes know about the latest migration. A node that takes a slot back before
+    /// then may pick the same epoch as the slot's owner. The owner would resolve the collision with
+    /// a higher epoch, and regain the slot.
     async fn wait_for_same_epoch(&self) {
         let agreed = || async {
             let mut epochs = Vec::new();
@@ -266,37 +266,38 @@ impl Cluster {
         self.end_move(slot, from, to).await;
     }
 
-    /// Gives all slots that a primary has had from the start to another one. The keys in them are
-    /// lost.
+    /// Reassigns all of a primary's initial slots to another primary. Their keys are lost.
     pub async fn hand_over_slots(&self, from: usize, to: usize) {
         let slots = |what: &str| {
             let slots = slots_of(from, self.primaries);
             cmd("CLUSTER").arg(what).arg(slots).clone()
         };
-        // Begin with the old owner, because its gossip would restore its slots on the other nodes.
+        // Start with the old owner, because its gossip would otherwise restore its slots on the
+        // other nodes.
         for node in std::iter::once(&self.nodes[from]).chain(&self.nodes) {
-            // The old owner has none any more when it is asked again.
+            // Ignore errors, because the old owner comes up twice and has no slots left the second
+            // time.
             let _ = node.query::<()>(&slots("DELSLOTS")).await;
         }
         self.nodes[to].say(&slots("ADDSLOTS")).await;
     }
 
-    /// Lowers the node timeout to 2 s. It is 15 s at first, because a node that shares two cores
-    /// with a dozen tests may be silent for long.
+    /// Lowers the node timeout to 2 s. It starts at 15 s, because a node that shares two cores with
+    /// a dozen tests may be unresponsive for a long time.
     pub async fn be_impatient(&self) {
         for node in &self.nodes {
             node.config("cluster-node-timeout", "2000").await;
         }
     }
 
-    /// Waits until another node than this has taken over its slots, and returns it.
+    /// Waits until the failed primary's replica has taken over, and returns that replica.
     pub async fn successor(&self, failed: usize) -> &Server {
         let replica = &self.nodes[self.primaries + failed];
         eventually("the replica to take over", || replica.is_primary()).await;
         replica
     }
 
-    /// Waits until a primary's replica has all its writes so far.
+    /// Waits until a primary's replica has caught up.
     pub async fn replicated(&self, primary: usize) {
         self.nodes[self.primaries + primary]
             .catch_up_with(&self.nodes[primary])
@@ -312,7 +313,7 @@ impl Cluster {
     }
 }
 
-/// The slots that a primary has from the start.
+/// Returns the slots that are initially assigned to a primary.
 fn slots_of(primary: usize, primaries: usize) -> Vec<usize> {
     (primary * SLOTS / primaries..(primary + 1) * SLOTS / primaries).collect()
 }
@@ -336,7 +337,7 @@ async fn node(options: Options) -> (Server, Option<Proxy>) {
     (node, Some(Proxy::start_before(bus, announced).await))
 }
 
-/// Splits each bus's proxy into one link for each sender. A message's header has the sender's id.
+/// Splits each bus's proxy into one link per sender, using the sender ID in the message header.
 async fn split_by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
     let mut ids = Vec::new();
     for node in nodes {

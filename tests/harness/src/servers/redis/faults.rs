@@ -1,4 +1,4 @@
-//! Faults of the server itself. Each is in effect when its call returns.
+//! Faults in the server itself. Each one has taken effect by the time its method returns.
 
 use redis::cmd;
 
@@ -67,7 +67,7 @@ impl Server {
     /// Makes a save fail, so that the server refuses writes until [`Self::end_misconf`].
     pub async fn misconf(&self) {
         self.config("save", "3600 1").await;
-        // A folder where the save would put its file makes the save fail, also for root.
+        // Put a directory at the snapshot's path, which makes the save fail even for root.
         std::fs::create_dir_all(self.folder.path().join("dump.rdb/in-the-way")).unwrap();
         self.save("err").await;
     }
@@ -77,7 +77,8 @@ impl Server {
         self.save("ok").await;
     }
 
-    /// Makes the server a replica (of nobody): its connections stay open and writes get READONLY.
+    /// Makes the server a replica of a nonexistent primary. Its connections stay open, and writes
+    /// fail with READONLY.
     pub async fn readonly(&self) {
         self.query::<()>(cmd("REPLICAOF").arg("127.0.0.1").arg(1))
             .await
@@ -94,21 +95,21 @@ impl Server {
         self.query::<()>(cmd("SCRIPT").arg("FLUSH")).await.unwrap();
     }
 
-    /// Closes all connections of a type: `normal`, `pubsub`.
+    /// Closes all connections of the given type, such as `normal` or `pubsub`.
     pub async fn kill_clients(&self, kind: &str) -> u64 {
         self.query(cmd("CLIENT").arg("KILL").arg("TYPE").arg(kind))
             .await
             .unwrap()
     }
 
-    /// `CONFIG SET`.
+    /// Runs `CONFIG SET`.
     pub async fn config(&self, name: &str, value: &str) {
         self.query::<()>(cmd("CONFIG").arg("SET").arg(name).arg(value))
             .await
             .unwrap();
     }
 
-    /// Whether a harmless command is refused with this error code.
+    /// Returns whether a harmless command fails with this error code.
     pub async fn answers(&self, code: &str) -> bool {
         let answer = self.query::<String>(cmd("GET").arg("no-such-key")).await;
         answer.is_err_and(|error| error.code() == Some(code))
@@ -118,7 +119,7 @@ impl Server {
         self.query::<String>(&cmd("PING")).await.is_ok()
     }
 
-    /// Saves in the background and waits for an outcome: `ok` or `err`.
+    /// Starts a background save, and waits for the expected outcome: `ok` or `err`.
     async fn save(&self, outcome: &str) {
         self.query::<()>(&cmd("BGSAVE")).await.unwrap();
         let line = format!("rdb_last_bgsave_status:{outcome}\r");

@@ -10,9 +10,9 @@ use crate::servers::redis::server::Server;
 use crate::waiting::eventually::{SOON, eventually};
 
 impl Server {
-    /// Sends one command over a connection of its own.
+    /// Sends one command on a new connection.
     ///
-    /// The connection is new, so that an earlier restart or `CLIENT KILL` can't affect it.
+    /// Using a new connection means that an earlier restart or `CLIENT KILL` can't affect it.
     pub async fn query<T>(&self, command: &Cmd) -> RedisResult<T>
     where
         T: FromRedisValue + Send + 'static,
@@ -32,7 +32,7 @@ impl Server {
             .unwrap();
     }
 
-    /// Sets a string key that expires, as a lock held by somebody else does.
+    /// Sets a string key with an expiry, to simulate a lock held by another process.
     pub async fn set_for(&self, key: &str, value: &str, ttl: Duration) {
         let ttl = u64::try_from(ttl.as_millis()).unwrap();
         self.query::<()>(cmd("SET").arg(key).arg(value).arg("PX").arg(ttl))
@@ -40,7 +40,7 @@ impl Server {
             .unwrap();
     }
 
-    /// Deletes a key; says whether it was there.
+    /// Deletes a key, and returns whether it existed.
     pub async fn del(&self, key: &str) -> bool {
         self.query(cmd("DEL").arg(key)).await.unwrap()
     }
@@ -75,13 +75,13 @@ impl Server {
         self.query(cmd("KEYS").arg("*")).await.unwrap()
     }
 
-    /// A section of `INFO`, or `None` when the server doesn't answer.
+    /// Returns a section of `INFO`, or `None` if the server doesn't respond.
     pub async fn info(&self, section: &str) -> Option<String> {
         self.query(cmd("INFO").arg(section)).await.ok()
     }
 
-    /// Waits until this replica has all writes of its primary so far. `WAIT` would cover only the
-    /// writes of its own connection.
+    /// Waits until this replica has applied all of its primary's writes so far. `WAIT` wouldn't
+    /// work, because it only covers writes from its own connection.
     pub(crate) async fn catch_up_with(&self, primary: &Server) {
         let offset = async |server: &Server, name: &str| {
             let info = server.info("replication").await.unwrap();
@@ -96,13 +96,13 @@ impl Server {
         .await;
     }
 
-    /// How often each command was called, by its name in lower case.
+    /// Returns how often each command was called, keyed by its lowercase name.
     pub async fn calls(&self) -> HashMap<String, u64> {
         let stats = self.info("commandstats").await.unwrap();
         stats.lines().filter_map(calls_of_line).collect()
     }
 
-    /// Connections made so far, ours included.
+    /// Returns the total number of connections so far, including the harness's own.
     pub async fn connections_received(&self) -> u64 {
         let stats = self.info("stats").await.unwrap();
         let count = stats
@@ -112,7 +112,7 @@ impl Server {
     }
 }
 
-/// Sends one command to any URL, over a connection of its own.
+/// Sends one command to any URL, on a new connection.
 pub async fn query_at<T>(url: String, command: Cmd) -> RedisResult<T>
 where
     T: FromRedisValue + Send + 'static,

@@ -10,8 +10,8 @@ use crate::runtime::{on_runtime, runtime};
 use crate::servers::redis::server::Server;
 use crate::waiting::eventually::eventually;
 
-/// Collects the lines until it is dropped. Commands that a script runs are lines of their own,
-/// marked ` lua] `.
+/// Collects `MONITOR` output until it is dropped. Commands run by a script appear on separate
+/// lines, marked with ` lua] `.
 pub struct Monitor<'a> {
     server: &'a Server,
     lines: Arc<Mutex<Vec<String>>>,
@@ -19,7 +19,7 @@ pub struct Monitor<'a> {
 }
 
 impl Server {
-    /// Starts to record the server's commands. The server must have no password.
+    /// Starts recording the server's commands. The server must not have a password.
     pub async fn monitor(&self) -> Monitor<'_> {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let reader = runtime().spawn(collect(
@@ -53,9 +53,9 @@ async fn collect(stream: BufReader<TcpStream>, sink: Arc<Mutex<Vec<String>>>) {
 }
 
 impl Monitor<'_> {
-    /// Returns the lines so far that contain all of these texts, ignoring case.
+    /// Returns the lines recorded so far that contain all of these strings, ignoring case.
     ///
-    /// No earlier command is missed, because this call sends a marker and waits for its line.
+    /// This sends a marker and waits for it to appear, so no earlier command is missed.
     pub async fn lines_with(&self, texts: &[&str]) -> Vec<String> {
         let mark = uuid::Uuid::new_v4().to_string();
         self.server
@@ -81,7 +81,7 @@ impl Monitor<'_> {
             .collect()
     }
 
-    /// How many of the lines so far contain all of these texts.
+    /// Counts the lines recorded so far that contain all of these strings.
     pub async fn count(&self, texts: &[&str]) -> usize {
         self.lines_with(texts).await.len()
     }

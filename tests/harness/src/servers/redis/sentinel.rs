@@ -1,4 +1,4 @@
-//! A primary, replicas and real sentinels, and the ways in which the primary fails.
+//! A primary with replicas and real sentinels, and ways to make the primary fail.
 
 use std::fmt::Write;
 use std::ops::Deref;
@@ -14,23 +14,23 @@ use crate::servers::redis::inspect::query_at;
 use crate::servers::redis::server::{Options, Server, free_port};
 use crate::waiting::eventually::{eventually, within};
 
-/// The name under which the sentinels know the servers.
+/// The service name that the sentinels monitor.
 pub const SERVICE: &str = "orders";
 
 /// The time limit for a failover. A sentinel that isn't scheduled for 2 s enters TILT mode, and
 /// doesn't act for 30 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How sentinels log in to the servers, and others to them.
+/// The credentials for the servers and for the sentinels.
 #[derive(Clone, Default)]
 pub struct Passwords {
     pub servers: Option<&'static str>,
     pub sentinels: Option<&'static str>,
-    /// Rules of one more user of the sentinels.
+    /// The ACL rules for an additional user on the sentinels.
     pub user: Option<&'static str>,
 }
 
-/// A running sentinel; killed on drop, by process id, also when it is frozen.
+/// A running sentinel. It is killed by process ID on drop, even if it is frozen.
 pub struct Sentinel {
     port: u16,
     password: Option<&'static str>,
@@ -84,7 +84,8 @@ impl Sentinel {
         .await
     }
 
-    /// Kills the sentinel, if it runs, and starts it with the state in its configuration file.
+    /// Kills the sentinel if it is running, and restarts it with the state from its configuration
+    /// file.
     pub async fn restart(&self) {
         self.relaunch().await;
         self.wait_until_ready().await;
@@ -163,7 +164,7 @@ impl Deref for Sentinel {
 
 fn configuration(port: u16, primary: &Server, passwords: &Passwords) -> String {
     let mut text = format!("port {port}\nbind 127.0.0.1\n");
-    // After a failure, the next try comes within three to six seconds.
+    // With these settings, a failed failover is retried within three to six seconds.
     let lines = [
         "down-after-milliseconds {} 1000",
         "failover-timeout {} 3000",
@@ -195,7 +196,7 @@ fn configuration(port: u16, primary: &Server, passwords: &Passwords) -> String {
 
 /// Starts a primary and its replicas.
 pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
-    // A full sync at once instead of five seconds later.
+    // Start a full sync immediately instead of after five seconds.
     let options = options.directive("repl-diskless-sync-delay", "0");
     let mut servers = vec![options.clone().start().await];
     for _ in 0..replicas {
@@ -214,8 +215,8 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
         info.contains(&count) && info.matches("state=online").count() == replicas
     };
     eventually("the replicas to follow", online).await;
-    // Replication begins with the replica's first acknowledgement, up to a second after the sync. A
-    // published message is replicated, and leaves no key.
+    // Replication only starts with the replica's first acknowledgement, up to a second after the
+    // sync. Wait for it by publishing a message, which is replicated but doesn't create a key.
     servers[0]
         .query::<()>(cmd("PUBLISH").arg("followed").arg(""))
         .await
@@ -276,7 +277,7 @@ impl Guarded {
         Self { servers, sentinels }
     }
 
-    /// The hosts of a URL, without scheme and service.
+    /// Returns the host list for a URL, without the scheme and service name.
     pub fn hosts(&self) -> String {
         self.sentinels
             .iter()
@@ -289,7 +290,7 @@ impl Guarded {
         format!("redis-sentinel://{}#{SERVICE}", self.hosts())
     }
 
-    /// The first primary.
+    /// Returns the initial primary.
     pub fn primary(&self) -> &Server {
         &self.servers[0]
     }
@@ -299,15 +300,15 @@ impl Guarded {
         caught_up(&self.servers).await;
     }
 
-    /// Makes the first primary fail, and returns its successor when that one is there.
+    /// Makes the initial primary fail, waits for the failover, and returns the new primary.
     pub async fn fall(&self, fall: Fall) -> &Server {
         match fall {
             Fall::Killed => self.primary().kill(),
             Fall::Frozen => self.primary().freeze(),
             Fall::Commanded => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // A new sentinel may refuse for some seconds, because it knows no suitable replica
-                // yet.
+                // A new sentinel may reject this for a few seconds, until it has found a suitable
+                // replica.
                 let accepted = || async { self.sentinels[0].query::<()>(&failover).await.is_ok() };
                 eventually("the sentinel to agree", accepted).await;
             }
@@ -315,7 +316,7 @@ impl Guarded {
         self.successor().await
     }
 
-    /// Waits until all sentinels name this server.
+    /// Waits until all sentinels report this server as the primary.
     pub async fn names(&self, server: &Server) {
         for sentinel in &self.sentinels {
             let named = || async { sentinel.named().await == Some(server.announced()) };
@@ -323,9 +324,9 @@ impl Guarded {
         }
     }
 
-    /// Waits for a new primary that both a sentinel and the server itself report. The server's role
-    /// alone isn't enough: starved sentinels may miss a promotion, abort that failover, and promote
-    /// another replica.
+    /// Waits until both a sentinel and the server itself report a new primary. The server's role
+    /// alone isn't enough, because CPU-starved sentinels may miss a promotion, abort that failover,
+    /// and promote another replica.
     pub async fn successor(&self) -> &Server {
         let named = async {
             loop {
@@ -368,8 +369,8 @@ impl Server {
     }
 }
 
-/// Starts a mock of a stale sentinel, which always reports `names` as the primary. Returns its
-/// address. It listens until the test process ends.
+/// Starts a mock of a stale sentinel, which always reports `names` as the primary, and returns its
+/// address. It listens until the test process exits.
 pub async fn behind(names: &Server, epoch: u64) -> String {
     let port = names.port.to_string();
     let master = format!(
@@ -390,7 +391,7 @@ pub async fn behind(names: &Server, epoch: u64) -> String {
             runtime().spawn(async move {
                 let mut buffer = [0; 4096];
                 while let Ok(length @ 1..) = client.read(&mut buffer).await {
-                    // Both questions come in one packet, and nothing else does.
+                    // The client sends both queries in one packet, and sends nothing else.
                     assert!(String::from_utf8_lossy(&buffer[..length]).contains("GET-MASTER-ADDR"));
                     client.write_all(answer.as_bytes()).await.unwrap();
                 }

@@ -21,7 +21,7 @@ use crate::waiting::eventually::{SOON, eventually};
 
 const SOCKET: &str = "redis.sock";
 
-/// The oldest Redis that the tests work with. xtask has the same limit.
+/// The oldest Redis major version that the tests support. xtask uses the same minimum.
 const MIN_VERSION: u32 = 7;
 
 const REDIS_6: &str = concat!(
@@ -29,7 +29,7 @@ const REDIS_6: &str = concat!(
     "/../../target/tools/redis-server-6.2/bin/redis-server"
 );
 
-/// A running server; killed on drop, by process id, also when it is frozen.
+/// A running server. It is killed by process ID on drop, even if it is frozen.
 pub struct Server {
     pub(crate) port: u16,
     pub(crate) folder: tempfile::TempDir,
@@ -64,7 +64,7 @@ impl Options {
         self.directive("user", rules)
     }
 
-    /// Starts a Valkey 9 in place of a Redis 7.
+    /// Uses Valkey 9 instead of Redis 7.
     pub fn valkey(mut self) -> Self {
         self.program = Some(concat!(
             env!("CARGO_MANIFEST_DIR"),
@@ -73,7 +73,7 @@ impl Options {
         self
     }
 
-    /// Starts a Redis 8 in place of a Redis 7. `cargo xtask needs` installs it, and Valkey.
+    /// Uses Redis 8 instead of Redis 7. `cargo xtask needs` installs both Redis 8 and Valkey.
     pub fn redis_8(mut self) -> Self {
         self.program = Some(concat!(
             env!("CARGO_MANIFEST_DIR"),
@@ -82,14 +82,14 @@ impl Options {
         self
     }
 
-    /// Starts a Redis 6.2 in place of a Redis 7. `cargo xtask needs` installs it.
+    /// Uses Redis 6.2 instead of Redis 7. `cargo xtask needs` installs it.
     pub fn redis_6(mut self) -> Self {
         self.program = Some(REDIS_6);
         self
     }
 
-    /// Returns the server's binary. By default, that is the `redis-server` on the PATH, or Redis 6.2
-    /// with `DISTLOCK_REDIS_6=true`.
+    /// Returns the server's binary. The default is the `redis-server` on the PATH, or Redis 6.2 if
+    /// `DISTLOCK_REDIS_6=true` is set.
     fn program(&self) -> &'static str {
         let wants_6 = std::env::var("DISTLOCK_REDIS_6").is_ok_and(|value| value == "true");
         let default = if wants_6 { REDIS_6 } else { "redis-server" };
@@ -100,13 +100,13 @@ impl Options {
         self.program() == REDIS_6
     }
 
-    /// Listens on a socket file too.
+    /// Also listens on a Unix socket.
     pub fn unix_socket(mut self) -> Self {
         self.unix_socket = true;
         self
     }
 
-    /// Adds a line of redis.conf.
+    /// Adds a configuration directive, as in `redis.conf`.
     pub fn directive(mut self, name: &str, value: &str) -> Self {
         self.directives.push([name.to_owned(), value.to_owned()]);
         self
@@ -128,11 +128,11 @@ impl Options {
         options.directive("replica-announce-ip", "127.0.0.1")
     }
 
-    /// Lets the server's wall clock be set by the test.
+    /// Lets the test control the server's wall clock.
     pub fn clock(mut self, clock: &FakeClock) -> Self {
         for (name, mut value) in clock.environment() {
             if name == "LD_PRELOAD" {
-                // libfaketime deadlocks with Redis's jemalloc before `main`. So preload the C
+                // libfaketime deadlocks with Redis's jemalloc before `main`, so preload the C
                 // library's `malloc`.
                 value.push_str(":libc.so.6");
             }
@@ -141,7 +141,8 @@ impl Options {
         self
     }
 
-    /// Like [`Self::clock`], but each server gets its own clock: [`Server::clock`].
+    /// Like [`Self::clock`], but gives each server its own clock, available through
+    /// [`Server::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
         self
@@ -186,8 +187,8 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Returns a free port. Redis 6 always puts its cluster bus 10,000 ports higher, where outgoing
-    /// connections also get their ports, so that one must be free too.
+    /// Returns a free port. Redis 6 always puts its cluster bus 10,000 ports higher, which can be
+    /// in the ephemeral range, so check that the bus port is free too.
     fn choose_port(&self) -> u16 {
         loop {
             let port = free_port();
@@ -223,7 +224,7 @@ impl Options {
         }
         for [name, value] in &self.directives {
             command.arg(format!("--{name}"));
-            // Redis takes each word of these as an argument of its own.
+            // For these directives, Redis expects each word as a separate argument.
             command.args(
                 if ["user", "replicaof", "rename-command"].contains(&name.as_str()) {
                     value.split(' ').collect()
@@ -260,17 +261,17 @@ impl Server {
         self.options.program()
     }
 
-    /// `127.0.0.1:port`, for proxies.
+    /// Returns the server's address as `127.0.0.1:port`, for use by proxies.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// The proxy in front of it, with [`Options::linked`].
+    /// Returns the proxy in front of the server, if it was started with [`Options::linked`].
     pub fn link(&self) -> Option<&Proxy> {
         self.link.as_ref()
     }
 
-    /// Its wall clock, with [`Options::own_clock`].
+    /// Returns the server's wall clock, if it was started with [`Options::own_clock`].
     pub fn clock(&self) -> Option<&FakeClock> {
         self.clock.as_ref()
     }
@@ -298,18 +299,18 @@ impl Server {
         format!("redis://{password}{address}")
     }
 
-    /// The URL of the socket file, for [`Options::unix_socket`].
+    /// Returns the URL of the Unix socket. Requires [`Options::unix_socket`].
     pub fn unix_url(&self) -> String {
         format!("redis+unix://{}", self.folder.path().join(SOCKET).display())
     }
 
-    /// Crashes the server: SIGKILL. Returns when it is gone.
+    /// Crashes the server with SIGKILL, and waits until it has exited.
     pub fn kill(&self) {
         tied::end(&mut self.process.lock().unwrap());
     }
 
-    /// Starts the server again on its port, after [`Self::kill`] or instead of it; what it had in
-    /// memory is lost.
+    /// Restarts the server on the same port, without its data. Calling [`Self::kill`] first is
+    /// optional.
     pub async fn restart(&self) {
         self.kill();
         // Delete the snapshot of an earlier `SAVE`, so that the server starts empty.
@@ -317,7 +318,7 @@ impl Server {
         self.relaunch().await;
     }
 
-    /// Saves, crashes and starts the server again with the data it had.
+    /// Saves a snapshot, kills the server, and restarts it from that snapshot.
     pub async fn restart_with_data(&self) {
         self.query::<()>(&redis::cmd("SAVE")).await.unwrap();
         self.kill();
@@ -333,7 +334,7 @@ impl Server {
         eventually("the server to shut down", has_ended).await;
     }
 
-    /// Starts a server that has ended, with what it has saved.
+    /// Starts a stopped server again, with whatever data it had saved.
     pub async fn relaunch(&self) {
         let process = self.options.launch(self.folder.path(), self.port).await;
         *self.process.lock().unwrap() = process;
@@ -366,12 +367,12 @@ impl Server {
                 self.port,
                 self.log()
             );
-            // The pause between two polls.
+            // Wait before polling again.
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    /// What the server wrote to its log, for messages.
+    /// Returns the server's log, for use in failure messages.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.folder.path().join("log"))
             .unwrap_or_else(|why| why.to_string())
@@ -384,12 +385,12 @@ impl Drop for Server {
     }
 }
 
-/// A port that nobody listens on, and that no server or proxy of any test had recently. Clients
-/// of ended tests still release locks and save results at the old ports.
+/// Returns a free port that no test server or proxy has used recently, because clients from
+/// finished tests may still be releasing locks and saving results on the old ports.
 ///
-/// From below the range of ephemeral ports (32768 and up): there, an outgoing connection could take
-/// the port of a server that is being restarted, and a client that tries to reach a dead server
-/// could connect to itself.
+/// The port is below the ephemeral range, which starts at 32768. In that range, an outgoing
+/// connection could take the port of a server that is restarting, and a client trying to reach a
+/// dead server could connect to itself.
 pub fn free_port() -> u16 {
     loop {
         let port = 12_000 + next_port_offset();
@@ -399,8 +400,8 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Advances a counter that all test processes of this user share. So a test program doesn't take
-/// the port of a server that another program is restarting.
+/// Increments a counter shared by all of this user's test processes, so that one test program
+/// doesn't take the port of a server that another is restarting.
 fn next_port_offset() -> u16 {
     let name = format!("distlock-ports-{}", geteuid().as_raw());
     let counter = File::options()
@@ -415,7 +416,8 @@ fn next_port_offset() -> u16 {
     let offset = (counter.metadata().unwrap().len() + 1) % 20_000;
     counter.set_len(offset).unwrap();
 
-    // A child that was forked meanwhile would keep the lock after the file is closed.
+    // Unlock explicitly, because a child forked in the meantime would keep the lock after the file
+    // is closed.
     flock(&counter, FlockOperation::Unlock).unwrap();
     offset.try_into().unwrap()
 }
