@@ -1,4 +1,4 @@
-//! Helpers that acquire locks, and calls whose end a test controls.
+//! Helpers for acquiring locks, and for calls that run until the test lets them finish.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use tracing::Dispatch;
 
 use harness::eventually::{eventually, soon};
 
-/// A time that outlasts every test. If a lock with this ttl is free, somebody has released it.
+/// Longer than any test runs. If a lock with this ttl is free, it was released and didn't expire.
 pub(crate) const FOREVER: Duration = Duration::from_secs(600);
 
-/// The ttl in tests that wait for a real renewal or expiry.
+/// The ttl for tests that wait for a real renewal or expiry.
 pub(crate) const SHORT_TTL: Duration = Duration::from_secs(6);
 
-/// The error of a locked function in a test.
+/// The error type of the locked functions in these tests.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Lock(LockError),
@@ -30,7 +30,7 @@ impl From<LockError> for Failure {
 }
 
 impl Failure {
-    /// Returns why the lock was lost. Panics for any other error.
+    /// Returns why the lock was lost. Panics on any other error.
     pub(crate) fn lost(&self) -> LostReason {
         match self {
             Self::Lock(LockError::Lost { reason, .. }) => *reason,
@@ -39,12 +39,12 @@ impl Failure {
     }
 }
 
-/// Returns a backoff of a few milliseconds, so that retries don't slow a test.
+/// Returns a backoff of a few milliseconds, so that retries don't slow down a test.
 pub(crate) fn fast_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
 
-/// Acquires a lock, also if requests time out on a slow machine.
+/// Acquires a lock, retrying if requests time out on a slow machine.
 pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     soon(
         "the lock",
@@ -54,7 +54,8 @@ pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     .unwrap()
 }
 
-/// Releases a lock that must not be lost. After a timeout, the watchdog repeats the release.
+/// Releases a lock and asserts that it wasn't lost. A timeout is fine, because the watchdog retries
+/// the release.
 pub(crate) async fn release(guard: LockGuard) {
     if let Err(error) = guard.release().await {
         assert!(
@@ -69,8 +70,8 @@ pub(crate) async fn lock_and_release(manager: &LockManager, key: &str) {
     release(hold(manager.lock(key)).await).await;
 }
 
-/// Acquires a lock and releases it. Unlike [`lock_and_release`], it adds no retries to the request,
-/// and tolerates no error.
+/// Acquires a lock and releases it. Unlike [`lock_and_release`], this doesn't retry, and panics on
+/// any error.
 pub(crate) async fn acquire_and_release(request: LockRequest) {
     let guard = Box::pin(request.acquire()).await.unwrap();
     guard.release().await.unwrap();
@@ -84,7 +85,7 @@ pub(crate) struct Body {
 }
 
 impl Body {
-    /// Counts a start, and returns `outcome` once the test has called `finish`.
+    /// Records that the body has started, and returns `outcome` once the test has called `finish`.
     pub(crate) async fn future<T, E>(self, outcome: Result<T, E>) -> Result<T, E> {
         self.starts.send_modify(|starts| *starts += 1);
         self.may_finish
@@ -107,7 +108,7 @@ impl Body {
         self.may_finish.send_replace(true);
     }
 
-    /// Polls `call` until the body runs, and drops it then.
+    /// Polls `call` until the body starts, then drops it.
     pub(crate) async fn drop_midway(&self, call: impl Future) {
         tokio::select! {
             _ = Box::pin(call) => panic!("the call has ended early"),
@@ -115,7 +116,7 @@ impl Body {
         }
     }
 
-    /// Waits until the body runs.
+    /// Waits until the body has started.
     pub(crate) async fn until_running(&self) {
         eventually("the body to begin", || async { self.is_running() }).await;
     }
@@ -128,14 +129,14 @@ pub(crate) struct Call<T = ()> {
 }
 
 impl Call {
-    /// Locks `key` for `ttl` at a time, and returns when the body runs.
+    /// Locks `key` with the given `ttl`, and returns once the body has started.
     pub(crate) async fn holding(manager: &LockManager, key: &str, ttl: Duration) -> Self {
         Self::holding_with_outcome(manager, key, ttl, Ok(())).await
     }
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Like `holding`, for a body that returns `outcome`.
+    /// Like `holding`, but the body returns `outcome`.
     pub(crate) async fn holding_with_outcome(
         manager: &LockManager,
         key: &str,
@@ -151,13 +152,13 @@ impl<T: Send + 'static> Call<T> {
         Self::of(body, tokio::spawn(call)).await
     }
 
-    /// Wraps a spawned call, and returns when its body runs.
+    /// Wraps a spawned call, and returns once its body has started.
     pub(crate) async fn of(body: Body, task: JoinHandle<Result<T, Failure>>) -> Self {
         body.until_running().await;
         Self { body, task }
     }
 
-    /// Waits for the call to end by itself, and asserts that its body was dropped.
+    /// Waits for the call to return on its own, and asserts that its body was dropped.
     pub(crate) async fn ended(self) -> Result<T, Failure> {
         let outcome = soon("the call to end", self.task).await.unwrap();
         assert!(
@@ -174,11 +175,11 @@ impl<T: Send + 'static> Call<T> {
     }
 }
 
-/// Keeps concurrent tests from disabling the callsites of a thread-local subscriber.
+/// Prevents concurrent tests from disabling the callsites of a thread-local subscriber.
 ///
-/// While a process has only one subscriber, `tracing` caches the interest of the thread that
-/// reaches a callsite first. That thread may have no subscriber. With a second one, `tracing` asks
-/// them all.
+/// While a process has only one subscriber, `tracing` caches the interest of whichever thread
+/// reaches a callsite first, and that thread may have no subscriber. Once there is a second
+/// subscriber, `tracing` checks all of them.
 pub(crate) fn keep_callsites_enabled() {
     static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
         LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));

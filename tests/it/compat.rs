@@ -1,5 +1,5 @@
-//! Programs as a user of the release `00f7c5b` writes them. They use only its API and
-//! `check_backend`, and must never need a change.
+//! Backward compatibility tests, written the way a user of release `00f7c5b` would write them. They
+//! use only that release's API and `check_backend`, and must keep passing unchanged.
 
 #![allow(deprecated)]
 
@@ -22,7 +22,7 @@ use harness::server::Server;
 use self::map::Map;
 use self::wrapper::Wrapper;
 
-/// A time that no test reaches.
+/// Longer than any test runs.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn manager(backend: impl Backend) -> LockManager {

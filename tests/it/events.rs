@@ -1,4 +1,4 @@
-//! Records the log: each event with its level, its fields, and the span of its call.
+//! Captures log events with their level, their fields, and the span of their call.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use harness::eventually::eventually;
 
 pub(crate) type Fields = HashMap<&'static str, String>;
 
-/// An event of distlock, with the fields of its span.
+/// An event that distlock logged, with the fields of its span.
 #[derive(Clone, Debug)]
 pub(crate) struct LoggedEvent {
     pub(crate) level: Level,
@@ -25,14 +25,14 @@ pub(crate) struct LoggedEvent {
     at: Instant,
 }
 
-/// A part of every password in the tests of `secrets`. Percent-encoding leaves it unchanged.
+/// A substring of every password in the `secrets` tests. Percent-encoding leaves it unchanged.
 pub(crate) const SECRET: &str = "s3cr3t";
 
-/// The logged fields that contain `SECRET`, of any target and level.
+/// All logged fields that contain `SECRET`, whatever their target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// By level and key. All threads of all tests log through this mutex, so a search must not scan
-/// their debug events.
+/// Events, indexed by level and key. Every thread of every test logs through this mutex, so
+/// searches must avoid scanning all their debug events.
 static EVENTS: Mutex<BTreeMap<Level, HashMap<String, Vec<LoggedEvent>>>> =
     Mutex::new(BTreeMap::new());
 
@@ -78,12 +78,12 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for CaptureLayer {
     }
 }
 
-/// Starts to record the log of the whole process. Further calls do nothing.
+/// Starts capturing the log of the whole process. Later calls do nothing.
 pub(crate) fn capture_logs() {
     LazyLock::force(&SUBSCRIBER);
 }
 
-/// Returns the formatted fields of each event at `level` that has `text` in a field.
+/// Returns the formatted fields of each event at `level` in which any field contains `text`.
 pub(crate) fn logs_containing(level: Level, text: &str) -> Vec<String> {
     let event = EVENTS.lock().unwrap();
     let about = |event: &&LoggedEvent| event.fields.values().any(|field| field.contains(text));
@@ -118,7 +118,7 @@ impl Visit for FieldVisitor {
     }
 }
 
-/// Returns the events with these fields `key` and `result`, oldest first.
+/// Returns the events with the given `key` and `result` fields, oldest first.
 pub(crate) fn events_for(key: &str, result: &str) -> Vec<LoggedEvent> {
     let event = EVENTS.lock().unwrap();
     let has_result = |event: &&LoggedEvent| {
@@ -138,7 +138,7 @@ pub(crate) fn events_for(key: &str, result: &str) -> Vec<LoggedEvent> {
     found
 }
 
-/// Waits for an event, and returns it. Asserts its level, and the fields that every event has.
+/// Waits for an event and returns it. Checks its level and the fields that every event must have.
 pub(crate) async fn expect_event(key: &str, result: &str, level: Level) -> LoggedEvent {
     eventually(&format!("the event `{result}` about `{key}`"), async || {
         !events_for(key, result).is_empty()

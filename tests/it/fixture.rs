@@ -1,4 +1,4 @@
-//! Lock managers for tests, and an empty store with two of them.
+//! Helpers that build lock managers, and a fixture with an empty store and two managers.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use harness::server::Server;
 
 use crate::calls::{FOREVER, acquire_and_release};
 
-/// A time limit that only turns a hang into a failure.
+/// A generous timeout whose only purpose is to turn a hang into a failure.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
 
 /// The command timeout in tests that wait for a request to time out.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An empty store with two lock managers, which stand for two processes.
+/// An empty store with two lock managers, which simulate two processes.
 pub(crate) struct Fixture {
     pub(crate) url: String,
     pub(crate) locks: LockManager,
@@ -71,13 +71,13 @@ impl Fixture {
         }
     }
 
-    /// Waits until another process gets the lock.
+    /// Waits until another process can acquire the lock.
     pub(crate) async fn until_free(&self, key: &str) {
         acquire_and_release(self.other.lock(key).wait(LONG)).await;
     }
 }
 
-/// Returns a builder without a store, whose ttl and timeouts a slow machine doesn't reach.
+/// Returns a builder with no store set. Its ttl and timeouts are long enough for a slow machine.
 pub(crate) fn base_builder() -> LockManagerBuilder {
     LockManager::builder()
         .ttl(FOREVER)
@@ -94,7 +94,7 @@ pub(crate) async fn connect(url: &str) -> LockManager {
     migrated(builder(url)).await
 }
 
-/// Connects a lock manager whose requests time out, for outages. Its calls need `retry` or `wait`
+/// Connects a lock manager with short timeouts, for outage tests. Its calls need `retry` or `wait`
 /// to succeed on a slow machine.
 pub(crate) async fn connect_fail_fast(url: &str) -> LockManager {
     migrated(

@@ -1,7 +1,7 @@
-//! Today's library on the data that distlock 0.1.0 has stored: `tests/fixtures/format-1`.
+//! Runs the current library against data written by distlock 0.1.0, in `tests/fixtures/format-1`.
 
-/// Declares the tests that every store passes. `$load` returns the store's [`Fixture`], and the
-/// server to keep alive.
+/// Declares the tests that every store must pass. `$load` returns the store's [`Fixture`] and the
+/// server, which must be kept alive.
 macro_rules! store_tests {
     ($load:expr) => {
         store_tests!($load;
@@ -43,10 +43,10 @@ use distlock::LockManager;
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// When the fixtures were written, since the Unix epoch.
+/// When the fixtures were written, as a duration since the Unix epoch.
 const WRITTEN: Duration = Duration::from_secs(1_798_177_296);
 
-/// A store with a fixture in it.
+/// A store that has been loaded with a fixture.
 struct Fixture {
     locks: LockManager,
     #[cfg(feature = "postgres")]
@@ -71,10 +71,10 @@ impl Fixture {
     }
 }
 
-/// The milliseconds to add to each time in a fixture, so that nothing has expired.
+/// The milliseconds to add to each timestamp in a fixture, so that nothing has expired.
 ///
-/// This also puts the fencing counters half a day ahead. Otherwise the server's clock would make
-/// tokens rise, even if no counter was read.
+/// This also moves the fencing counters half a day ahead. Otherwise tokens would increase because
+/// of the server's clock alone, even if the counters were never read.
 fn time_shift() -> i64 {
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap();
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap() + DAY / 2) - millis(WRITTEN)

@@ -1,4 +1,4 @@
-//! `IdempotencyLayer`, in axum processes that are driven over TCP.
+//! Tests `IdempotencyLayer` by sending requests to axum processes over TCP.
 
 mod at_most_once;
 mod errors;
@@ -26,7 +26,7 @@ struct Process {
 #[derive(Debug, PartialEq)]
 struct Reply {
     status: u16,
-    /// As `name: value`, with escapes for bytes that aren't ASCII.
+    /// Formatted as `name: value`, with non-ASCII bytes escaped.
     headers: Vec<String>,
     body: String,
 }
@@ -40,7 +40,7 @@ impl Process {
         }
     }
 
-    /// The request of customer 1, with a key. `line` has the method and the target.
+    /// Sends a request as customer 1, with an idempotency key. `line` is the method and the target.
     async fn send(&self, line: &str, key: &str, body: &str) -> Reply {
         self.send_with(
             line,
@@ -56,7 +56,7 @@ impl Process {
             .await
     }
 
-    /// A killed process gives the status 0.
+    /// Sends a request as is. The status is 0 if the process was killed.
     async fn send_raw(&self, line: &str, headers: &[&str], body: &str) -> Reply {
         let head = [
             &[
@@ -117,7 +117,7 @@ impl Reply {
         );
     }
 
-    /// What the first response and a replay have in common.
+    /// Returns the parts that must be identical in the first response and in a replay.
     fn saved(&self) -> Reply {
         let is_saved = |line: &&String| {
             !["date", "set-cookie", "idempotent-replayed"]
@@ -125,7 +125,7 @@ impl Reply {
                 .any(|name| line.starts_with(name))
         };
         let mut headers: Vec<_> = self.headers.iter().filter(is_saved).cloned().collect();
-        // Only the values of one name have an order.
+        // Order only matters among headers with the same name.
         headers.sort_by_key(|line| line.split(':').next().map(str::to_owned));
         Reply {
             status: self.status,

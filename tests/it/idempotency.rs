@@ -2,7 +2,7 @@
 //!
 //! - `idempotent`: the function runs once, and later calls get its result.
 //! - `records`: what a saved result contains, and which calls may replay it.
-//! - `at_most_once`: the mark of an attempt, doubts and `recover`.
+//! - `at_most_once`: the mark of an attempt, in-doubt keys and `recover`.
 //! - `once`: the defaults of `#[once]`.
 //! - `wrong_successes`: the warnings about a replay that is probably wrong.
 

@@ -1,4 +1,4 @@
-//! The forms of `#[scheduled]`, and what a job logs.
+//! The ways to use `#[scheduled]`, and what a job logs.
 
 mod function;
 mod reserved_keys;
@@ -76,7 +76,7 @@ async fn each_run_of_a_method_gets_its_own_arguments() {
 }
 
 #[tokio::test]
-async fn a_job_that_can_never_run_returns_the_reason() {
+async fn a_job_that_can_never_run_returns_an_error_that_says_why() {
     let shop = Arc::new(Shop {
         locks: LockManager::in_memory(),
         period: Duration::ZERO,
@@ -113,7 +113,7 @@ async fn a_job_that_can_never_run_returns_the_reason() {
 }
 
 #[tokio::test]
-async fn max_hold_ends_the_lease_of_a_closure_that_hangs() {
+async fn max_hold_expires_the_lease_of_a_hung_blocking_closure() {
     for on_lost in [OnLost::Cancel, OnLost::Finish] {
         let locks = LockManager::in_memory();
         let (ends, mut ended) = unbounded_channel();
@@ -152,7 +152,7 @@ async fn max_hold_ends_the_lease_of_a_closure_that_hangs() {
 }
 
 #[tokio::test]
-async fn a_job_warns_of_what_would_lose_or_add_runs() {
+async fn a_job_warns_about_setups_that_could_skip_or_add_runs() {
     events::capture_logs();
     let (locks, other) = (LockManager::in_memory(), LockManager::in_memory());
     let job = |locks: &LockManager, key: &str, expression| {
@@ -200,7 +200,7 @@ struct Settings {
 }
 
 impl Shop {
-    /// `Cell` is `Send` and not `Sync`.
+    /// `Cell` is `Send` but not `Sync`.
     #[scheduled(key = "shapes:<name>", every = period, manager = self.locks)]
     async fn shapes(self: Arc<Self>, Settings { name, period }: Settings, count: Cell<u8>) {
         count.set(1);
@@ -213,7 +213,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
+async fn a_job_accepts_pattern_parameters_and_can_move_its_clone_of_self() {
     let (runs, mut ran) = unbounded_channel();
     let shop = Arc::new(Shop {
         locks: LockManager::in_memory(),
@@ -233,7 +233,7 @@ async fn a_job_takes_patterns_and_moves_its_clone_of_self() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_start_is_logged_and_a_run_that_outlasts_its_period_warns_once() {
+async fn a_run_logs_its_start_and_warns_once_if_it_exceeds_its_period() {
     events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
     let locks = LockManager::in_memory();
@@ -286,7 +286,7 @@ async fn a_burst_of_triggers_runs_each_job_once() {
 }
 
 #[tokio::test]
-async fn a_pause_has_limits() {
+async fn an_out_of_range_pause_duration_is_rejected() {
     let locks = LockManager::in_memory();
     for time in [Duration::ZERO, Duration::from_secs(366 * 86_400)] {
         let error = locks.pause_job("job", Some(time)).await.unwrap_err();
@@ -305,9 +305,9 @@ async fn daily_jobs(builder: LockManagerBuilder, jobs: usize) -> LockManager {
     locks
 }
 
-/// On virtual time, a lock manager doesn't poll, so this takes real time.
+/// This test runs in real time, because a lock manager doesn't poll on virtual time.
 #[tokio::test]
-async fn the_poll_for_triggers_can_be_slowed_or_turned_off() {
+async fn trigger_polling_can_be_slowed_down_or_turned_off() {
     let store = TestStore::new();
     let builder = || LockManager::builder().store(store.clone());
     for wrong in [
@@ -327,13 +327,13 @@ async fn the_poll_for_triggers_can_be_slowed_or_turned_off() {
             "{error}"
         );
     }
-    // That is longer than a trigger waits by default.
+    // This interval is longer than a trigger waits by default.
     let interval = Duration::from_secs(13);
     let locks = daily_jobs(builder().trigger_poll(Some(interval)), 1).await;
     let status = async || locks.job_status("0").await.unwrap();
     eventually("the job", async || status().await.is_some()).await;
     assert_eq!(status().await.unwrap().trigger_poll, Some(interval));
-    // The first poll comes at the start, and the trigger has to miss it.
+    // The first poll happens at startup. Wait, so that the trigger misses it.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let run = locks.trigger_job("0").await.unwrap().wait().await.unwrap();
     assert_eq!(run.outcome, distlock::JobOutcome::Succeeded);
@@ -349,7 +349,7 @@ async fn the_poll_for_triggers_can_be_slowed_or_turned_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forty_distant_operators_trigger_at_once() {
+async fn forty_operators_can_trigger_jobs_concurrently_over_a_slow_link() {
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
     let store = TestStore::new();
     let builder = || LockManager::builder().store(store.clone());

@@ -1,4 +1,4 @@
-//! Locked functions: their shapes, their keys, nested calls, and the ways in which a call ends.
+//! Locked functions: their signatures, their keys, nested calls, and the ways that a call can end.
 
 mod shapes;
 mod keys;

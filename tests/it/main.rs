@@ -1,5 +1,5 @@
-//! Tests of the API on the memory store, and of what only one store has. What holds on every store
-//! is in `tests/behavior`.
+//! Tests of the API on the memory store, and of store-specific behavior. Behavior that all stores
+//! share is tested in `tests/behavior`.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -27,7 +27,7 @@ mod test_util;
 mod stores;
 
 mod compat;
-// The stored records of the fixtures contain this module's path.
+// The records in the fixtures contain this module's path.
 #[cfg(feature = "redis")]
 mod format1;
 

@@ -1,4 +1,4 @@
-//! What is told beside the log: to a listener, to meters, and in the spans of traces.
+//! Observability: listeners, metrics, traces and logs.
 
 #[cfg(feature = "metrics")]
 pub(crate) mod broken;
@@ -33,7 +33,7 @@ use crate::calls::acquire_and_release;
 
 const FOREVER: Duration = Duration::from_secs(600);
 
-/// A manager in memory, and what its listener hears.
+/// Returns an in-memory manager, and a receiver for the events that its listener gets.
 async fn heard() -> (LockManager, Receiver<LockEvent>) {
     let (told, heard) = channel();
     let listener = move |event: &LockEvent| drop(told.send(event.clone()));
@@ -48,7 +48,7 @@ async fn heard() -> (LockManager, Receiver<LockEvent>) {
     )
 }
 
-/// The next event about a lock, with its name.
+/// Returns the next lock event, along with the name of its kind.
 fn next(heard: &Receiver<LockEvent>) -> (String, LockEvent) {
     let event = heard.recv_timeout(Duration::from_secs(60)).unwrap();
     let name = format!("{:?}", event.kind);
@@ -68,7 +68,7 @@ async fn listened(id: u32) -> Result<u32, LockError> {
 }
 
 #[tokio::test]
-async fn a_listener_hears_the_life_of_a_lock() {
+async fn a_listener_is_notified_when_a_lock_is_acquired_and_released() {
     let (locks, heard) = heard().await;
     locks.scope(listened(7)).await.unwrap();
     let (name, event) = next(&heard);
@@ -88,7 +88,7 @@ async fn a_listener_hears_the_life_of_a_lock() {
 }
 
 #[tokio::test]
-async fn a_listener_hears_of_refusals_and_of_who_gives_up() {
+async fn a_listener_is_notified_of_refused_attempts_and_of_giving_up() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").permits(1).acquire().await.unwrap();
     assert!(
@@ -125,7 +125,7 @@ async fn a_listener_hears_of_refusals_and_of_who_gives_up() {
 }
 
 #[tokio::test]
-async fn a_listener_hears_of_renewals_and_losses() {
+async fn a_listener_is_notified_of_renewals_and_losses() {
     let (locks, heard) = heard().await;
     let guard = locks
         .lock("k")
@@ -144,13 +144,13 @@ async fn a_listener_hears_of_renewals_and_losses() {
 }
 
 #[tokio::test]
-async fn a_listener_hears_of_calls_that_are_dropped_while_they_wait() {
+async fn a_listener_is_notified_when_a_waiting_call_is_dropped() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").acquire().await.unwrap();
     assert_eq!(names(&heard, 1), ["Acquired"]);
     let mut call = Box::pin(locks.lock("k").wait(FOREVER).acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
-    // So long it waits at least.
+    // The call waits for at least this long.
     let waits = Duration::from_millis(20);
     assert!(tokio::time::timeout(waits, call).await.is_err());
     let cancelled = std::iter::repeat_with(|| next(&heard).1.kind).find_map(|kind| match kind {
@@ -161,7 +161,7 @@ async fn a_listener_hears_of_calls_that_are_dropped_while_they_wait() {
     drop(guard);
 }
 
-/// What a listener panics with, and what panics when that is dropped.
+/// A panic payload that panics again when it is dropped.
 struct Worse;
 
 impl Drop for Worse {
@@ -179,7 +179,7 @@ impl Drop for Bad {
 }
 
 #[tokio::test]
-async fn a_listener_that_panics_with_what_panics_hears_of_the_next_event() {
+async fn a_listener_keeps_receiving_events_even_if_its_panic_payload_panics() {
     let (told, heard) = channel();
     let listener = move |event: &LockEvent| {
         drop(told.send(event.clone()));
@@ -225,13 +225,13 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
             begin.elapsed() < crate::fixture::LONG,
             "only {missed} events count as missed"
         );
-        // The next one that there is room for tells of those that there was none for.
+        // The next event that is delivered reports how many were missed.
         acquire_and_release(locks.lock("k")).await;
         missed += heard.try_iter().map(|event| event.missed).sum::<u64>();
     }
 }
 
-/// The call acquires one key after the other first, which is not reported.
+/// The call first acquires the keys one at a time. Those intermediate acquisitions aren't reported.
 #[tokio::test]
 async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
     let (locks, heard) = heard().await;

@@ -1,4 +1,4 @@
-//! Rules for the repository itself.
+//! Checks on the structure of the repository itself.
 
 #[cfg(feature = "redis")]
 mod selftest;

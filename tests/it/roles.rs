@@ -62,7 +62,7 @@ const ROLES: &[(&str, Role)] = &[
     ),
 ];
 
-/// Runs a role to its end.
+/// Runs a role to completion.
 fn run_role(name: &str, arguments: &[&str]) {
     match ROLES.iter().find(|(known, _)| *known == name) {
         Some((_, role)) => role(arguments),
@@ -77,7 +77,7 @@ fn child_entry() {
         return;
     };
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    // End the line that libtest has begun with `test ... `.
+    // Finish the line that libtest started with `test ... `.
     println!();
     run_role(&role, &arguments);
 }

@@ -1,4 +1,4 @@
-//! What only some stores have: their data, protocols, topologies and faults.
+//! Store-specific tests: data, protocols, topologies and faults.
 
 pub(crate) mod file;
 #[cfg(feature = "redis")]

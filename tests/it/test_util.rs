@@ -1,4 +1,5 @@
-//! What applications test with: faults on demand, and the assertion that code runs under a lock.
+//! The test utilities for applications: injected faults, and assertions that code runs under a
+//! lock.
 
 use std::future::pending;
 use std::time::Duration;
@@ -27,7 +28,7 @@ async fn pay(id: u32, paid: &mut bool) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn a_refusal_on_demand_is_an_ordinary_refusal() {
+async fn an_injected_refusal_is_an_ordinary_busy_error() {
     let (locks, store) = manager().await;
     let mut paid = false;
     store.refuse(1);
@@ -42,7 +43,7 @@ async fn a_refusal_on_demand_is_an_ordinary_refusal() {
 }
 
 #[tokio::test]
-async fn a_failure_on_demand_is_tried_again() {
+async fn an_injected_failure_can_be_retried() {
     let (locks, store) = manager().await;
     store.fail(2);
     assert!(locks.lock("k").acquire().await.unwrap_err().is_transient());
@@ -50,7 +51,7 @@ async fn a_failure_on_demand_is_tried_again() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_lost_on_demand_stops_its_body_at_once() {
+async fn an_injected_loss_stops_the_body_immediately() {
     let (locks, store) = manager().await;
     for mode in [Mode::Exclusive, Mode::Read] {
         let loses = store.clone();
@@ -75,7 +76,7 @@ async fn a_lock_that_is_lost_on_demand_stops_its_body_at_once() {
 }
 
 #[tokio::test]
-async fn all_who_share_a_lock_lose_it_on_demand() {
+async fn an_injected_loss_affects_every_holder_of_a_shared_lock() {
     let (locks, store) = manager().await;
     let share = || locks.lock("k").permits(3).acquire();
     let (one, other, third) = (
@@ -93,7 +94,7 @@ async fn all_who_share_a_lock_lose_it_on_demand() {
 }
 
 #[tokio::test]
-async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
+async fn an_injected_loss_affects_the_current_holder_after_a_hand_over() {
     let (locks, store) = manager().await;
     let first = locks
         .lock("k")
@@ -102,7 +103,7 @@ async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
         .await
         .unwrap();
     let second = tokio::spawn(locks.lock("k").wait(Duration::from_secs(60)).acquire());
-    // It stands in line behind the first one now.
+    // Let the second caller queue behind the first.
     tokio::task::yield_now().await;
     first.release().await.unwrap();
     let second = second.await.unwrap().unwrap();
@@ -112,7 +113,7 @@ async fn a_lock_that_was_passed_on_is_lost_on_demand_by_who_has_it_now() {
 }
 
 #[tokio::test]
-async fn a_delay_beyond_the_command_timeout_is_no_answer() {
+async fn a_delay_longer_than_the_command_timeout_is_a_store_error() {
     let store = TestStore::new();
     let timeout = Duration::from_millis(50);
     let locks = LockManager::builder()
@@ -136,7 +137,7 @@ async fn a_delay_beyond_the_command_timeout_is_no_answer() {
 }
 
 #[tokio::test]
-async fn a_reply_that_is_dropped_leaves_nothing_locked() {
+async fn a_dropped_reply_leaves_nothing_locked() {
     let (locks, store) = manager().await;
     store.drop_replies(1);
     let error = locks
@@ -146,12 +147,12 @@ async fn a_reply_that_is_dropped_leaves_nothing_locked() {
         .await
         .unwrap_err();
     assert!(error.is_transient(), "{error}");
-    // What the request has set is freed in the background.
+    // The lock that the request acquired is released in the background.
     acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
 }
 
 #[tokio::test]
-async fn a_delay_is_waited_for() {
+async fn an_injected_delay_slows_down_each_request() {
     let (locks, store) = manager().await;
     store.delay(Duration::from_millis(50));
     let begin = std::time::Instant::now();
@@ -160,7 +161,7 @@ async fn a_delay_is_waited_for() {
 }
 
 #[tokio::test]
-async fn code_knows_under_which_locks_it_runs() {
+async fn held_keys_lists_the_locks_that_the_code_runs_under() {
     let (locks, _) = manager().await;
     assert_eq!(held_keys(), [""; 0]);
     let inner = async {
@@ -187,7 +188,7 @@ async fn code_knows_under_which_locks_it_runs() {
 }
 
 #[tokio::test]
-async fn code_knows_which_locks_it_has_alone_and_which_are_left() {
+async fn held_keys_reflect_exclusive_mode_and_lost_locks() {
     let (locks, store) = manager().await;
     let nested = async {
         locks
@@ -223,6 +224,6 @@ async fn code_knows_which_locks_it_has_alone_and_which_are_left() {
 
 #[test]
 #[should_panic(expected = "expected to hold the lock on `order:1`")]
-fn code_that_runs_under_no_lock_is_told() {
+fn assert_locked_panics_outside_a_lock() {
     assert_locked!("order:{}", 1);
 }

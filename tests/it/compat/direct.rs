@@ -1,4 +1,4 @@
-//! Programs that call a backend themselves.
+//! Tests that call a backend directly.
 
 use std::sync::Mutex;
 
@@ -33,7 +33,7 @@ async fn held_by_anna() -> MemoryBackend {
 }
 
 #[test]
-fn queue_times_keep_their_values() {
+fn queue_timing_constants_are_unchanged() {
     assert_eq!(
         [PATIENCE, CLAIM, FORGET].map(|time| time.as_millis()),
         [1_000, 1_000, 10_000]
@@ -41,7 +41,7 @@ fn queue_times_keep_their_values() {
 }
 
 #[tokio::test]
-async fn refusal_has_the_holders_value() {
+async fn a_rejected_acquisition_returns_the_holders_value() {
     let answer = held_by_anna()
         .await
         .acquire(entry(BEN).returning_within(HOUR), Attempt::First, &mut None)
@@ -53,7 +53,7 @@ async fn refusal_has_the_holders_value() {
 }
 
 #[tokio::test]
-async fn only_the_holder_mints() {
+async fn only_the_holder_can_mint_a_fencing_token() {
     let backend = held_by_anna().await;
     assert!(
         backend
@@ -72,7 +72,7 @@ async fn only_the_holder_mints() {
 }
 
 #[tokio::test]
-async fn token_of_several_keys_is_between_those_of_each() {
+async fn a_multi_key_token_is_ordered_with_single_key_tokens() {
     let backend = MemoryBackend::new();
     let entries =
         ["a", "b"].map(|key| Entry::new(key, ANNA, HOUR, HOUR).with_fencing(Fencing::ONE));
@@ -126,7 +126,7 @@ async fn release_notifies_the_first_waiter() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn backend_of_a_manager_releases_its_locks_by_value() {
+async fn a_managers_locks_can_be_released_by_value_through_its_backend() {
     let server = Server::start().await;
     let locks = LockManager::builder()
         .url(server.url())

@@ -20,7 +20,7 @@ use super::{HOUR, Wrapper, manager};
 #[case(BackendError::passing("loading"), 1, true)]
 #[case(BackendError::lasting("wrong password"), 1, false)]
 #[tokio::test]
-async fn error_kind_decides_on_retries(
+async fn the_error_kind_determines_whether_to_retry(
     #[case] error: BackendError,
     #[case] retry: u32,
     #[case] succeeds: bool,

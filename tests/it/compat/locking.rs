@@ -1,4 +1,4 @@
-//! Lock managers over a user's own backend, and over a wrapper around `MemoryBackend`.
+//! Lock managers on a custom backend, and on a wrapper around `MemoryBackend`.
 
 use std::collections::HashSet;
 use std::mem::discriminant;
@@ -14,7 +14,7 @@ use super::{HOUR, Map, Wrapper, manager};
 
 #[rstest]
 #[tokio::test]
-async fn lock_excludes_until_released(
+async fn a_lock_is_exclusive_until_released(
     #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
 ) {
     let locks = manager(Wrapper::around(inner)).await;
@@ -37,7 +37,7 @@ async fn lock_excludes_until_released(
 
 #[rstest]
 #[tokio::test]
-async fn waiter_gets_released_locks(
+async fn a_waiter_acquires_the_locks_once_they_are_released(
     #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
     #[values(vec!["b"], vec!["a", "b"])] keys: Vec<&str>,
 ) {
@@ -65,7 +65,7 @@ async fn waiter_gets_released_locks(
 
 #[rstest]
 #[tokio::test]
-async fn renewals_outlast_the_ttl(
+async fn renewals_keep_a_lock_held_past_its_ttl(
     #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
 ) {
     let backend = Wrapper::around(inner);
@@ -94,7 +94,7 @@ async fn record_token(
 
 #[rstest]
 #[tokio::test]
-async fn fencing_tokens_rise(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
+async fn fencing_tokens_grow(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
     let (backend, tokens) = (Wrapper::around(inner), Mutex::default());
     let managers = [manager(backend.clone()).await, manager(backend).await];
     let calls = managers
@@ -130,7 +130,7 @@ async fn nested_call_mints_a_fencing_token() {
 }
 
 #[tokio::test]
-async fn exclusive_backend_refuses_shared_locks() {
+async fn an_exclusive_only_backend_rejects_shared_locks() {
     let locks = manager(Map::default()).await;
     for request in [locks.lock("k").mode(Mode::Read), locks.lock("k").permits(2)] {
         let error = request.acquire().await.unwrap_err();
@@ -142,7 +142,7 @@ async fn exclusive_backend_refuses_shared_locks() {
 #[case(false, 1)]
 #[case(true, 4)]
 #[tokio::test]
-async fn retries_reuse_values_only_where_allowed(
+async fn retries_reuse_lock_values_only_if_the_backend_allows_it(
     #[case] fresh_values: bool,
     #[case] distinct: usize,
 ) {
@@ -185,7 +185,7 @@ async fn managers_share_a_backend() {
 }
 
 #[tokio::test]
-async fn nested_call_is_reported_as_passed() {
+async fn a_nested_call_emits_the_passed_event() {
     let (sender, kinds) = std::sync::mpsc::channel();
     let builder = LockManager::builder()
         .url("memory://")

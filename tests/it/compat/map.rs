@@ -1,4 +1,4 @@
-//! A user's own backend, which relies on the trait's defaults.
+//! A custom backend that relies on the trait's default methods.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ pub(super) struct Map {
     pub(super) locks: Mutex<HashMap<String, (String, Instant)>>,
     pub(super) tokens: AtomicU64,
     pub(super) fresh_values: bool,
-    /// A bug: the map grants locks that are held.
+    /// Injects a bug: the map grants locks that are already held.
     pub(super) overwrites: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A user's wrapper, which forwards every method, records requests, and fails on demand.
+//! A custom wrapper that forwards every method, records requests, and fails on demand.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,12 +16,12 @@ pub(super) struct Wrapper {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// The value of each `acquire`.
+    /// The value passed to each `acquire` call.
     pub(super) values: Vec<String>,
     pub(super) waits: u32,
     pub(super) renewals: u32,
     pub(super) releases: u32,
-    /// The answer to the next `acquire`.
+    /// The error that the next `acquire` call returns.
     pub(super) error: Option<BackendError>,
     pub(super) route: Option<Arc<dyn Route>>,
 }

@@ -1,4 +1,4 @@
-//! The locks of an old process exclude today's calls, as in a rolling update.
+//! Locks held by an old version must block calls from the current version, as in a rolling update.
 
 use distlock::{LockError, LockGuard, LockMode, Mode};
 
@@ -33,7 +33,7 @@ pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
         .acquire()
         .await
         .unwrap();
-    // The limit of the holders also applies to a caller with a higher one.
+    // The current holders' limit applies even to a caller that passes a higher limit.
     for permits in [3, 4] {
         let fourth = locks.lock("held:permits").permits(permits).acquire().await;
         assert!(fourth.as_ref().is_err_and(LockError::is_busy), "{fourth:?}");

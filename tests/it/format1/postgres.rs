@@ -1,4 +1,4 @@
-//! The fixture in PostgreSQL, with the tables and functions of schema 1.
+//! Loads the fixture into PostgreSQL, with the tables and functions of schema 1.
 
 use std::sync::OnceLock;
 

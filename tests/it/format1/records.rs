@@ -1,4 +1,4 @@
-//! A result record answers the request that wrote it, and refuses any other.
+//! A saved result is replayed for the request that wrote it. Any other request is rejected.
 
 use std::fmt::Debug;
 
@@ -22,7 +22,8 @@ async fn attribute_calls(runs: &Runs) {
             cents: 1200
         }
     );
-    // With their quotes, these are the longest verbatim fingerprint and the shortest hashed one.
+    // Including their quotes, these are the longest fingerprint that is stored verbatim and the
+    // shortest that is hashed.
     assert_eq!(shop::note(1, &"a".repeat(98), runs).await.unwrap(), 98);
     assert_eq!(shop::note(2, &"a".repeat(99), runs).await.unwrap(), 99);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! The fixture in Redis.
+//! Loads the fixture into Redis.
 
 use harness::server::Server;
 use redis::cmd;

@@ -1,5 +1,5 @@
-//! The application that wrote the records. They contain the paths of its functions and types, so
-//! don't move or rename any.
+//! The application that wrote the records. The records contain the paths of its functions and
+//! types, so don't move or rename any of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use distlock::{LockError, distributed_lock};
 use serde::{Deserialize, Serialize};
 
-/// Counts how often functions have run.
+/// Counts how many times the functions have run.
 #[derive(Default)]
 pub(super) struct Runs(AtomicU32);
 
@@ -44,7 +44,7 @@ struct Address {
 }
 
 impl Cart {
-    /// Has less than 100 bytes of JSON, so its record has it verbatim.
+    /// Serializes to less than 100 bytes of JSON, so the record stores it verbatim.
     pub(super) fn short() -> Cart {
         Cart {
             total: 1200,
@@ -57,7 +57,7 @@ impl Cart {
         }
     }
 
-    /// Has more than 100 bytes of JSON, so its record has a hash.
+    /// Serializes to more than 100 bytes of JSON, so the record stores a hash.
     pub(super) fn long() -> Cart {
         Cart {
             address: Address {
@@ -131,7 +131,7 @@ pub(super) async fn label(id: u32, runs: &Runs) -> String {
     runs.add(format!("label \"{id}\""))
 }
 
-/// The result can't be saved, because the keys of a JSON object are strings.
+/// The result can't be saved, because the keys of a JSON object must be strings.
 #[distributed_lock(key = "shelf:<id>", idempotent = "24h")]
 pub(super) async fn count_stock(
     id: u32,

@@ -5,7 +5,7 @@ use harness::eventually::eventually;
 use super::Process;
 
 #[tokio::test]
-async fn only_a_refusal_lets_the_handler_run_again() {
+async fn the_handler_runs_again_only_after_a_definite_rejection() {
     let process = Process::start("http: serve", "memory://").await;
     for (status, runs) in [(422, "2"), (429, "2"), (402, "1"), (408, "1"), (502, "1")] {
         let (line, key) = (
@@ -54,7 +54,7 @@ async fn a_retry_after_a_crash_is_in_doubt() {
 }
 
 #[tokio::test]
-async fn a_response_that_leaves_a_key_in_doubt_invites_no_retry() {
+async fn a_response_that_leaves_a_key_in_doubt_has_no_retry_after() {
     let process = Process::start("http: serve", "memory://").await;
     for (query, status) in [
         ("busy=true", 500),
@@ -73,7 +73,7 @@ async fn a_response_that_leaves_a_key_in_doubt_invites_no_retry() {
             .assert_is(500, "in-doubt");
     }
 
-    // These retries run the handler again, so they are still invited.
+    // Retrying these requests runs the handler again, so they still get `Retry-After`.
     for (line, status) in [
         ("POST /once?status=429&retry_after=true", 429),
         ("POST /pay?busy=true", 409),

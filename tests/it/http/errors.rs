@@ -1,4 +1,4 @@
-//! A `LockError` as the response of a handler.
+//! How a `LockError` is converted to an HTTP response.
 
 use std::time::Duration;
 
@@ -30,8 +30,8 @@ async fn moved_pay(id: u64, cents: u64) -> Result<u64, AnyError> {
     Ok(cents)
 }
 
-/// Returns the status, the problem's type and `Retry-After`, and checks that the body hides the key
-/// and the owner.
+/// Returns the status, the problem type and whether `Retry-After` is set. Also checks that the body
+/// doesn't reveal the key or the owner.
 async fn answer(error: impl Into<AnyError>) -> String {
     let error = error.into().downcast::<LockError>().unwrap();
     let (head, body) = (*error).into_response().into_parts();
@@ -52,7 +52,7 @@ async fn answer(error: impl Into<AnyError>) -> String {
 }
 
 #[tokio::test]
-async fn the_response_tells_whether_to_retry() {
+async fn the_response_tells_the_client_whether_to_retry() {
     let locks = LockManager::builder().store(distlock::MemoryStore::new());
     let locks = locks.owner("private-host").build().await.unwrap();
     let refusal = async |key| answer(locks.lock(key).acquire().await.unwrap_err()).await;
@@ -77,7 +77,7 @@ async fn the_response_tells_whether_to_retry() {
 }
 
 #[tokio::test]
-async fn a_moved_function_is_the_mistake_of_the_server() {
+async fn a_moved_function_is_reported_as_a_server_error() {
     capture_logs();
     let locks = LockManager::in_memory();
 
@@ -94,7 +94,7 @@ async fn a_moved_function_is_the_mistake_of_the_server() {
 }
 
 #[tokio::test]
-async fn an_inner_busy_lock_repeats_no_handler_under_at_most_once() {
+async fn at_most_once_does_not_rerun_a_handler_after_a_busy_inner_lock() {
     let locks = LockManager::in_memory();
     let _held = locks.lock("mail").acquire().await.unwrap();
 
@@ -104,7 +104,8 @@ async fn an_inner_busy_lock_repeats_no_handler_under_at_most_once() {
         .route("/", post(handler))
         .layer(layer.at_most_once(true));
 
-    // The first request leaves its key in doubt, and the second one finds it so.
+    // The first request leaves its key in doubt, and the second request is rejected because of
+    // that.
     for detail in ["may have been partly processed", "An earlier attempt"] {
         let request = Request::post("/")
             .header("Idempotency-Key", "k")

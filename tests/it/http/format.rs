@@ -1,4 +1,4 @@
-//! Saved responses as a stored format.
+//! The storage format of saved responses.
 
 use std::convert::Infallible;
 
@@ -12,7 +12,7 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use crate::fixture::connect;
 
-/// Each line has a key in Redis and its record. They are those of the keys `receipt`, `stream` and
+/// Each line holds a Redis key and its record, for the idempotency keys `receipt`, `stream` and
 /// `newer`.
 const RECORDS: &str = include_str!("../../fixtures/http-1/redis.tsv");
 
@@ -75,7 +75,7 @@ fn replayed((status, mut headers, body): Parts) -> Parts {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn format_1_is_replayed() {
+async fn format_1_responses_are_replayed() {
     let server = Server::start().await;
     let mut redis = redis::Client::open(server.url())
         .unwrap()
@@ -100,7 +100,7 @@ async fn format_1_is_replayed() {
 }
 
 #[tokio::test]
-async fn format_1_is_written() {
+async fn responses_are_saved_in_format_1() {
     let stream = Response::new(Body::from_stream(stream::iter([Ok::<_, Infallible>(
         "receipt",
     )])));
@@ -118,7 +118,7 @@ async fn format_1_is_written() {
 }
 
 #[tokio::test]
-async fn any_response_is_replayed_without_cookies_and_the_headers_of_its_connection() {
+async fn responses_are_replayed_without_cookies_or_hop_by_hop_headers() {
     let (locks, mut random) = (LockManager::in_memory(), fastrand::Rng::with_seed(1));
     for key in (0..300).map(|number| number.to_string()) {
         let (mut all, mut saved) = (HeaderMap::new(), HeaderMap::new());

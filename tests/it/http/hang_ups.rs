@@ -1,4 +1,4 @@
-//! Clients of real axum and tonic servers hang up, and the servers get SIGTERM meanwhile.
+//! Clients disconnect from real axum and tonic servers, while the servers receive SIGTERM.
 
 pub(crate) mod servers;
 mod grpc;
@@ -41,7 +41,8 @@ impl Shop {
         }
     }
 
-    /// Pays over a new connection, which a drop closes. Returns whether the answer is a receipt.
+    /// Pays over a new connection, which closes if the future is dropped. Returns whether the
+    /// response is a receipt.
     async fn pay(&self, order: usize) -> bool {
         if self.protocol == "tonic" {
             return grpc::pay(&self.address, order).await.is_some();
@@ -63,7 +64,7 @@ impl Shop {
     }
 }
 
-/// How often each step of a request has run for one order.
+/// How many times each step of a request has run for one order.
 #[derive(Debug, PartialEq)]
 struct Steps {
     begun: u32,
@@ -88,10 +89,10 @@ async fn steps_of_all_orders(redis: &Server) -> Vec<Steps> {
     all
 }
 
-/// Ends when the client of `order` hangs up.
+/// Completes when it is time for the client of `order` to disconnect.
 async fn patience(order: usize, mut provider: MultiplexedConnection) {
-    // On a slow machine, a client that counts from its start may never reach the charge. So every
-    // other client counts from there.
+    // On a slow machine, a client that starts its timer immediately may always disconnect before
+    // the charge begins. To avoid this, every other client starts its timer when the charge begins.
     let begun = format!("begun:{order}");
     while order.is_multiple_of(2) && !provider.exists::<_, bool>(&begun).await.unwrap() {
         sleep(CHARGE_TIME / 4).await;
@@ -101,8 +102,8 @@ async fn patience(order: usize, mut provider: MultiplexedConnection) {
     sleep(CHARGE_TIME.mul_f64(1.5 * share)).await;
 }
 
-/// Lets each client hang up at a random moment. The first server gets SIGTERM after half of them,
-/// and the second after the last one. Returns the number of keys in doubt.
+/// Disconnects each client at a random moment. The first server receives SIGTERM after half of the
+/// clients, and the second after the last client. Returns the number of keys in doubt.
 async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
     let first = Shop::start(protocol, layer, "stalled", redis).await;
     let second = Shop::start(protocol, layer, "stalled", redis).await;
@@ -133,7 +134,7 @@ async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
     locks.await.unwrap().doubts("order:").await.unwrap().len()
 }
 
-/// Repeats each request, and waits for its answer. Returns the number of receipts.
+/// Retries each request and waits for the response. Returns the number of receipts.
 async fn retry(protocol: &'static str, layer: &str, redis: &Server) -> usize {
     let shop = Shop::start(protocol, layer, "healthy", redis).await;
     let receipts = AtomicUsize::new(0);
@@ -149,7 +150,7 @@ async fn retry(protocol: &'static str, layer: &str, redis: &Server) -> usize {
 
 #[rstest]
 #[tokio::test]
-async fn with_the_layer_no_charge_is_cut_off(#[values("axum", "tonic")] protocol: &'static str) {
+async fn with_the_layer_every_charge_completes(#[values("axum", "tonic")] protocol: &'static str) {
     let redis = Server::start().await;
 
     let doubts = hang_up(protocol, "layer", &redis).await;
@@ -170,7 +171,7 @@ async fn with_the_layer_no_charge_is_cut_off(#[values("axum", "tonic")] protocol
 
 #[rstest]
 #[tokio::test]
-async fn without_the_layer_doubts_prevent_a_second_charge(
+async fn without_the_layer_in_doubt_keys_prevent_a_second_charge(
     #[values("axum", "tonic")] protocol: &'static str,
 ) {
     let redis = Server::start().await;

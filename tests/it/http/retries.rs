@@ -1,4 +1,4 @@
-//! Clients that send duplicates, hang up and retry.
+//! Clients that send duplicates, disconnect and retry.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ const PAYMENTS: u64 = 1_000;
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn on_redis() {
+async fn each_payment_is_charged_once_on_redis() {
     each_payment_is_charged_once(&Fixture::redis().await).await;
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn on_postgres() {
+async fn each_payment_is_charged_once_on_postgres() {
     each_payment_is_charged_once(&Fixture::postgres().await).await;
 }
 
@@ -50,8 +50,8 @@ fn has_no_first(replies: &[Reply]) -> bool {
     replies.iter().all(|reply| reply.has("idempotent-replayed"))
 }
 
-/// Sends up to four duplicates that hang up at random moments, and two that retry. Returns the
-/// receipts, which must be equal.
+/// Sends up to four duplicate requests that disconnect at random moments, and two that keep
+/// retrying. Returns the receipts, which must all be equal.
 async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply> {
     let mut random = fastrand::Rng::with_seed(payment);
     let (line, key) = (
@@ -72,7 +72,8 @@ async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply
         .collect();
     let patient = async |process: &Process| loop {
         match process.send(line, &key, &key).await {
-            reply if reply.status == 409 => sleep(Duration::from_millis(30)).await, // The client's backoff.
+            // The client backs off before it retries.
+            reply if reply.status == 409 => sleep(Duration::from_millis(30)).await,
             reply => return reply,
         }
     };
@@ -92,7 +93,7 @@ async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn curl_gets_the_response_that_a_proxy_has_dropped() {
+async fn curl_retries_and_receives_a_response_that_a_proxy_dropped() {
     let store = Fixture::redis().await;
     let process = Process::start("http: serve", &store.url).await;
     let proxy = Proxy::start_before(process.address.clone(), free_port()).await;
@@ -109,7 +110,7 @@ async fn curl_gets_the_response_that_a_proxy_has_dropped() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn curl_goes_on_after_a_409() {
+async fn curl_retries_after_a_409() {
     let store = Fixture::redis().await;
     let process = Process::start("http: serve", &store.url).await;
     let url = format!("http://{}/pay?millis=2000", process.address);
@@ -122,7 +123,7 @@ async fn curl_goes_on_after_a_409() {
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
-/// Runs curl with the options of the recipe.
+/// Runs curl with the options from the recipe.
 fn curl(url: &str) -> tokio::task::JoinHandle<String> {
     let guide = include_str!("../../../docs/recipes/http.md");
     let options = guide

@@ -1,4 +1,4 @@
-//! The role of a payment service. The query tells its handler what to do.
+//! A payment service that runs as a child process. The query string controls what its handler does.
 
 use std::convert::Infallible;
 use std::sync::{LazyLock, Mutex};
@@ -43,7 +43,7 @@ struct Orders {
     gate: bool,
     size: usize,
     stream: bool,
-    /// Whether to return the error of a lock that is busy.
+    /// Whether to return a busy-lock error.
     busy: bool,
 }
 
@@ -134,7 +134,7 @@ async fn pay(Query(orders): Query<Orders>, body: String) -> Response {
     if orders.gate {
         GATE.acquire().await.unwrap().forget();
     }
-    // The provider has charged, and takes its time to say so.
+    // Simulates a provider that has made the charge but is slow to respond.
     tokio::time::sleep(Duration::from_millis(orders.millis)).await;
     let id = uuid::Uuid::new_v4();
     let receipt = format!("{:-<1$}", format!("{body} {id}"), orders.size);

@@ -1,5 +1,5 @@
-//! With sqlx, the work and its result exist both, or neither: inside the layer, and on the
-//! transaction of a function's caller.
+//! With sqlx, the work and its result are committed atomically. This is tested inside the layer,
+//! and with a transaction that a function's caller owns.
 
 use std::future::pending;
 
@@ -34,7 +34,7 @@ const STEPS: [&str; 6] = [
     "rolled-back",
 ];
 
-/// The body of a request names a step, and the header `Hangs` makes the handler stop there.
+/// The request body names a step. If the `Hangs` header is set, the handler hangs at that step.
 #[derive(Clone)]
 struct Payment {
     step: String,
@@ -136,7 +136,7 @@ pub(crate) async fn serve(arguments: &[&str]) {
 
 #[rstest]
 #[tokio::test]
-async fn work_and_result_survive_together(#[values("POST /layer", "POST /caller")] line: &str) {
+async fn work_and_result_commit_atomically(#[values("POST /layer", "POST /caller")] line: &str) {
     let database = Database::create().await;
     database.run("CREATE TABLE receipts (receipt text)").await;
     let survivor = Process::start("http: serve with sqlx", &database.url()).await;
@@ -187,7 +187,7 @@ async fn work_and_result_survive_together(#[values("POST /layer", "POST /caller"
 }
 
 #[tokio::test]
-async fn errors_are_those_of_a_lock() {
+async fn the_sqlx_macros_return_the_right_lock_errors() {
     let database = Database::create().await;
     let locks = builder(database.url())
         .schema("Bil\"ling")
@@ -218,7 +218,7 @@ async fn errors_are_those_of_a_lock() {
             .contains("only hold locks that are stored in PostgreSQL")
     );
 
-    // The message of this error has the key.
+    // This error's message includes the key, which is chosen to look like a lost-lock message.
     let twice = locks
         .lock("the lock `x` is not held any more")
         .idempotent(LONG)
@@ -237,7 +237,7 @@ async fn errors_are_those_of_a_lock() {
 }
 
 #[tokio::test]
-async fn a_handler_that_saves_no_response_runs_once_and_is_told_so() {
+async fn a_handler_that_saves_the_wrong_type_runs_once_and_an_error_is_logged() {
     async fn pay(State(pool): State<PgPool>, Extension(lease): Extension<Lease>) {
         let mut transaction = pool.begin().await.unwrap();
         sqlx_save!(&mut transaction, &lease, &"receipt")

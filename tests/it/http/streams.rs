@@ -1,4 +1,4 @@
-//! Responses whose bodies are streams, and the layer's options.
+//! Streaming responses, and the layer's options.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -26,7 +26,8 @@ fn layer() -> IdempotencyLayer {
         .wait(LONG)
 }
 
-/// The handler returns `response`. Without one, it must not run.
+/// Sends a request to a handler that returns `response`. If that is `None`, the handler must not
+/// run.
 async fn send(
     layer: &IdempotencyLayer,
     method: Method,
@@ -110,7 +111,7 @@ async fn a_stream_within_the_limit_is_replayed() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_cut_off_is_not_replayed() {
+async fn a_truncated_stream_is_not_replayed() {
     let (layer, cut) = (
         layer(),
         Response::builder()
@@ -122,7 +123,7 @@ async fn a_stream_that_is_cut_off_is_not_replayed() {
 }
 
 #[tokio::test]
-async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
+async fn a_slow_stream_is_forwarded_immediately_and_saved_after_a_disconnect() {
     let (layer, (chunks, body)) = (layer(), channel());
     let mut body = first(&layer, Response::new(body)).await.into_body();
     chunks.send("rec").unwrap();
@@ -137,7 +138,7 @@ async fn a_slow_stream_is_passed_on_at_once_and_outlives_its_client() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_not_saved_is_not_called_processed() {
+async fn a_retry_of_an_unsaved_stream_says_it_may_have_been_processed() {
     let (layer_of_long, layer_of_events) = (layer(), layer());
     let long = first(
         &layer_of_long,
@@ -166,7 +167,7 @@ async fn a_stream_that_is_not_saved_is_not_called_processed() {
 }
 
 #[tokio::test]
-async fn a_stream_that_outlasts_max_hold_goes_on_and_is_not_repeated() {
+async fn a_stream_that_exceeds_max_hold_continues_and_is_not_repeated() {
     let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
     let response = first(&layer, Response::new(body)).await;
     assert!(retry(&layer).await.1.contains("response-not-saved"));
@@ -176,7 +177,7 @@ async fn a_stream_that_outlasts_max_hold_goes_on_and_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_delays_no_retry() {
+async fn a_client_that_does_not_read_does_not_block_a_retry() {
     let layer = layer();
     let _unread = first(&layer, Response::new(streamed(&["rec", "eipt"]))).await;
     assert_eq!(retry(&layer).await, (200, "receipt".to_owned()));
@@ -221,7 +222,7 @@ async fn only_the_chosen_methods_are_protected() {
 }
 
 #[test]
-fn a_bad_option_is_found_without_a_request() {
+fn an_invalid_option_is_reported_before_any_request() {
     events::capture_logs();
     let wrong = || layer().wait(Duration::from_secs(777_777));
     assert!(wrong().check().unwrap_err().to_string().contains("`wait`") && layer().check().is_ok());
@@ -230,7 +231,7 @@ fn a_bad_option_is_found_without_a_request() {
 }
 
 #[tokio::test]
-async fn a_problem_links_to_the_documentation() {
+async fn a_problem_response_links_to_the_documentation() {
     let layer = IdempotencyLayer::new(LockManager::in_memory(), "api", |_| None)
         .documentation("https://shop.example/retries".parse().unwrap());
     assert_eq!(
@@ -239,9 +240,9 @@ async fn a_problem_links_to_the_documentation() {
     );
 }
 
-/// The recipe of `docs/recipes/shared-locks.md#limit-concurrency`.
+/// Tests the recipe in `docs/recipes/shared-locks.md#limit-concurrency`.
 #[tokio::test]
-async fn a_permit_in_a_body_lasts_until_that_ends_or_is_dropped() {
+async fn a_permit_in_a_body_is_held_until_the_body_ends_or_is_dropped() {
     use futures_util::StreamExt as _;
 
     let locks = LockManager::in_memory();

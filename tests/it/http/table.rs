@@ -1,4 +1,4 @@
-//! Each row of the table in `docs/reference/http.md`, on two processes.
+//! Tests each row of the table in `docs/reference/http.md`, using two processes.
 
 use futures_util::future::{Either, select};
 use harness::eventually::eventually;
@@ -11,20 +11,20 @@ use crate::fixture::Fixture;
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn on_redis() {
+async fn the_documented_behavior_holds_on_redis() {
     all_rows(&Fixture::redis().await).await;
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn on_postgres() {
+async fn the_documented_behavior_holds_on_postgres() {
     all_rows(&Fixture::postgres().await).await;
 }
 
 struct Pair(Process, Process);
 
 impl Pair {
-    /// How often the handler has run for bodies with this text.
+    /// Returns how many times the handler has run for bodies that contain `text`.
     async fn runs(&self, text: &str) -> usize {
         let count = async |process: &Process| {
             process
@@ -36,8 +36,8 @@ impl Pair {
         count(&self.0).await + count(&self.1).await
     }
 
-    /// Does `then` while a request with this key and body waits at the first process's gate, and
-    /// lets that go on afterwards.
+    /// Runs `then` while a request with this key and body is blocked at the first process's gate,
+    /// and unblocks the request afterwards.
     async fn during<T>(&self, line: &str, key: &str, then: impl Future<Output = T>) -> (Reply, T) {
         tokio::join!(self.0.send(line, key, key), async {
             eventually("the handler to begin", async || self.runs(key).await == 1).await;
@@ -68,7 +68,8 @@ async fn all_rows(store: &Fixture) {
     only_final_responses_are_saved(&pair).await;
     work_is_done_once_without_its_response(&pair).await;
     let warnings = pair.0.get("/warnings/api:").await + &pair.1.get("/warnings/api:").await;
-    // A client that retries after this mistake would cause a second run, once the response expires.
+    // Reusing a key is the only client mistake that logs a warning. If the client keeps retrying,
+    // the handler would run a second time once the saved response expires.
     let mut warnings = warnings.split_inclusive('}');
     let other = warnings.find(|warning| !warning.contains("belongs to another request"));
     assert_eq!(other, None, "a client's mistake is a warning");
@@ -122,7 +123,7 @@ async fn bad_requests_run_nothing(pair: &Pair) {
             .await
             .assert_is(403, "scope-missing");
     }
-    // Neither body ever ends, so the answer can't have waited for that.
+    // Neither body ever ends, so the server must have responded without waiting for the end.
     let chunk = format!("{size:x}\r\n{:-<size$}", "refused", size = LIMIT + 1);
     for (framing, body) in [
         ("Content-Length: 9999999999", ""),
@@ -240,7 +241,8 @@ async fn duplicates_run_once(pair: &Pair) {
     let (first, duplicates) = pair.during(line, "busy", duplicates).await;
     for duplicate in duplicates {
         duplicate.assert_is(409, "in-progress");
-        // The pause grows on a slow machine, so the simulation checks its exact value.
+        // `Retry-After` is longer on a slow machine, so its exact value is checked in the
+        // simulation.
         let has_pause = |seconds| {
             duplicate
                 .headers
@@ -253,7 +255,7 @@ async fn duplicates_run_once(pair: &Pair) {
         .await
         .assert_replays(&first);
 
-    // The one that is refused shows that the other waits.
+    // Only one duplicate may wait, so once one is rejected, we know that the other is waiting.
     let line = "POST /crowded?gate=true";
     let duplicate = || Box::pin(other.send(line, "waits", "waits"));
     let (first, Either::Left((refused, waiting)) | Either::Right((refused, waiting))) = pair

@@ -1,4 +1,5 @@
-//! `at_most_once` as an application tests it: with crashes on demand, on Tokio's paused clock.
+//! Tests `at_most_once` the way an application would: with simulated crashes, on Tokio's paused
+//! clock.
 
 mod shapes;
 mod stacked;
@@ -28,7 +29,7 @@ impl From<LockError> for PayError {
     }
 }
 
-/// Charges one second after it was asked.
+/// A payment provider that takes one second to make a charge.
 #[derive(Default)]
 struct Provider {
     charges: Mutex<u32>,
@@ -70,7 +71,7 @@ async fn start() -> (TestStore, LockManager, Arc<Provider>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_finds_out_an_unsafe_function() {
+async fn a_simulated_crash_exposes_a_function_that_charges_twice() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", on_drop = finish)]
     async fn pay_again(provider: Arc<Provider>, id: u32) -> Result<u32, PayError> {
         provider.charge().await
@@ -82,7 +83,7 @@ async fn a_crash_finds_out_an_unsafe_function() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_charge_before_a_crash_is_recovered_at_once() {
+async fn a_charge_made_before_a_crash_is_recovered_immediately() {
     let (store, locks, provider) = start().await;
     store
         .crash(|_| pay(provider.clone(), 1, Duration::ZERO))
@@ -98,7 +99,7 @@ async fn a_charge_before_a_crash_is_recovered_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() {
+async fn a_retry_after_a_crash_before_the_charge_waits_for_the_lease_and_settle() {
     let (store, locks, provider) = start().await;
     let begin = Instant::now();
     timeout(
@@ -131,7 +132,7 @@ async fn after_a_crash_before_the_charge_the_retry_waits_for_lease_and_settle() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
+async fn recovering_a_nested_call_waits_for_the_ttl_of_its_outer_call() {
     let (store, locks, provider) = start().await;
     let nested = |locks: LockManager| {
         locks
@@ -146,7 +147,7 @@ async fn a_nested_call_may_run_for_the_ttl_of_its_outer_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_retry_does_not_wait() {
+async fn a_retry_long_after_a_crash_does_not_wait() {
     let (store, locks, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -154,7 +155,7 @@ async fn a_late_retry_does_not_wait() {
     )
     .await
     .unwrap_err();
-    // The first horizon of a mark, and `settle`.
+    // Wait for the mark's initial horizon (60 s), plus `settle`.
     sleep((60 + 20) * SECOND).await;
     assert_eq!(
         locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
@@ -191,7 +192,7 @@ async fn a_mark_that_the_store_loses_during_settle_is_written_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_ends_the_wait_for_settle() {
+async fn a_shutdown_cancels_the_wait_for_settle() {
     let (store, locks, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -209,7 +210,7 @@ async fn a_shutdown_ends_the_wait_for_settle() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn results_and_doubts_end_with_idempotent() {
+async fn results_and_in_doubt_keys_expire_after_the_idempotent_period() {
     let (store, locks, provider) = start().await;
     locks
         .scope(pay(provider.clone(), 1, Duration::ZERO))
@@ -220,7 +221,7 @@ async fn results_and_doubts_end_with_idempotent() {
         .await;
     sleep(DAY.checked_sub(10 * SECOND).unwrap()).await;
     assert_eq!(locks.doubts("").await.unwrap().len(), 1);
-    // After a crash, the time counts from the mark's horizon.
+    // After a crash, the expiry is measured from the mark's horizon (60 s).
     sleep((10 + 60) * SECOND).await;
     assert_eq!(locks.doubts("").await.unwrap(), []);
     assert_eq!(
@@ -229,9 +230,9 @@ async fn results_and_doubts_end_with_idempotent() {
     );
 }
 
-/// Otherwise the mark would be gone before anybody can get the lock.
+/// Otherwise the mark would expire before anybody could acquire the lock.
 #[tokio::test(start_paused = true)]
-async fn a_mark_outlasts_a_ttl_above_idempotent() {
+async fn a_mark_survives_a_ttl_longer_than_the_idempotent_period() {
     let (store, locks, provider) = start().await;
     let pay = |locks: LockManager| {
         locks
@@ -250,7 +251,7 @@ async fn a_mark_outlasts_a_ttl_above_idempotent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
+async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_key_in_doubt() {
     let (store, locks, provider) = start().await;
     let call = || {
         locks
@@ -260,7 +261,7 @@ async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_doubt() {
             .run(provider.charge())
     };
     let refused = locks.lock("k").run(async {
-        // The nested call looks for a result in 10 ms, and then writes its mark.
+        // The nested call takes 10 ms to look for a result, and then writes its mark.
         store.delay(SECOND / 100);
         let outage = async {
             sleep(SECOND / 200).await;
@@ -299,7 +300,7 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
 
 /// The first renewal after 20 s rewrites the mark.
 #[tokio::test(start_paused = true)]
-async fn a_definite_error_during_a_renewal_frees_the_key_at_once() {
+async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
     let (store, locks, _) = start().await;
     store.delay(SECOND / 10);
     for tenths in 195..240 {
@@ -338,7 +339,7 @@ async fn a_shutdown_waits_until_a_mark_is_cleared() {
 
 /// Each retry is a new process, which has never seen the mark.
 #[tokio::test(start_paused = true)]
-async fn retries_of_other_processes_share_the_wait() {
+async fn the_settle_wait_does_not_restart_for_retries_from_other_processes() {
     let (store, _, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -378,7 +379,7 @@ async fn forget_after_a_crash_waits_for_one_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forget_notices_a_body_that_runs_on_without_its_lock() {
+async fn forget_reports_busy_while_a_body_keeps_running_without_its_lock() {
     let (store, locks, _) = start().await;
     let request = locks.lock("k").ttl(5 * SECOND).on_lost(OnLost::Finish);
     let work = async {
@@ -402,7 +403,7 @@ async fn forget_notices_a_body_that_runs_on_without_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn constant_retries_do_not_outlast_keep_doubt() {
+async fn constant_retries_do_not_rerun_the_work_within_keep_doubt() {
     #[distributed_lock(
         key = "k",
         global,
@@ -431,7 +432,7 @@ async fn constant_retries_do_not_outlast_keep_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recover_learns_when_the_attempt_began() {
+async fn recover_can_see_when_the_attempt_began() {
     #[distributed_lock(key = "k", global, idempotent = "1h", lease = lease, recover = find(&lease), settle = Duration::ZERO)]
     async fn pay() -> Result<(SystemTime, String), LockError> {
         assert_eq!(lease.doubt(), None);
@@ -455,7 +456,7 @@ async fn recover_learns_when_the_attempt_began() {
 }
 
 #[tokio::test]
-async fn listeners_hear_of_each_doubt() {
+async fn listeners_are_notified_of_each_in_doubt_outcome() {
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
     let builder = LockManager::builder()
         .url("memory://")
@@ -522,7 +523,7 @@ async fn a_job_is_fired_at_its_due_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_takes_virtual_time() {
+async fn waiting_for_a_lock_uses_virtual_time() {
     let (store, locks, _) = start().await;
     let begin = Instant::now();
     store.refuse(u32::MAX);

@@ -1,4 +1,4 @@
-//! Idempotent calls: the function runs once, and every other call gets what it has returned.
+//! Idempotent calls: the function runs once, and every other call receives its result.
 
 mod faults;
 mod identity;
@@ -15,12 +15,12 @@ use crate::calls::Failure;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Work that counts how often it was done.
+/// Work that counts how many times it has run.
 #[derive(Clone, Default)]
 struct Work(Arc<AtomicU32>);
 
 impl Work {
-    /// Does the work, and returns how often it was done by now.
+    /// Does the work, and returns how many times it has run so far.
     async fn once_more(self) -> Result<u32, LockError> {
         tokio::task::yield_now().await;
         Ok(self.0.fetch_add(1, Ordering::SeqCst) + 1)
@@ -36,7 +36,7 @@ async fn pay(request: LockRequest, work: &Work) -> Result<u32, LockError> {
 }
 
 #[tokio::test]
-async fn another_request_with_the_same_key_gets_no_result() {
+async fn reusing_a_key_with_another_fingerprint_is_rejected() {
     let manager = LockManager::in_memory();
     let pay = async |amount: u32| -> Result<u32, LockError> {
         manager

@@ -27,7 +27,8 @@ async fn start() -> (TestStore, LockManager, Charges) {
     (store, locks.unwrap(), Charges::default())
 }
 
-/// Charges after a second, and returns the number of charges. An amount of zero times out.
+/// Charges after one second, and returns the number of charges. An amount of zero simulates a
+/// timeout.
 #[once(key = "order:<id>", skip(charges))]
 async fn pay(charges: Charges, id: u64, cents: u64) -> Result<u32, LockError> {
     sleep(SECOND).await;
@@ -43,7 +44,7 @@ fn is_other_request<T>(result: &Result<T, LockError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_result_lasts_for_a_day_and_only_for_its_amount() {
+async fn a_result_is_kept_for_a_day_and_only_replayed_for_the_same_amount() {
     let (_, locks, charges) = start().await;
     let pay = |cents| locks.scope(pay(charges.clone(), 1, cents));
     let (first, second) = tokio::join!(pay(100), pay(100));
@@ -56,7 +57,7 @@ async fn a_result_lasts_for_a_day_and_only_for_its_amount() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_doubt_lasts_for_a_year() {
+async fn a_key_stays_in_doubt_for_a_year() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, 0));
     assert!(matches!(pay().await, Err(LockError::NotInstalled)));
@@ -67,7 +68,7 @@ async fn a_doubt_lasts_for_a_year() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_work_goes_on_when_its_caller_leaves() {
+async fn the_work_continues_when_its_caller_is_cancelled() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, 100));
     timeout(SECOND / 2, pay()).await.unwrap_err();
@@ -75,7 +76,7 @@ async fn the_work_goes_on_when_its_caller_leaves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_copy_on_a_refund_is_refused_and_a_move_is_told_its_name() {
+async fn another_function_is_rejected_unless_it_uses_the_name_from_the_error() {
     #[once(key = "order:<id>")]
     async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the refund has run under the key of the charge")
@@ -97,9 +98,10 @@ async fn a_copy_on_a_refund_is_refused_and_a_move_is_told_its_name() {
     assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
 }
 
-/// The holder's process is gone, but its lock stays for a whole `ttl`, which here is the manager's.
+/// The holder's process has crashed, but its lock remains for a full `ttl`. Here, that is the
+/// manager's default `ttl`.
 #[tokio::test(start_paused = true)]
-async fn the_first_retry_after_a_crash_waits_long_enough() {
+async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
     #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]
     async fn pay() -> Result<u32, LockError> {
         Ok(7)
@@ -116,7 +118,7 @@ async fn the_first_retry_after_a_crash_waits_long_enough() {
 }
 
 #[tokio::test]
-async fn the_spelled_out_form_shares_results_and_marks() {
+async fn once_shares_results_and_marks_with_the_equivalent_distributed_lock() {
     macro_rules! pair {
         ($key:literal, ($($parameter:ident),*), $($fingerprint:tt)*) => {{
             #[once(key = $key, name = $key)]
@@ -149,7 +151,7 @@ async fn the_spelled_out_form_shares_results_and_marks() {
 }
 
 #[test]
-fn only_what_the_key_has_in_full_and_what_is_skipped_may_differ() {
+fn parameters_are_compared_unless_skipped_or_fully_included_in_the_key() {
     #[once(key = "<order.0>:{note:.1}", blocking, manager = locks, skip(request))]
     fn pay(
         locks: &LockManager,

@@ -1,4 +1,4 @@
-//! The records of idempotent calls: whose they are, and what they replay.
+//! The records of idempotent calls: which request they belong to, and what they replay.
 
 mod fingerprints;
 mod names;
@@ -37,7 +37,7 @@ async fn with_record(record: &str) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_newer_format_is_an_error_and_not_a_second_run() {
+async fn a_newer_record_format_returns_an_error_instead_of_rerunning() {
     let locks = with_record(r#"{"format":3,"result":1}"#).await;
     let error = locks
         .lock("k")

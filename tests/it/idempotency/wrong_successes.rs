@@ -1,4 +1,4 @@
-//! The warnings about idempotent calls that succeed, and probably with a wrong result.
+//! Warnings about idempotent calls that succeed, but probably return the wrong result.
 
 use distlock::{LockError, LockManager, distributed_lock, once};
 use serde::de::DeserializeOwned;
@@ -13,7 +13,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_shared_name_is_warned_of_once_in_one_process_or_two() {
+async fn a_duplicate_name_warns_once_within_or_across_processes() {
     #[once(key = "order:<id>", name = "copied")]
     async fn charge(id: u64) -> Result<u8, LockError> {
         Ok(1)
@@ -48,7 +48,7 @@ async fn a_shared_name_is_warned_of_once_in_one_process_or_two() {
 }
 
 #[tokio::test]
-async fn a_function_that_ignores_the_marks_of_another_is_warned_of_once() {
+async fn a_function_that_ignores_another_functions_marks_warns_once() {
     #[once(key = "invoice:<id>")]
     async fn marked(id: u64) -> Result<(), LockError> {
         Ok(())
@@ -74,7 +74,7 @@ async fn a_function_that_ignores_the_marks_of_another_is_warned_of_once() {
 }
 
 #[tokio::test]
-async fn a_replay_that_drops_a_member_is_warned_of_once() {
+async fn a_replay_that_drops_a_field_warns_once() {
     #[derive(Default, Serialize, Deserialize)]
     struct Renamed {
         charge_id: Option<u8>,

@@ -1,4 +1,4 @@
-//! How the loop calls a job's function, and when it drops the function's future.
+//! How the scheduler calls a job's function, and when it drops the function's future.
 
 use std::cell::{Cell, OnceCell};
 use std::future::{pending, ready};
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use crate::fixture::LONG;
 
-/// A `ttl` with which a holder soon notices that its lock is gone.
+/// A `ttl` that is short enough for a holder to quickly notice a lost lock.
 const SHORT_TTL: Duration = Duration::from_secs(4);
 
 fn every_second() -> Schedule {
@@ -28,14 +28,14 @@ async fn manager(store: &TestStore) -> LockManager {
     builder.build().await.unwrap()
 }
 
-/// Returns the key of the lock that decides which replica makes this run.
+/// Returns the key of the lock that decides which replica executes this run.
 fn outer_key(run: &JobRun) -> String {
     let due = run.due.duration_since(UNIX_EPOCH).unwrap();
     format!("job@{}", due.as_secs())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_function_may_borrow_and_need_not_be_send() {
+async fn a_job_function_may_borrow_and_does_not_have_to_be_send() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let (locks, runs) = (manager(&store).await, Rc::new(Cell::new(0)));
@@ -51,7 +51,7 @@ async fn a_function_may_borrow_and_need_not_be_send() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_function_runs_under_the_lease_of_its_job_and_can_reenter_the_lock() {
+async fn a_job_function_runs_under_the_jobs_lease_and_can_reenter_the_lock() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let locks = &manager(&store).await;
@@ -114,14 +114,14 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 #[case(Cancellation::Shutdown)]
 #[case(Cancellation::JobDropped)]
 #[tokio::test]
-async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_is_saved(
+async fn a_cancelled_run_is_dropped_before_unlocking_or_recording_the_failure(
     #[case] cancellation: Cancellation,
 ) {
     let store = &TestStore::new();
     let (locks, observer) = (manager(store).await, manager(store).await);
     let (started, dropped, seen) = (&Notify::new(), &Notify::new(), OnceCell::new());
 
-    // The destructor is slow, so that the watchdog has time to send any release that is too early.
+    // The destructor is slow, so that a premature release by the watchdog has time to show up.
     let destructor = || {
         thread::sleep(Duration::from_millis(200));
         let lock = observer.status("job").now_or_never().unwrap().unwrap();
@@ -169,7 +169,7 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released_or_its_failure_i
 }
 
 #[tokio::test]
-async fn a_run_that_returns_right_after_losing_the_outer_lock_has_succeeded() {
+async fn a_run_that_returns_right_after_losing_the_outer_lock_succeeds() {
     let store = &TestStore::new();
     let locks = &manager(store).await;
 
@@ -177,7 +177,7 @@ async fn a_run_that_returns_right_after_losing_the_outer_lock_has_succeeded() {
     let job = request.schedule(every_second(), |run| async move {
         locks.stop_job("job").await;
 
-        // Block the thread, so that the loop can't cancel the run.
+        // Block the thread, so that the scheduler can't cancel the run.
         assert!(store.lose(&outer_key(&run)));
         while held_keys().contains(&outer_key(&run)) {
             thread::sleep(Duration::from_millis(10));

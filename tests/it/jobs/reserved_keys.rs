@@ -1,5 +1,4 @@
-//! A key that is made from a customer's text can't reach distlock's own records, and every other
-//! key is accepted.
+//! Keys built from user input can't touch distlock's internal records. All other keys are accepted.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -32,7 +31,8 @@ async fn with_jobs(keys: &[&'static str]) -> LockManager {
     locks
 }
 
-/// Makes an at-most-once call that returns `receipt`. Without one, it leaves its key in doubt.
+/// Makes an at-most-once call that returns `receipt`. If that is `None`, the call leaves its key in
+/// doubt.
 async fn pay(locks: &LockManager, key: &str, receipt: Option<u32>) -> Result<u32, LockError> {
     let request = locks.lock(key).idempotent(10 * HOURLY).at_most_once();
     request
@@ -61,7 +61,7 @@ async fn assert_accepted(locks: &LockManager, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn marks_and_the_trigger_list_are_protected_without_a_job() {
+async fn marks_and_the_trigger_list_are_protected_even_without_jobs() {
     let locks = with_jobs(&[]).await;
     pay(&locks, "order:1", None).await.unwrap_err();
 
@@ -81,7 +81,7 @@ async fn marks_and_the_trigger_list_are_protected_without_a_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_records_of_a_job_are_rejected_only_if_it_exists() {
+async fn the_record_keys_of_a_job_are_reserved_only_while_it_exists() {
     let locks = with_jobs(&["report"]).await;
     for record in ["@status", "%distlock.job", "@1798765200", "@1798765200/2"] {
         assert_rejected(&locks, &format!("report{record}")).await;
@@ -104,7 +104,7 @@ async fn the_records_of_a_job_are_rejected_only_if_it_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_that_no_job_needs_work_for_calls_and_jobs() {
+async fn keys_that_only_look_reserved_work_for_calls_and_jobs() {
     let locks = with_jobs(&["pay"]).await;
     let keys = [
         "pay@2027010203",
@@ -113,7 +113,7 @@ async fn keys_that_no_job_needs_work_for_calls_and_jobs() {
         "pay@1798765200/1",
         "pay@1798765200/101",
         "pay@1798765200000",
-        // This is a full hour, but it was before the job existed.
+        // This timestamp is on the hour, but it is from before the job existed.
         "pay@1798758000",
         "pay@copy",
         "pay@example.org",
@@ -194,7 +194,7 @@ impl Store for Frozen {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_job_is_read_once_within_the_wait() {
+async fn the_reserved_key_check_reads_each_job_once_and_respects_wait() {
     follow_tokio_clock(UNIX_EPOCH);
     let wait = Duration::from_secs(1);
     for (jobs, idle) in [(1, Duration::ZERO), (16, Duration::ZERO), (4, LONG)] {
@@ -217,7 +217,7 @@ async fn each_job_is_read_once_within_the_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removing_a_job_spares_the_state_under_its_key() {
+async fn removing_a_job_keeps_another_jobs_state_stored_under_its_key() {
     let locks = with_jobs(&["report:acme@status", "report:acme"]).await;
     locks.pause_job("report:acme", None).await.unwrap();
 

@@ -1,4 +1,4 @@
-//! The warning about two programs that have the same job key, on virtual time.
+//! The warning that is logged when two programs use the same job key. Runs on virtual time.
 
 use tokio::time::sleep;
 
@@ -16,7 +16,7 @@ async fn clean_carts(key: &'static str) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Returns the lock managers of some processes that share a store.
+/// Returns `N` lock managers, which simulate processes that share a store.
 fn processes<const N: usize>() -> [LockManager; N] {
     events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + 500_000 * HOUR + Duration::from_secs(30));
@@ -37,7 +37,7 @@ async fn warnings(key: &str) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_program_warns_once_and_goes_on() {
+async fn each_program_warns_once_and_keeps_running() {
     let [billing, shop] = processes();
     let jobs = ["shared-job:1", "shared-job:2"].map(|key| {
         [
@@ -57,7 +57,7 @@ async fn each_program_warns_once_and_goes_on() {
     assert!(jobs.iter().flatten().all(|job| !job.is_finished()));
 }
 
-/// The second program has started last, but the first one has run since.
+/// The second program was the last to start, but the first has run the job since then.
 #[tokio::test(start_paused = true)]
 async fn a_restarted_program_warns_again() {
     let [billing, shop, restarted] = processes();
@@ -72,7 +72,7 @@ async fn a_restarted_program_warns_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_are_quiet_whatever_their_type_arguments() {
+async fn replicas_with_different_type_arguments_do_not_warn() {
     fn start<T: 'static>(locks: &LockManager, _client: T) {
         let work = |_| async { Ok::<_, LockError>(()) };
         locks.spawn_job(
@@ -90,7 +90,7 @@ async fn replicas_are_quiet_whatever_their_type_arguments() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_moved_function_warns_in_one_deployment() {
+async fn a_moved_function_warns_only_once_after_it_is_deployed() {
     let [old, new, later] = processes();
     old.spawn_job(clean_invoices("moved-job"));
     sleep(HOUR).await;
@@ -102,7 +102,7 @@ async fn a_moved_function_warns_in_one_deployment() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stopped_or_removed_job_passes_its_key_on_quietly() {
+async fn reusing_the_key_of_a_stopped_or_removed_job_does_not_warn() {
     let [billing, shop] = processes();
     billing.spawn_job(clean_carts("replaced-job"));
     sleep(HOUR).await;

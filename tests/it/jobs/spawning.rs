@@ -1,4 +1,4 @@
-//! `LockManager::spawn_job`.
+//! Tests for `LockManager::spawn_job`.
 
 use distlock::{Lease, LockError, LockManager, scheduled};
 use harness::eventually::soon;
@@ -9,7 +9,7 @@ async fn report(tenant: u64) -> Result<(), LockError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stop_right_after_the_spawn_finds_the_job() {
+async fn stop_job_finds_a_job_that_was_just_spawned() {
     let locks = LockManager::in_memory();
     for tenant in 0..300 {
         let job = locks.spawn_job(report(tenant));
@@ -22,7 +22,7 @@ async fn a_stop_right_after_the_spawn_finds_the_job() {
 }
 
 #[tokio::test]
-async fn an_aborted_or_endless_task_holds_up_no_stop() {
+async fn an_aborted_or_endless_task_does_not_block_stop_job() {
     let locks = LockManager::in_memory();
     locks.spawn_job(report(1)).abort();
     locks.spawn_job(std::future::pending::<()>());
@@ -30,7 +30,7 @@ async fn an_aborted_or_endless_task_holds_up_no_stop() {
 }
 
 #[tokio::test]
-async fn a_job_inherits_no_lock() {
+async fn a_spawned_job_does_not_inherit_the_callers_lock() {
     let locks = LockManager::in_memory();
     let locked = locks.lock("sign-up").run(async {
         let job = locks.spawn_job(async { Lease::current().is_some() });

@@ -1,4 +1,5 @@
-//! `LockManager::stop_job`, on virtual time. Each test begins a second after a due time.
+//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after a due
+//! time.
 
 use std::sync::Mutex;
 
@@ -11,7 +12,7 @@ use crate::events::{capture_logs, logs_containing};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A midnight of UTC.
+/// Midnight UTC.
 const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
 
 /// Two replicas, and the runs of their job. A run takes 20 s.
@@ -19,7 +20,8 @@ struct World {
     key: String,
     store: TestStore,
     replicas: [LockManager; 2],
-    /// The due time of each run in minutes, at its start and again at its end.
+    /// The due time of each run in minutes, recorded once when the run starts and again when it
+    /// ends.
     runs: Arc<Mutex<Vec<u64>>>,
 }
 
@@ -70,7 +72,7 @@ impl World {
     }
 }
 
-/// Awaits `future` with a deadline. A job that misses its stop would otherwise run for ever.
+/// Awaits `future` with a deadline. Otherwise a job that fails to stop would run forever.
 async fn in_time<F: Future>(future: F) -> F::Output {
     timeout(10 * MINUTE, future)
         .await
@@ -78,7 +80,7 @@ async fn in_time<F: Future>(future: F) -> F::Output {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
+async fn a_run_in_progress_finishes_after_the_job_restarts_with_a_new_schedule() {
     let world = World::new("stopping:changed");
     let old = world.start(0, MINUTE);
     sleep(65 * SECOND).await;
@@ -100,7 +102,7 @@ async fn a_run_finishes_beside_the_job_with_the_new_schedule() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_stops_and_forgets_itself() {
+async fn a_job_can_stop_and_forget_itself() {
     #[scheduled(key = "stopping:itself", every = "1m", manager = locks)]
     async fn job(locks: LockManager, runs: Arc<Mutex<Vec<u64>>>) -> Result<(), LockError> {
         assert!(locks.stop_job("stopping:itself").await);
@@ -122,9 +124,10 @@ async fn a_job_stops_and_forgets_itself() {
     world.assert_no_warning();
 }
 
-/// One replica waits for the job's lock, and the other one for the lock of the due time.
+/// One replica is waiting for the job's lock, and the other is waiting for the lock on the due
+/// time.
 #[tokio::test(start_paused = true)]
-async fn a_job_that_waits_for_a_lock_ends_at_once() {
+async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     let world = World::new("stopping:waiting");
     let _held = world.replicas[0].lock(&world.key).acquire().await.unwrap();
     let first = world.start(0, MINUTE);
@@ -142,15 +145,15 @@ async fn a_job_that_waits_for_a_lock_ends_at_once() {
     world.assert_no_warning();
 }
 
-/// Each of two replicas stops and forgets the job: in all 24 orders, beginning at each stage of the
-/// job, with and without pauses between the four calls, on a fast and on a slow store.
+/// Two replicas each stop and forget the job. This covers all 24 orders of the four calls, starting
+/// at each stage of the job, with and without pauses between the calls, on a fast and a slow store.
 #[test]
-fn stopping_and_forgetting_in_any_order_leaves_nothing() {
+fn stopping_and_forgetting_in_any_order_leaves_no_records() {
     let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
     for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
         for begin in [100, 30_000, 59_500, 65_000, 79_500] {
             for (pause, delay) in [(0, 0), (3_000, 0), (50_000, 0), (0, 300), (3_000, 300)] {
-                // Until a slow store has registered the job, `forget` finds none.
+                // On a slow store, `forget` finds nothing until the job has been registered.
                 if begin < delay && order[3] < 2 {
                     continue;
                 }
@@ -166,7 +169,7 @@ fn stopping_and_forgetting_in_any_order_leaves_nothing() {
     }
 }
 
-/// The steps 0 and 1 stop the job on that replica, and 2 and 3 forget it.
+/// Steps 0 and 1 stop the job on replicas 0 and 1. Steps 2 and 3 forget it on those replicas.
 async fn remove(order: [usize; 4], times: [Duration; 3]) {
     let [begin, pause, delay] = times;
     let key = format!("stopping:{order:?}{times:?}");
@@ -209,19 +212,20 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_replica_of_a_run_logs_it() {
+async fn only_the_replica_that_executes_a_run_logs_it() {
     let world = World::new("stopping:quiet");
     let _jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
     sleep(150 * SECOND).await;
 
-    // Both replicas log their schedule. Each of the two runs logs its start, its end, and a long hold.
+    // Both replicas log their schedule. Each of the two runs logs its start, its end, and a long
+    // hold.
     let mut lines = logs_containing(Level::INFO, &world.key);
     lines.retain(|line| !line.contains("held_for"));
     assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
+async fn an_aborted_run_and_an_invalid_schedule_are_logged_with_the_job_key() {
     let world = World::new("stopping:aborted");
     let job = world.start(0, MINUTE);
     sleep(65 * SECOND).await;
@@ -237,7 +241,7 @@ async fn an_aborted_run_and_a_wrong_schedule_name_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_schedule_that_comes_back_has_missed_nothing() {
+async fn switching_back_to_an_earlier_schedule_does_not_count_as_missed_runs() {
     let world = World::new("stopping:back");
     world.start(0, MINUTE);
     sleep(90 * SECOND).await;
@@ -253,7 +257,7 @@ async fn a_schedule_that_comes_back_has_missed_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_is_stopped_right_after_its_spawn() {
+async fn a_job_can_be_stopped_right_after_it_is_spawned() {
     let world = World::new("stopping:early");
     let job = world.start(0, MINUTE);
 

@@ -6,7 +6,7 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Returns a lock manager on virtual time, which begins a second after a full hour.
+/// Returns a lock manager on virtual time. The clock starts one second past the hour.
 async fn replica(store: &TestStore) -> LockManager {
     events::capture_logs();
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
@@ -30,7 +30,7 @@ fn has_warned(key: &str, text: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_more_due_jobs_than_it_can_start() {
+async fn a_replica_warns_when_more_jobs_are_due_than_it_can_start() {
     let store = TestStore::new();
     let locks = replica(&store).await;
     store.delay(SECOND);
@@ -47,7 +47,7 @@ async fn of_more_due_jobs_than_it_can_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_state_that_it_has_restored() {
+async fn a_replica_warns_when_it_restores_lost_job_state() {
     let locks = replica(&TestStore::new()).await;
     start_job(&locks, "job:restored");
     sleep(7 * SECOND).await;

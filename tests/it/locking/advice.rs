@@ -1,4 +1,5 @@
-//! Triggers the messages about plain locks, follows their advice, and checks that it works.
+//! Triggers the warnings and errors about plain locks, and checks that following their advice
+//! works.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, SystemTime};
@@ -13,7 +14,7 @@ use crate::events::{capture_logs, logs_containing};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Defines a function that works for three seconds, under a key with the function's name.
+/// Defines a function that takes three seconds, and uses its own name as the key.
 macro_rules! slow {
     ($name:ident $($arguments:tt)*) => {
         #[distributed_lock(key = stringify!($name) $($arguments)*)]
@@ -37,7 +38,7 @@ fn warnings(function: &str) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replacing_retry_with_wait_serves_every_caller() {
+async fn replacing_retry_with_wait_lets_every_caller_succeed() {
     slow!(retries, retry = 3);
     slow!(waits, wait = "5s");
     let (_, locks) = start().await;
@@ -51,7 +52,7 @@ async fn replacing_retry_with_wait_serves_every_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_of_zero_ignores_only_the_default_retry() {
+async fn a_zero_wait_disables_the_default_retry_but_not_an_explicit_one() {
     follow_tokio_clock(SystemTime::now());
     let builder = LockManager::builder().store(TestStore::new()).retry(5);
     let locks = builder.build().await.unwrap();
@@ -107,7 +108,7 @@ async fn a_dropped_call_warns_once_unless_it_has_on_drop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_outer_lock_or_a_shutdown_does_not_advise_on_drop() {
+async fn a_lost_outer_lock_or_a_shutdown_does_not_suggest_on_drop() {
     slow!(stopped_by_a_loss);
     slow!(stopped_in_a_shutdown);
     let (_, locks) = start().await;
@@ -152,7 +153,7 @@ async fn a_dropped_nested_call_warns_only_if_it_adds_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_a_leader_drops_does_not_advise_on_drop() {
+async fn a_call_dropped_by_a_leader_task_does_not_suggest_on_drop() {
     slow!(helps_a_leader);
     let (_, locks) = start().await;
 
@@ -163,7 +164,7 @@ async fn a_call_that_a_leader_drops_does_not_advise_on_drop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_after_the_work_says_that_it_may_be_done() {
+async fn a_lost_lock_error_says_that_the_work_may_have_been_done() {
     let (store, locks) = start().await;
     let call = locks.lock("k").run(async {
         store.lose("k");
@@ -175,7 +176,7 @@ async fn a_loss_after_the_work_says_that_it_may_be_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_of_a_reentrant_call_works_on_its_caller() {
+async fn max_hold_for_a_reentrant_call_must_be_set_on_its_caller() {
     slow!(unlimited, max_hold = "1s");
     slow!(limited, max_hold = "1s");
     let (_, locks) = start().await;
@@ -200,7 +201,7 @@ async fn max_hold_of_a_reentrant_call_works_on_its_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_below_once_limit_calls_and_repeat_nothing() {
+async fn permits_under_once_limit_concurrency_without_repeating_work() {
     static CHARGES: AtomicU32 = AtomicU32::new(0);
 
     #[once(key = "order:<id>")]

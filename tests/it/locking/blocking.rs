@@ -1,5 +1,5 @@
-//! Synchronous functions behave as they do without the attribute, and a tool that ends leaves no
-//! lock.
+//! Synchronous functions behave the same as without the attribute, and a command-line tool leaves
+//! no lock behind when it exits.
 
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::process::Child;
@@ -30,7 +30,7 @@ impl Ledger {
 }
 
 #[test]
-fn bodies_borrow_return_early_and_stack() {
+fn blocking_functions_can_borrow_return_early_and_stack_attributes() {
     let mut ledger = Ledger {
         locks: LockManager::in_memory(),
         entries: vec![1],
@@ -50,7 +50,7 @@ fn bodies_borrow_return_early_and_stack() {
 }
 
 #[test]
-fn a_body_may_start_a_runtime_and_reenter_from_it() {
+fn a_blocking_body_can_start_a_runtime_and_reenter_the_lock_from_it() {
     #[distributed_lock(key = "k", global, blocking, manager = locks)]
     fn outer(locks: &LockManager) -> Result<u8, LockError> {
         Runtime::new()
@@ -61,7 +61,7 @@ fn a_body_may_start_a_runtime_and_reenter_from_it() {
 }
 
 #[test]
-fn a_fallback_does_not_run_in_the_runtime_of_distlock() {
+fn or_else_does_not_run_inside_distlocks_runtime() {
     #[distributed_lock(key = "k", global, blocking, manager = locks, or_else = |_| Handle::try_current().is_ok())]
     fn has_runtime(locks: &LockManager) -> bool {
         true
@@ -72,7 +72,7 @@ fn a_fallback_does_not_run_in_the_runtime_of_distlock() {
 }
 
 #[tokio::test]
-async fn a_closure_has_the_scoped_manager_and_the_innermost_lease() {
+async fn a_blocking_closure_inherits_the_scoped_manager_and_innermost_lease() {
     #[distributed_lock(key = "k", blocking)]
     fn render() -> Result<u8, LockError> {
         Ok(7)
@@ -88,7 +88,7 @@ async fn a_closure_has_the_scoped_manager_and_the_innermost_lease() {
     assert_eq!(locks.scope(locks.lock("k").run(outer)).await.unwrap(), 7);
 }
 
-/// A role: holds a guard, returns by `?`, and exits at once.
+/// Runs as a child process: acquires a guard, returns early with `?`, and exits immediately.
 pub(crate) fn tool(arguments: &[&str]) {
     let run = || -> Result<u8, Box<dyn std::error::Error>> {
         let _guard = builder(arguments[0])
@@ -123,7 +123,7 @@ async fn a_tool_that_returns_early_leaves_no_lock(#[case] store: impl Future<Out
 }
 
 #[test]
-fn a_call_leaves_the_unpark_token_of_its_thread() {
+fn a_blocking_call_does_not_consume_the_threads_unpark_token() {
     let locks = LockManager::in_memory();
     let _held = locks.lock("k").acquire_blocking().unwrap();
     let (ends, ended) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! Which lock a call takes: one for each key, and never one by accident.
+//! Which locks a call acquires: one for each key, and never an unintended one.
 
 use distlock::{LockError, LockManager, distributed_lock};
 
@@ -15,7 +15,7 @@ async fn of_two(a: &str, b: &str) -> Result<(), Failure> {
 }
 
 #[tokio::test]
-async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_run() {
+async fn a_blank_placeholder_is_rejected_and_the_body_does_not_run() {
     let manager = LockManager::in_memory();
     for empty in ["", " ", "\t", "\r\n"] {
         match manager.scope(of_text(empty)).await {
@@ -31,7 +31,7 @@ async fn a_placeholder_that_renders_to_nothing_is_refused_and_the_body_does_not_
 }
 
 #[tokio::test]
-async fn a_call_locks_256_keys_at_most() {
+async fn a_call_can_lock_at_most_256_keys() {
     let manager = LockManager::in_memory();
     let keys = |count: usize| (0..count).map(|number| format!("cart:{number}"));
     acquire_and_release(manager.lock_all(keys(256))).await;
@@ -43,7 +43,7 @@ async fn a_call_locks_256_keys_at_most() {
 }
 
 #[tokio::test]
-async fn values_with_the_separator_in_them_are_kept_apart() {
+async fn values_that_contain_the_separator_do_not_collide() {
     let manager = LockManager::in_memory();
     // The last value needs no encoding, so `format!("order:{id}")` names the same lock as
     // `order:<id>`.
@@ -71,10 +71,10 @@ impl std::fmt::Display for Broken {
     }
 }
 
-/// No panic in library code: a key that can't be rendered is an `InvalidKey`, as it is in a
+/// Library code must not panic. A key that can't be rendered returns `InvalidKey`, as it does in a
 /// template.
 #[tokio::test]
-async fn a_key_expression_that_fails_to_render_is_an_error() {
+async fn a_key_expression_that_fails_to_render_does_not_panic() {
     #[distributed_lock(key = id)]
     async fn locked(id: Broken) -> Result<(), Failure> {
         let _ = id;
@@ -85,9 +85,9 @@ async fn a_key_expression_that_fails_to_render_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_lease_has_the_key_that_was_given_first() {
-    // Users make the idempotency key for their payment provider from it. The key that sorts first
-    // may be that of an account.
+async fn a_multi_key_lease_reports_the_first_key_given() {
+    // Users derive the idempotency key for their payment provider from this key. The key that sorts
+    // first wouldn't work, because it may be an account's key.
     let guard = LockManager::in_memory()
         .lock_all(["transfer:1", "account:8", "account:9"])
         .acquire()

@@ -1,4 +1,4 @@
-//! Nested calls that can deadlock are reported before they do.
+//! Nested calls that could deadlock are reported before a deadlock happens.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -44,7 +44,7 @@ fn done() -> Work {
     async { Ok(()) }.boxed()
 }
 
-/// Makes the calls one after the other, so none ever waits.
+/// Runs the calls sequentially, so that none of them ever waits, and returns the warnings.
 async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
     let locks = LockManager::in_memory();
     for call in calls {
@@ -63,7 +63,7 @@ async fn warnings(calls: impl IntoIterator<Item = Work>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn opposite_nesting_warns_once_and_names_both_functions() {
+async fn nesting_in_opposite_orders_warns_once_and_names_both_functions() {
     let calls = (0..3).flat_map(|id| {
         [
             order(id, stock(9, done())),
@@ -109,7 +109,7 @@ async fn consistent_nesting_and_keys_never_warn() {
     let calls = [
         order(1, stock(1, user(1, done()))),
         order(2, user(2, done())),
-        // Reentrant calls wait for nothing, and neither does one without `wait`.
+        // Reentrant calls never wait, and neither does a call without `wait`.
         order(1, stock(1, order(1, done()))),
         both(1, stock(1, order(1, done()))),
         order(1, both(1, done())),
@@ -122,14 +122,14 @@ async fn consistent_nesting_and_keys_never_warn() {
 }
 
 #[tokio::test]
-async fn the_log_has_the_warning_once() {
+async fn the_warning_is_logged_only_once() {
     capture_logs();
     warnings((1..4).map(|id| logged(id, logged(0, done())))).await;
     assert_eq!(logs_containing(Level::WARN, "holds `logged:*`").len(), 1);
 }
 
 #[tokio::test]
-async fn busy_names_the_keys_that_its_task_holds() {
+async fn a_busy_error_lists_the_keys_that_its_task_holds() {
     let locks = LockManager::in_memory();
     let _holder = locks.lock("order:1").acquire().await.unwrap();
     let error = locks

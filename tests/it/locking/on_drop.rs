@@ -1,4 +1,4 @@
-//! What happens to a function whose call is dropped.
+//! What happens to a function when its caller drops the future.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ async fn under<T>(key: &str, work: impl Future<Output = T>) -> Result<T, LockErr
 }
 
 #[tokio::test]
-async fn a_lost_outer_lock_is_not_taken_again() {
+async fn a_lost_outer_lock_is_not_reacquired() {
     let (store, body, (sender, receiver)) = (TestStore::new(), Body::default(), oneshot::channel());
     let locks = LockManager::builder()
         .store(store.clone())
@@ -45,11 +45,12 @@ async fn a_lost_outer_lock_is_not_taken_again() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_keeps_span_manager_and_reentrancy() {
+async fn a_dropped_call_keeps_its_span_manager_and_reentrancy() {
     use tracing_subscriber::filter::filter_fn;
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::keep_callsites_enabled();
-    // Without the spans of distlock, nothing else links the function to its caller's span.
+    // Filter out distlock's own spans, so that nothing else links the function to its caller's
+    // span.
     let subscriber =
         tracing_subscriber::registry().with(filter_fn(|metadata| metadata.target() != "distlock"));
     let logging = tracing::subscriber::set_default(subscriber);
@@ -112,7 +113,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 }
 
 #[test]
-fn a_call_finishes_without_a_runtime() {
+fn a_dropped_call_finishes_even_without_a_runtime() {
     let ((resume, resumed), (end, ended)) = (oneshot::channel(), oneshot::channel());
     let work = async move { Ok::<_, LockError>(end.send(resumed.await)) };
     assert!(
@@ -128,7 +129,7 @@ fn a_call_finishes_without_a_runtime() {
 }
 
 #[tokio::test]
-async fn only_a_cancelled_idempotent_function_warns() {
+async fn only_a_cancelled_idempotent_function_logs_the_dropped_event() {
     capture_logs();
     let locks = LockManager::in_memory();
     for (key, on_drop, receipt) in [
@@ -196,7 +197,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn methods_of_every_shape_finish() {
+async fn every_kind_of_method_finishes_after_its_call_is_dropped() {
     type Call = Pin<Box<dyn Future<Output = Result<u32, LockError>> + Send>>;
     let shapes: [fn(Arc<Shop>) -> Call; 3] = [
         |shop| shop.in_trait(1),
@@ -213,9 +214,9 @@ async fn methods_of_every_shape_finish() {
     }
 }
 
-/// A framework may end the runtimes of its workers before `shutdown` is called.
+/// A framework may shut down its worker runtimes before `shutdown` is called.
 #[rstest::rstest]
-fn the_end_of_a_runtime_is_logged_if_it_stops_a_function(
+fn a_runtime_shutdown_is_logged_if_it_interrupts_a_function(
     #[values(true, false)] is_detached: bool,
     #[values(true, false)] has_finished: bool,
 ) {
@@ -225,7 +226,7 @@ fn the_end_of_a_runtime_is_logged_if_it_stops_a_function(
     }
     capture_logs();
     let (locks, body) = (LockManager::in_memory(), Body::default());
-    // The log names the function with its generic argument, which tells the cases apart.
+    // The log includes the function's generic argument, which lets us tell the cases apart.
     let (case, call) = match (is_detached, has_finished) {
         (true, true) => (0, charge::<0>(body.clone()).boxed()),
         (true, false) => (1, charge::<1>(body.clone()).boxed()),

@@ -67,7 +67,8 @@ const CASES: &[(&str, Case)] = &[
     }),
 ];
 
-/// A role: holds locks in calls and in guards, and exits as its case says.
+/// Runs as a child process: holds locks in calls and in guards, then exits in the way given by
+/// `case`.
 pub(crate) fn exit(arguments: &[&str]) {
     let [url, case] = arguments[..] else {
         panic!("{arguments:?}")
@@ -89,7 +90,7 @@ pub(crate) fn exit(arguments: &[&str]) {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn every_exit_is_clean() {
+async fn a_process_that_holds_locks_always_exits_cleanly() {
     let server = Server::start().await;
     for (case, _) in CASES {
         let ended = Child::spawn("process exit", &[&server.url(), case])

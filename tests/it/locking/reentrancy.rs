@@ -39,7 +39,7 @@ async fn losing_an_added_key_stops_only_the_nested_call() {
 }
 
 #[tokio::test]
-async fn the_mode_of_the_call_with_all_keys_counts() {
+async fn a_nested_call_uses_the_mode_of_the_outer_call_that_holds_all_its_keys() {
     let locks = LockManager::in_memory();
     let innermost = locks
         .lock_all(["a", "b"])
@@ -48,7 +48,7 @@ async fn the_mode_of_the_call_with_all_keys_counts() {
     assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
 }
 
-/// As large as the arguments of a handler with a parsed request.
+/// About as large as the arguments of a handler that takes a parsed request.
 type Large = [u64; 512];
 
 macro_rules! nest {
@@ -78,7 +78,7 @@ nest!(third, fourth);
 nest!(second, third);
 nest!(outermost, second);
 
-/// A worker of Tokio's has a stack of 2 MiB. Where that is too small, this ends the process.
+/// A Tokio worker has a 2 MiB stack. If that is too small, the stack overflow aborts the process.
 #[test]
 fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
     let runtime = tokio::runtime::Builder::new_multi_thread()

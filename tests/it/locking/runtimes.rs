@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use tokio::runtime::Builder;
 
 #[test]
-fn a_retry_survives_the_end_of_its_runtime() {
+fn a_retrying_call_survives_the_shutdown_of_its_runtime() {
     let (locks, runtime) = (LockManager::in_memory(), || {
         Builder::new_current_thread().enable_all().build().unwrap()
     });

@@ -1,4 +1,4 @@
-//! That the lock is held while the body runs, and only then, for every shape of function.
+//! For every kind of function, the lock is held while the body runs, and only then.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -45,7 +45,7 @@ impl Store for Recorder {
     }
 }
 
-/// What a body has to look at its own lock with.
+/// Lets a function body inspect its own lock.
 #[derive(Clone)]
 struct Probe {
     store: Arc<Recorder>,
@@ -59,7 +59,7 @@ impl Probe {
         Self { store, manager }
     }
 
-    /// Requires that the lock in the store is this lease's, and returns its key.
+    /// Asserts that the lock in the store belongs to this lease, and returns its key.
     async fn holds(&self, lease: &Lease) -> Result<String, Failure> {
         lease.ensure_held()?;
         assert_eq!(
@@ -78,7 +78,7 @@ impl Probe {
         self.manager.list("").into_vec().await.unwrap().is_empty()
     }
 
-    /// Requires of a call that it locks when it is polled, in its body alone, under `key`.
+    /// Asserts that a call locks `key` only once it is polled, and only while its body runs.
     async fn locks<F: Future<Output = Result<String, Failure>>>(
         &self,
         key: &str,
@@ -86,7 +86,8 @@ impl Probe {
     ) {
         let future = call(self.clone());
         assert!(self.is_free().await, "{key}: locked by making the future");
-        // The manager is the one in scope where the future is polled, not where it was made.
+        // The call uses the manager that is in scope where the future is polled, not where it was
+        // created.
         let locked = soon("the call", self.manager.scope(future)).await;
         assert_eq!(locked.unwrap_or_else(|why| panic!("{key}: {why:?}")), key);
         assert!(self.is_free().await, "{key}: still locked after the return");
@@ -350,14 +351,14 @@ fn twice_boxed(id: u8, probe: Probe) -> BoxFuture<'static, Result<String, Failur
 }
 
 #[tokio::test]
-async fn two_locks_are_both_held() {
+async fn stacked_attributes_hold_both_locks() {
     let probe = Probe::start().await;
     probe.locks("inner:1", |probe| twice(1, probe)).await;
     probe.locks("inner:1", |probe| twice_boxed(1, probe)).await;
 }
 
 #[tokio::test]
-async fn two_locks_are_taken_in_the_order_written_and_freed_in_the_other() {
+async fn stacked_locks_are_acquired_top_down_and_released_in_reverse() {
     let probe = Probe::start().await;
     for call in [
         Box::pin(twice(1, probe.clone())) as BoxFuture<'_, _>,
@@ -378,7 +379,7 @@ async fn two_locks_are_taken_in_the_order_written_and_freed_in_the_other() {
 }
 
 #[tokio::test]
-async fn of_two_locks_the_one_that_is_refused_is_named_and_the_other_freed() {
+async fn a_busy_stacked_lock_is_named_in_the_error_and_the_other_is_released() {
     let probe = Probe::start().await;
     for refused in ["outer:2", "inner:2"] {
         let holder = probe.manager.lock(refused).acquire().await.unwrap();
@@ -421,7 +422,7 @@ async fn functions_with_spans_are_locked_while_their_body_runs() {
 
 #[distributed_lock(key = "test", global, or_else = |error| assert!(matches!(error, LockError::NotInstalled)))]
 #[tokio::test]
-async fn a_test_below_the_attribute_runs_under_its_lock() {
+async fn the_attribute_guards_the_body_of_a_test_function() {
     unreachable!("without a manager, no body runs");
 }
 
@@ -429,7 +430,7 @@ async fn a_test_below_the_attribute_runs_under_its_lock() {
 #[rstest::rstest]
 #[case::first(1)]
 #[tokio::test]
-async fn the_cases_below_the_attribute_run_under_its_lock(#[case] id: u8) -> Result<(), LockError> {
+async fn rstest_cases_run_under_the_lock(#[case] id: u8) -> Result<(), LockError> {
     assert_eq!(lease.key(), format!("above:{id}"));
     lease.ensure_held()
 }
@@ -488,7 +489,7 @@ async fn a_returned_future_does_not_run_without_its_lock() {
 }
 
 #[tokio::test]
-async fn a_returned_future_that_ended_can_be_polled_again() {
+async fn polling_a_returned_future_after_completion_does_not_panic() {
     let mut ran = false;
     let mut future = Box::pin(refused(&mut ran));
     assert!(future.as_mut().await.is_err());

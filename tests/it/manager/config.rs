@@ -1,4 +1,4 @@
-//! One configuration: from a URL, a file and the builder.
+//! Combining configuration from a URL, a file and the builder.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::fixture::{LONG, connect};
 
 #[tokio::test]
-async fn a_method_comes_before_the_file() {
+async fn builder_methods_override_the_config_file() {
     let config: Config = serde_json::from_value(
         json!({ "url": "memory://", "ttl": "1m 30s", "owner": "file", "retry": null }),
     )
@@ -25,7 +25,7 @@ async fn a_method_comes_before_the_file() {
 }
 
 #[test]
-fn a_mistake_in_a_file_is_named() {
+fn config_file_errors_explain_the_mistake() {
     for (config, cause) in [
         (json!({ "ttl": 30 }), "is missing a unit"),
         (json!({ "wait": "10M" }), "`m` for minutes"),
@@ -43,7 +43,7 @@ fn a_mistake_in_a_file_is_named() {
 }
 
 #[test]
-fn an_empty_prefix_is_refused() {
+fn an_empty_prefix_is_rejected() {
     let error = LockManager::connect_lazy("redis://127.0.0.1:1?prefix=")
         .unwrap_err()
         .to_string();
@@ -52,7 +52,7 @@ fn an_empty_prefix_is_refused() {
 
 #[cfg(feature = "postgres")]
 #[test]
-fn a_key_in_place_of_its_file_is_named_and_not_shown() {
+fn a_private_key_passed_as_a_path_is_not_leaked_in_the_error() {
     let key = "MC4CAQAwBQYDK2Vw".repeat(4);
     let builder = LockManager::builder()
         .url("postgres://127.0.0.1:1")
@@ -65,7 +65,7 @@ fn a_key_in_place_of_its_file_is_named_and_not_shown() {
 }
 
 #[tokio::test]
-async fn the_default_wait_is_for_calls_without_a_retry() {
+async fn the_default_wait_applies_only_to_calls_without_retry() {
     let locks = LockManager::builder()
         .url("memory://")
         .wait(LONG)

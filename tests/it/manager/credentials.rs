@@ -1,4 +1,4 @@
-//! Passwords that rotate.
+//! Password rotation.
 
 use std::future::{pending, ready};
 
@@ -14,7 +14,7 @@ use crate::calls::{hold, lock_and_release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// `set` makes a password the only one of the user `app`, and closes that user's connections.
+/// `set` replaces the password of the `app` user, and closes that user's connections.
 async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
     let (password, current) = watch::channel("first");
     set("first").await;
@@ -35,7 +35,7 @@ async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
         locks.ping().await.is_ok()
     })
     .await;
-    // The watchdog releases this, over its own connection.
+    // The watchdog releases this lock over its own connection.
     drop(guard);
     lock_and_release(&locks, "k").await;
     locks
@@ -80,7 +80,7 @@ async fn rotate_on(url: String, servers: &[Server]) {
 }
 
 #[tokio::test]
-async fn on_each_redis_topology() {
+async fn passwords_rotate_on_each_redis_topology() {
     let servers = [Server::start().await];
     rotate_on(servers[0].url(), &servers).await;
     let guarded = Guarded::start(0).await;
@@ -91,7 +91,7 @@ async fn on_each_redis_topology() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn on_postgres() {
+async fn passwords_rotate_on_postgres() {
     let server = harness::postgres::Postgres::options()
         .password("unused")
         .start()
@@ -110,7 +110,7 @@ async fn on_postgres() {
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn on_mysql() {
+async fn passwords_rotate_on_mysql() {
     let server = harness::mysql::Mysql::start("").await;
     rotate(server.url(), async |password| {
         server
@@ -121,10 +121,10 @@ async fn on_mysql() {
     .await;
 }
 
-/// The ping finds its connection closed, and is refused another one.
+/// The ping finds its connection closed, and the server rejects the new login.
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn an_outdated_password_is_named_on_mysql() {
+async fn an_outdated_password_is_reported_on_mysql() {
     let server = harness::mysql::Mysql::start("").await;
     let locks = crate::fixture::connect(&server.url()).await;
     server.run("ALTER USER app IDENTIFIED BY 'another'").await;
@@ -138,7 +138,7 @@ async fn an_outdated_password_is_named_on_mysql() {
 }
 
 #[tokio::test]
-async fn a_broken_callback_is_named() {
+async fn a_broken_credentials_callback_is_reported() {
     let server = Server::start().await;
     for (builder, expected) in [
         (

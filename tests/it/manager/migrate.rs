@@ -1,11 +1,11 @@
-//! The builder's `migrate`.
+//! The builder's `migrate` option.
 
 use distlock::LockManager;
 
 use crate::calls::lock_and_release;
 
 #[tokio::test]
-async fn it_is_harmless_on_a_store_without_tables() {
+async fn migrate_is_harmless_on_a_store_that_needs_no_tables() {
     for value in ["true", "false", r#""True""#] {
         let json = format!(r#"{{"url": "memory://", "migrate": {value}}}"#);
         let builder = LockManager::builder().config(serde_json::from_str(&json).unwrap());
@@ -27,7 +27,7 @@ mod with_tables {
     use crate::fixture::builder;
 
     #[tokio::test]
-    async fn each_first_request_waits_for_the_tables() {
+    async fn any_first_request_waits_until_the_tables_exist() {
         let (postgres, mysql) = (Database::create().await, Mysql::start("").await);
         for url in [postgres.url(), mysql.url()] {
             let config = serde_json::from_str(r#"{"migrate": true}"#).unwrap();

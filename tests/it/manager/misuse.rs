@@ -1,4 +1,4 @@
-//! Mistakes of the application that would go unnoticed if nobody told of them.
+//! Application mistakes that would go unnoticed unless distlock reported them.
 
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use crate::calls::{Failure, keep_callsites_enabled};
 use harness::process::{Child, emit};
 use harness::server::Server;
 
-/// Keeps what one test's thread tells: its level and its text.
+/// Captures the level and text of each event that is logged on one test's thread.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<(Level, String)>>>);
 
@@ -41,7 +41,7 @@ impl Log {
         (log, listening)
     }
 
-    /// Takes what was told at this level.
+    /// Clears the log, and returns the messages that were logged at this level.
     fn take(&self, level: Level) -> Vec<String> {
         let told = std::mem::take(&mut *self.0.lock().unwrap());
         told.into_iter()
@@ -62,7 +62,7 @@ async fn send_letter(id: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_function_that_never_runs_says_so_as_one_error() {
+async fn a_function_that_can_never_run_logs_the_reason_once() {
     let (log, _listening) = Log::begin();
     assert!(
         !send_mail("1").await && !send_mail("2").await,
@@ -91,7 +91,7 @@ async fn a_function_that_never_runs_says_so_as_one_error() {
 }
 
 #[tokio::test]
-async fn a_call_whose_argument_makes_no_key_is_a_warning_each_time() {
+async fn an_argument_that_makes_an_invalid_key_warns_on_every_call() {
     let (log, _listening) = Log::begin();
     let locks = LockManager::in_memory();
     assert!(!locks.scope(send_letter("")).await && !locks.scope(send_letter(" ")).await);
@@ -103,7 +103,7 @@ async fn a_call_whose_argument_makes_no_key_is_a_warning_each_time() {
 }
 
 #[tokio::test]
-async fn locks_in_memory_by_a_url_are_a_warning_and_by_their_constructor_none() {
+async fn a_memory_url_logs_a_warning_but_the_in_memory_constructor_does_not() {
     let (log, _listening) = Log::begin();
     LockManager::in_memory();
     assert_eq!(log.take(Level::WARN), Vec::<String>::new());
@@ -115,9 +115,9 @@ async fn locks_in_memory_by_a_url_are_a_warning_and_by_their_constructor_none() 
     );
 }
 
-/// In a process of its own, because only the first such call of a process is logged.
+/// Runs in its own process, because this error is logged only once per process.
 #[tokio::test]
-async fn a_call_that_is_awaited_after_its_end_is_an_error() {
+async fn awaiting_a_finished_call_again_logs_an_error() {
     let child = Child::spawn("misuse: await twice", &[]).await;
     child.event("done").await;
 }
@@ -140,7 +140,7 @@ pub(crate) async fn await_twice(_: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_log_shows_no_keys_if_that_is_asked_for() {
+async fn keys_are_hidden_from_the_log_when_keys_in_events_is_off() {
     let (log, _listening) = Log::begin();
     let locks = LockManager::builder()
         .url("memory://")
@@ -173,7 +173,7 @@ async fn the_log_shows_no_keys_if_that_is_asked_for() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
+async fn a_hidden_key_does_not_leak_into_the_log_through_a_server_error() {
     let (log, _listening) = Log::begin();
     let server = Server::start().await;
     let locks = crate::fixture::builder(server.url())
@@ -202,7 +202,7 @@ async fn a_server_that_names_the_key_in_its_answer_brings_it_into_no_log() {
     );
 }
 
-/// A store that refuses each lock, and quotes its key unchanged.
+/// A store that fails every acquisition with an error that quotes the key verbatim.
 #[derive(Debug)]
 struct QuotesKeys;
 
@@ -221,7 +221,7 @@ impl Store for QuotesKeys {
 }
 
 #[tokio::test]
-async fn an_escaped_key_in_a_store_error_reaches_no_log() {
+async fn an_escaped_key_does_not_leak_into_the_log_through_a_store_error() {
     let (log, _listening) = Log::begin();
     let builder = LockManager::builder().store(QuotesKeys);
     let locks = builder.keys_in_events(false).build().await.unwrap();
@@ -232,10 +232,9 @@ async fn an_escaped_key_in_a_store_error_reaches_no_log() {
     assert!(mentions("no row") && !mentions("bob"), "{told:?}");
 }
 
-/// Keys are made of what end users send, so they must not be able to write lines of a log, nor
-/// megabytes.
+/// Keys are built from user input, so they must not be able to forge log lines or flood the log.
 #[tokio::test]
-async fn an_error_is_one_line_of_bounded_length_whatever_the_key() {
+async fn an_error_message_is_a_single_bounded_line_for_any_key() {
     let locks = LockManager::in_memory();
     let key = "a\nERROR forged";
     let nested = locks.lock(key).run(async {
@@ -273,7 +272,8 @@ async fn locked() -> Result<(), Failure> {
     Ok(())
 }
 
-/// A role: calls without a manager, with one, and with a second one that is refused.
+/// Runs as a child process: makes calls before and after installing a manager, and checks that a
+/// second installation is rejected.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn install_twice(_arguments: &[&str]) {
     match locked().await {
@@ -295,9 +295,9 @@ pub(crate) async fn install_twice(_arguments: &[&str]) {
     emit("done", "");
 }
 
-/// In a process of its own, since what is installed is the process's.
+/// Runs in its own process, because the installed manager is global.
 #[tokio::test]
-async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stays() {
+async fn nothing_runs_without_a_manager_and_a_second_install_is_rejected() {
     let child = Child::spawn("misuse: install twice", &[""]).await;
     let text = child.event("not-installed").await;
     assert!(
@@ -313,7 +313,8 @@ async fn without_a_manager_nothing_runs_and_the_first_one_that_is_installed_stay
     );
 }
 
-/// A role: connects as its environment says, and counts the warnings about the prefix.
+/// Runs as a child process: connects using its environment variables, and counts the warnings about
+/// the prefix.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn from_env(_arguments: &[&str]) {
     let (log, _listening) = Log::begin();
@@ -328,7 +329,7 @@ pub(crate) async fn from_env(_arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn an_ignored_prefix_of_the_command_is_a_warning() {
+async fn from_env_warns_that_it_ignores_the_cli_prefix_variable() {
     for (prefix, warnings) in [("billing:", "1"), ("", "0"), ("\"lock:\"\r", "0")] {
         let environment = [
             ("DISTLOCK_URL", "memory://"),
@@ -355,7 +356,7 @@ async fn an_ignored_setting_is_logged() {
 }
 
 #[test]
-fn an_invalid_backoff_is_refused() {
+fn an_invalid_backoff_is_rejected() {
     let millis = Duration::from_millis;
     let wrong =
         [(0, 100), (100, 10), (1_000, 10)].map(|(first, longest)| (millis(first), millis(longest)));
@@ -378,7 +379,8 @@ fn an_invalid_backoff_is_refused() {
     assert!(Backoff::new(millis(1), millis(1)).is_ok());
 }
 
-/// A role: installs a lock manager, forks, and installs another one in the child.
+/// Runs as a child process: installs a lock manager, forks, and installs another in the forked
+/// process.
 pub(crate) fn fork_and_install(_arguments: &[&str]) {
     unsafe extern "C" {
         fn fork() -> i32;
@@ -390,8 +392,8 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
     let parent = LockManager::in_memory();
     parent.install().unwrap();
     work().unwrap();
-    // SAFETY: the child uses only what it makes itself, and the allocator, which glibc keeps
-    // usable.
+    // SAFETY: the child uses only what it creates itself, plus the allocator, which glibc keeps
+    // usable after a fork.
     if unsafe { fork() } != 0 {
         rustix::process::wait(rustix::process::WaitOptions::empty()).unwrap();
         return;
@@ -404,7 +406,7 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
 
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn a_forked_child_installs_its_own_manager_once() {
+async fn a_forked_child_can_install_its_own_manager_once() {
     assert_eq!(
         Child::spawn("misuse: fork", &[""])
             .await

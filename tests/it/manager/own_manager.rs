@@ -1,4 +1,4 @@
-//! An application that keeps its lock manager in its state, and installs none.
+//! An application that keeps its lock manager in its own state instead of installing it globally.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -47,13 +47,13 @@ impl App {
     }
 }
 
-/// Is busy unless it has the lock manager of the payment that calls it.
+/// Fails as busy unless it inherits the lock manager of the payment that calls it.
 #[distributed_lock(key = "order:<id>")]
 async fn reenter(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Names no lock manager. Returns whether its lock is in the store of `locks`.
+/// Doesn't specify a lock manager. Returns whether its lock ended up in the store of `locks`.
 #[distributed_lock(key = "nested", global)]
 async fn is_held_in(locks: &LockManager) -> Result<bool, LockError> {
     Ok(locks.status("nested").await?.is_held())
@@ -69,14 +69,14 @@ async fn a_nested_call_uses_the_manager_of_its_innermost_caller() {
 }
 
 #[tokio::test]
-async fn a_scope_comes_before_the_caller() {
+async fn a_scoped_manager_takes_precedence_over_the_callers_manager() {
     let (scoped, own) = (LockManager::in_memory(), LockManager::in_memory());
     let nested = scoped.scope(own.lock("a").run(is_held_in(&scoped)));
     assert!(nested.await.unwrap());
 }
 
 #[tokio::test]
-async fn a_call_that_its_caller_has_left_still_passes_its_manager_on() {
+async fn a_dropped_call_still_passes_its_manager_to_nested_calls() {
     let app = App::new(LockManager::in_memory());
     let mut call = Box::pin(app.clone().pay(1));
     assert!(futures_util::poll!(&mut call).is_pending());
@@ -85,7 +85,7 @@ async fn a_call_that_its_caller_has_left_still_passes_its_manager_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_leaves_the_application_healthy_for_the_retry() {
+async fn the_applications_manager_is_still_usable_after_a_simulated_crash() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let app = App::on(&store);
@@ -108,13 +108,13 @@ async fn a_crash_leaves_the_application_healthy_for_the_retry() {
 
 #[tokio::test]
 #[should_panic = "a lock manager on another store"]
-async fn a_crash_on_another_store_says_so() {
+async fn crash_panics_if_the_call_uses_another_store() {
     let app = App::on(&TestStore::new());
     TestStore::new().crash(|_| app.pay(1)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_passes_fire_also_runs_for_real() {
+async fn a_job_that_works_with_fire_also_runs_on_its_schedule() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let app = App::on(&store);
@@ -130,7 +130,7 @@ async fn a_job_that_passes_fire_also_runs_for_real() {
 
 #[tokio::test(start_paused = true)]
 #[should_panic = "the job's lock manager uses a different store"]
-async fn a_job_on_another_store_says_so() {
+async fn fire_panics_if_the_job_uses_another_store() {
     follow_tokio_clock(SystemTime::now());
     let app = App::new(LockManager::in_memory());
     TestStore::new().fire("report", app.report()).await;

@@ -1,5 +1,5 @@
-//! When distlock installs a crypto provider for the process. `tests/applications/own_tls` has the builds
-//! without ring.
+//! When distlock installs a process-wide crypto provider. Builds without ring are tested in
+//! `tests/applications/own_tls`.
 
 use harness::certificates::Certificates;
 use harness::mysql::Mysql;
@@ -11,7 +11,7 @@ use rustls::crypto::CryptoProvider;
 use crate::calls::lock_and_release;
 use crate::fixture::connect;
 
-/// A role: uses a lock, and says whether the process has a provider then.
+/// Runs as a child process: uses a lock, then reports whether a crypto provider is installed.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_and_report(arguments: &[&str]) {
     lock_and_release(&connect(arguments[0]).await, "k").await;
@@ -19,7 +19,7 @@ pub(crate) async fn lock_and_report(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn only_a_connection_with_tls_installs_a_provider() {
+async fn only_a_tls_connection_installs_a_provider() {
     let files = Certificates::new();
     let with_tls = Postgres::options().tls(&files.pem("cert.pem"), &files.pem("key.pem"));
     let (redis, mysql, plain, secure) = tokio::join!(
@@ -30,7 +30,7 @@ async fn only_a_connection_with_tls_installs_a_provider() {
     );
     for (url, installs) in [
         (redis.url(), false),
-        // By default, these two ask for TLS, which the servers don't have.
+        // These two clients prefer TLS by default, but their servers don't support it.
         (mysql.url(), false),
         (plain.url(), false),
         (format!("{}?sslmode=disable", plain.url()), false),

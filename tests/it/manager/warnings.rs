@@ -1,4 +1,4 @@
-//! The log warns of a mistake, and stays quiet about what a program means to do.
+//! distlock warns about mistakes, but not about what a program does on purpose.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(crate) async fn install_in_memory(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn installing_locks_in_memory_warns_once() {
+async fn installing_an_in_memory_manager_warns_once() {
     for (store, expected) in [("in_memory", "0 1"), ("memory://", "1 1")] {
         let child = Child::spawn("warnings: install", &[store]).await;
         assert_eq!(child.event("warnings").await, expected, "{store}");
@@ -34,7 +34,7 @@ async fn installing_locks_in_memory_warns_once() {
 }
 
 #[tokio::test]
-async fn only_an_intended_skip_is_no_warning() {
+async fn a_busy_lock_logs_a_warning_unless_wait_is_zero() {
     capture_logs();
     let locks = LockManager::in_memory();
     let lock = || locks.lock("intended skip");

@@ -1,4 +1,4 @@
-//! A recorder of metrics that panics.
+//! A metrics recorder that panics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,14 +10,15 @@ use crate::calls::{SHORT_TTL, acquire_and_release};
 use harness::process::Child;
 use harness::server::Server;
 
-/// Of all that it is told.
+/// Panics whenever a metric is registered, and counts how often that happens.
 #[derive(Clone, Default)]
 struct Broken(Arc<AtomicU64>);
 
 impl Broken {
     fn panic(&self) -> ! {
         self.0.fetch_add(1, Ordering::Relaxed);
-        // This skips the panic hook, whose backtrace can take a whole ttl on a slow machine.
+        // This skips the panic hook, because printing a backtrace can take a whole ttl on a slow
+        // machine.
         std::panic::resume_unwind(Box::new("as it should"));
     }
 }
@@ -37,8 +38,7 @@ impl Recorder for Broken {
     }
 }
 
-/// In a process of its own, since there is one recorder for the whole process, the watchdog's
-/// thread included.
+/// Runs in its own process, because only a global recorder also applies to the watchdog's thread.
 pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     let recorder = Broken::default();
     metrics::set_global_recorder(recorder.clone()).unwrap();
@@ -53,7 +53,7 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
         let told = recorder.0.load(Ordering::Relaxed);
         assert!(told > 0, "it was not told of the acquisition");
         assert!(locks.lock("k").acquire().await.unwrap_err().is_busy());
-        // For a ttl, in which the watchdog renews, and has something to tell.
+        // Wait for one ttl, so that the watchdog renews the lock and records metrics.
         tokio::time::sleep(SHORT_TTL).await;
         assert!(
             recorder.0.load(Ordering::Relaxed) > told + 3,
@@ -61,7 +61,7 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
         );
         guard.lease().ensure_held().unwrap();
         guard.release().await.unwrap();
-        // What is dropped is freed by the watchdog.
+        // The watchdog releases a dropped guard's lock.
         drop(locks.lock("k").acquire().await.unwrap());
         acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
         locks.shutdown(Duration::from_secs(60)).await;
@@ -71,7 +71,7 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn a_recorder_that_panics_costs_no_lock_and_no_call() {
+async fn a_panicking_recorder_does_not_affect_locks_or_calls() {
     let server = Server::start().await;
     let child = Child::spawn("observing: lock with a broken recorder", &[&server.url()]).await;
     child.event("done").await;

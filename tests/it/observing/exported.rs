@@ -1,4 +1,4 @@
-//! Traces as `tracing-opentelemetry` exports them, set up as users do.
+//! Traces as `tracing-opentelemetry` exports them, with a typical user's setup.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ async fn exported(id: u32) -> Result<u32, LockError> {
     Ok(id)
 }
 
-/// Calls the function within a span, while somebody else holds its lock at first; returns what was
-/// exported.
+/// Calls the function inside a span while its lock is initially held, and returns the exported
+/// spans.
 fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -34,7 +34,7 @@ fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())
         .build();
-    // Without keys, this is the filter of the monitoring guide.
+    // With `without_keys`, this is the filter from the monitoring guide.
     let filter = filter_fn(move |it| {
         !without_keys || *it.level() <= Level::INFO || it.is_span() && it.target() == "distlock"
     });
@@ -62,7 +62,7 @@ async fn call(keys_in_spans: bool) {
             .instrument(info_span!("request")),
     );
     tokio::task::yield_now().await;
-    // So long the call waits at least, which its trace has to show.
+    // The call waits for at least this long, and its trace must show that.
     tokio::time::sleep(WAITED).await;
     drop(guard);
     assert_eq!(call.await.unwrap().unwrap(), 4_711);
@@ -81,7 +81,7 @@ fn one<'a>(spans: &'a [SpanData], name: &str, parent: SpanId) -> &'a SpanData {
 }
 
 #[test]
-fn a_trace_has_the_call_and_its_body_in_the_request() {
+fn the_call_and_its_body_are_traced_under_the_request_span() {
     let spans = spans_of_a_call(true, false);
     let request = one(&spans, "request", SpanId::INVALID);
     let call = one(&spans, "distributed_lock", request.span_context.span_id());
@@ -115,11 +115,12 @@ fn a_trace_has_the_call_and_its_body_in_the_request() {
 }
 
 #[test]
-fn no_argument_is_exported_where_events_are_left_out() {
+fn keys_are_not_exported_when_debug_events_are_filtered_out() {
     let without = format!("{:?}", spans_of_a_call(true, false));
     assert!(!without.contains(KEY), "{without}");
     assert!(format!("{:?}", spans_of_a_call(true, true)).contains(KEY));
-    // Else the assertion above would prove nothing.
+    // Check that the key does appear without the filter. Otherwise the first assertion would prove
+    // nothing.
     let with = format!("{:?}", spans_of_a_call(false, false));
     assert!(
         with.contains(KEY),

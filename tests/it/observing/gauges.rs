@@ -1,4 +1,5 @@
-//! A recorder that keeps the value of each gauge. A snapshot of `DebuggingRecorder` would reset it.
+//! A recorder that keeps the value of each gauge. `DebuggingRecorder` would reset them on each
+//! snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +11,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 pub(super) struct Gauges(Arc<Mutex<BTreeMap<String, Arc<AtomicU64>>>>);
 
 impl Gauges {
-    /// Returns the gauges of the only job, by their names.
+    /// Returns the job gauges by name. Assumes that there is only one job.
     pub(super) fn of_job(&self) -> BTreeMap<String, f64> {
         let gauges = self.0.lock().unwrap();
         gauges

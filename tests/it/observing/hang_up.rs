@@ -1,4 +1,5 @@
-//! Where the events of a request go after its client has hung up, and those of the program.
+//! Which logger receives the events of a request after its client disconnects, and which receives
+//! the events of the rest of the program.
 
 use distlock::http::FinishLayer;
 use distlock::{LockError, LockManager, once};
@@ -26,8 +27,8 @@ async fn pay(body: &Body) -> Result<(), LockError> {
     Ok(())
 }
 
-/// A role: a client hangs up during its payment. The arguments are the logger, and what ends first:
-/// the `payment` or the `runtime`.
+/// Runs as a child process in which a client disconnects during its payment. The arguments are the
+/// logger, and which one finishes first: `payment` or `runtime`.
 pub(crate) fn serve(arguments: &[&str]) {
     let scoped = set_up(arguments[0]);
     let mut builder = tokio::runtime::Builder::new_current_thread();
@@ -50,11 +51,12 @@ pub(crate) fn serve(arguments: &[&str]) {
     drop(runtime);
 
     info!("{OF_PROGRAM}");
-    // This is the stream of the log, so the test has read the whole log when it sees this line.
+    // This goes to the same stream as the log, so once the test sees this line, it has read the
+    // whole log.
     eprintln!("{END}");
 }
 
-/// Installs the logger of the process. Returns the subscriber that only the request has.
+/// Installs the global logger. Returns the subscriber that applies only to the request, if any.
 fn set_up(logger: &str) -> Option<Dispatch> {
     let subscriber = || {
         let bunyan = BunyanFormattingLayer::new("shop".to_owned(), std::io::stderr);
@@ -96,7 +98,7 @@ fn set_up(logger: &str) -> Option<Dispatch> {
 #[case("scoped", "runtime", &[OF_INTERRUPTION])]
 #[case("global, and a muted request", "payment", &[OF_PROGRAM])]
 #[tokio::test]
-async fn a_hang_up_changes_nobodys_logger(
+async fn events_still_go_to_the_right_logger_after_a_disconnect(
     #[case] logger: &str,
     #[case] ends_first: &str,
     #[case] expected: &[&str],

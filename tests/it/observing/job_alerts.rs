@@ -1,8 +1,9 @@
-//! One table of cases for the rule that says whether a job needs a person.
+//! Table-driven tests for the rule that decides whether a job needs attention.
 //!
-//! Each case runs an hourly job on virtual time, and checks `JobStatus::problem`, which the command
-//! shows. The job's gauges at that moment go into `tests/fixtures/job-alerts.json`, with the alert
-//! that has to fire. `tests/services/prometheus.rs` checks the real alert rules against that file.
+//! Each case runs an hourly job on virtual time, and checks `JobStatus::problem`, which the CLI
+//! displays. The job's gauges at that moment are recorded in `tests/fixtures/job-alerts.json`,
+//! along with the alert that must fire. `tests/services/prometheus.rs` checks the real alert rules
+//! against that file.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Each case with the second at which it is judged, and its problem.
+/// Each case's name, the second at which it is checked, and the expected problem.
 const CASES: [(&str, u32, Option<JobProblem>); 18] = [
     ("each run succeeds", 130 * 60, None),
     ("the run has failed for good", 70 * 60, Some(Failed)),
@@ -54,14 +55,14 @@ const CASES: [(&str, u32, Option<JobProblem>); 18] = [
     ("no replica: a trigger was interrupted", 30 * 60, None),
 ];
 
-/// The job's gauges by their names, in seconds since the start.
+/// The job's gauges by name, in seconds since the start.
 type Times = BTreeMap<String, f64>;
 
 struct World {
     locks: LockManager,
     begin: Instant,
     gauges: Gauges,
-    /// The minute in which a replica was last stopped, and the gauges just before.
+    /// The minute at which a replica was last stopped, and the gauges just before that.
     before_stop: RefCell<(u32, Times)>,
 }
 
@@ -84,7 +85,7 @@ impl World {
         sleep_until(self.begin + minute * MINUTE).await;
     }
 
-    /// Has a replica run until `minute`, and then stops it.
+    /// Lets a replica run until `minute`, then stops it.
     async fn stop_at(&self, minute: u32, replica: JoinHandle<()>) {
         self.until(minute).await;
         self.before_stop.replace((minute, self.times()));
@@ -94,14 +95,14 @@ impl World {
     fn times(&self) -> Times {
         let mut times = self.gauges.of_job();
         for time in times.values_mut() {
-            // Unlike `max`, `clamp` keeps a NaN.
+            // Unlike `max`, `clamp` preserves NaN.
             *time = (*time - f64::from(START)).clamp(0.0, f64::MAX);
         }
         times
     }
 
-    /// Returns the series for `promtool`, with a sample a minute. They have today's values from
-    /// the start, or from the stop of the last replica.
+    /// Returns the series for `promtool`, with one sample per minute. The current values apply from
+    /// the start, or, if no replica is left, from the moment the last one stopped.
     fn series(&self, minutes: u32) -> Value {
         let times = self.times();
         let has_replica = !times["distlock_job_overdue_timestamp_seconds"].is_nan();
@@ -124,7 +125,7 @@ impl World {
         series.collect()
     }
 
-    /// Plays a case up to its last event.
+    /// Runs a case up to its last event.
     async fn play(&self, case: &str) {
         let hourly = || Schedule::every(HOUR);
         let works = |time| self.replica(hourly(), time, Ok(()));
@@ -196,7 +197,7 @@ impl World {
     }
 }
 
-/// Returns the problem of a case at `second`, and the series of its gauges.
+/// Runs a case until `second`, and returns the job's problem and the series of its gauges.
 async fn judge(case: &str, second: u32) -> (Option<JobProblem>, Value) {
     follow_tokio_clock(UNIX_EPOCH + START * SECOND);
     let gauges = Gauges::default();
@@ -217,7 +218,8 @@ async fn judge(case: &str, second: u32) -> (Option<JobProblem>, Value) {
     (status.problem, world.series(second / 60 + 1))
 }
 
-/// Returns a test for `promtool`: with these series, the alert of `problem` fires, or else none.
+/// Builds a `promtool` test: given these series, the alert for `problem` must fire. If there is no
+/// problem, no alert may fire.
 fn alert_test(case: &str, second: u32, problem: Option<JobProblem>, series: &Value) -> Value {
     let alert = problem.map_or("DistlockJob.*", |problem| match problem {
         Failed => "DistlockJobFailed",
@@ -235,7 +237,7 @@ fn alert_test(case: &str, second: u32, problem: Option<JobProblem>, series: &Val
 }
 
 #[test]
-fn the_status_and_the_alerts_judge_alike() {
+fn the_job_status_and_the_alerts_agree() {
     let mut tests = Vec::new();
     for (case, second, expected) in CASES {
         let mut builder = tokio::runtime::Builder::new_current_thread();

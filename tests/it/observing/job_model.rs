@@ -1,7 +1,7 @@
-//! Compares the rule that says whether a job needs a person with a model, for sequences of events.
+//! Model-based tests for the rule that decides whether a job needs attention.
 //!
-//! A real job runs on virtual time. After each event, `JobStatus::problem`, which the command shows,
-//! and the job's gauges have to agree with [`Model`].
+//! A real job runs through sequences of events on virtual time. After each event, the job's gauges
+//! and `JobStatus::problem`, which the CLI displays, must agree with [`Model`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// A due time is judged this late, when a replica could still start it.
+/// How long after a due time the job is checked. At that point, a replica could still start the
+/// run.
 const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
 const START_WITHIN: Duration = Duration::from_secs(7 * 60);
 
@@ -32,16 +33,17 @@ enum Ending {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// The next due time comes, and a replica is up.
+    /// The next due time arrives while a replica is up.
     Due(Ending),
-    /// The next due time comes, and no replica is up. One comes back for the next run.
+    /// The next due time arrives while no replica is up. A replica comes back for the next run.
     Missed,
     Trigger(Ending),
-    /// A triggered run starts before the next due time, and succeeds when it is too late to start that.
+    /// A triggered run starts before the next due time. By the time it succeeds, it is too late to
+    /// start the scheduled run.
     LongTrigger,
-    /// An operator redoes the latest period outside a pause.
+    /// An operator reruns the latest period that wasn't paused.
     RedoLatest(Ending),
-    /// An operator redoes the period before that.
+    /// An operator reruns the period before that.
     RedoOlder(Ending),
     PauseOrResume,
 }
@@ -67,7 +69,7 @@ struct Model {
 }
 
 impl Model {
-    /// Returns why the job needs a person after `event`.
+    /// Applies `event`, and returns why the job now needs attention, if it does.
     fn after(&mut self, event: Event) -> Option<JobProblem> {
         match event {
             Event::Due(_) | Event::Missed if self.is_paused => {}
@@ -92,7 +94,7 @@ struct World {
     fails: Arc<AtomicBool>,
     is_slow: Arc<AtomicBool>,
     is_paused: bool,
-    /// The number of the last due time, and of the last one outside a pause.
+    /// The index of the latest due time, and of the latest one that wasn't paused.
     period: u32,
     unpaused_period: u32,
 }
@@ -148,8 +150,8 @@ impl World {
         sleep(2 * SECOND).await;
     }
 
-    /// Sets the ending of the next run. Starts a replica if none is up, once it is too late for that
-    /// to catch up the last due time.
+    /// Sets the outcome of the next run. If no replica is up, waits until it is too late to catch
+    /// up on the last due time, and then starts a replica.
     async fn prepare_run(&mut self, ending: Ending) {
         self.fails.store(ending == Failure, Ordering::Relaxed);
         if self.replica.is_some() {
@@ -197,7 +199,7 @@ impl World {
     }
 }
 
-/// What the recording rules of the alerts have last recorded.
+/// The latest values of the recording rules that the alerts use.
 #[derive(Default)]
 struct Recorded {
     has_failed: bool,
@@ -205,7 +207,7 @@ struct Recorded {
 }
 
 impl Recorded {
-    /// Takes the gauges of the replica. Without one, the last values stay.
+    /// Reads the replica's gauges. If no replica is up, the previous values are kept.
     fn update(&mut self, gauges: &Gauges) {
         let gauges = gauges.of_job();
         let time = |name: &str| gauges[&format!("distlock_job_{name}_timestamp_seconds")];
@@ -234,8 +236,9 @@ async fn compare(events: &[Event]) {
         let has_failed = recorded.has_failed;
         let is_overdue = (START + world.begin.elapsed()).as_secs_f64() > recorded.overdue;
 
-        // A job may fire both alerts. Once a due time has found no replica, the job is overdue for
-        // them even in a pause, whose end nobody would report.
+        // A job may fire both alerts. Once a due time passes with no replica up, the alerts treat
+        // the job as overdue even during a pause, because no replica would report the end of the
+        // pause.
         let agrees = match expected {
             _ if world.replica.is_none() => is_overdue,
             Some(JobProblem::Failed) => has_failed,
@@ -266,7 +269,7 @@ fn each_sequence_of_three_events_agrees_with_the_model() {
     }
 }
 
-/// The state keeps only the latest pause, so several pauses need longer sequences.
+/// The job's state stores only the latest pause, so testing several pauses takes longer sequences.
 #[test]
 fn each_sequence_of_pauses_and_missed_times_agrees_with_the_model() {
     for bits in 0..1 << 7 {
@@ -280,7 +283,7 @@ fn each_sequence_of_pauses_and_missed_times_agrees_with_the_model() {
 fn long_random_sequences_agree_with_the_model() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..60 {
-        // This many events push the first ones out of the history.
+        // This is enough events to push the earliest runs out of the history.
         let events: Vec<_> = (0..30).map(|_| random.choice(EVENTS).unwrap()).collect();
         check(&events);
     }

@@ -12,7 +12,7 @@ use crate::events::{capture_logs, events_for, expect_event, logs_containing};
 use crate::fixture::connect;
 
 #[tokio::test]
-async fn each_event_of_a_call_names_its_function() {
+async fn each_log_event_of_a_call_names_its_function() {
     #[distributed_lock(key = "logs:call", global, ttl = SHORT_TTL, permits = 2)]
     async fn watched(body: Body) -> Result<(), LockError> {
         body.future(Ok(())).await
@@ -41,7 +41,7 @@ async fn each_event_of_a_call_names_its_function() {
 }
 
 #[tokio::test]
-async fn a_shutdown_of_a_leader_is_no_error() {
+async fn shutting_down_a_leader_does_not_log_an_error() {
     capture_logs();
     let locks = LockManager::in_memory();
     let tidy = locks
@@ -62,7 +62,7 @@ async fn a_shutdown_of_a_leader_is_no_error() {
 }
 
 #[tokio::test]
-async fn only_the_last_refusal_is_a_warning() {
+async fn only_the_last_refused_attempt_logs_a_warning() {
     capture_logs();
     let locks = LockManager::builder()
         .store(TestStore::new())
@@ -98,7 +98,7 @@ async fn only_the_last_refusal_is_a_warning() {
 }
 
 #[tokio::test]
-async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
+async fn failed_renewals_log_one_warning_and_the_loss_logs_one_error() {
     capture_logs();
     let store = TestStore::new();
     let locks = LockManager::builder()
@@ -128,7 +128,7 @@ async fn failed_renewals_are_one_warning_and_the_loss_is_one_error() {
     assert_eq!(events_for("logs:outage", "lost").len(), 1);
 }
 
-/// Like a subscriber that prints to a closed pipe.
+/// Panics like a subscriber that prints to a closed pipe.
 struct Panics;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {
@@ -141,7 +141,7 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {
 }
 
 #[tokio::test]
-async fn a_panicking_subscriber_leaves_no_renewed_lock() {
+async fn a_panicking_subscriber_does_not_leak_a_lock() {
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::keep_callsites_enabled();
     let locks = LockManager::in_memory();
@@ -158,7 +158,7 @@ async fn a_panicking_subscriber_leaves_no_renewed_lock() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn an_outage_takes_a_few_lines() {
+async fn an_outage_logs_only_a_few_lines() {
     capture_logs();
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
@@ -187,7 +187,7 @@ async fn an_outage_takes_a_few_lines() {
 }
 
 #[tokio::test]
-async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
+async fn a_shutdown_logs_the_results_that_it_leaves_unsaved() {
     capture_logs();
     let store = TestStore::new();
     let locks = LockManager::builder()
@@ -213,7 +213,7 @@ async fn a_shutdown_names_the_results_that_it_leaves_unsaved() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_revocation_is_a_warning() {
+async fn a_revoked_lock_is_logged_as_a_warning() {
     capture_logs();
     let locks = LockManager::in_memory();
     let guard = locks.lock("logs:revoked").acquire().await.unwrap();

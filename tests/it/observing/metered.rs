@@ -1,4 +1,4 @@
-//! What the meters say, as an exporter hears it.
+//! The metrics, as an exporter sees them.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex};
@@ -15,11 +15,11 @@ use tokio::time::sleep;
 use crate::calls::{Body, SHORT_TTL};
 use crate::fixture::LONG;
 
-/// Of a metric: the function, its name, and its result.
+/// Identifies a series by its function, metric name and result.
 type Series = (String, String, String);
 
-/// What a recorder for the whole process has said so far, added up. Each look at it takes out what
-/// there is, so that tests that run at the same time put together what they find.
+/// The running totals of the process-wide recorder. Each snapshot drains the recorder, so tests
+/// that run concurrently add their snapshots to these shared totals.
 static SAID: LazyLock<(Snapshotter, Mutex<HashMap<Series, f64>>)> = LazyLock::new(|| {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
@@ -27,11 +27,11 @@ static SAID: LazyLock<(Snapshotter, Mutex<HashMap<Series, f64>>)> = LazyLock::ne
     (snapshotter, Mutex::default())
 });
 
-/// What the meters have said so far about a function: by name and result.
+/// The metrics recorded so far for one function, by name and result.
 struct Said(HashMap<(String, String), f64>);
 
 impl Said {
-    /// From now on, all is counted.
+    /// Starts recording metrics.
     fn begin() {
         LazyLock::force(&SAID);
     }
@@ -79,7 +79,8 @@ impl Said {
         )
     }
 
-    /// How searches ended, and how many did so: as counted, and as timed.
+    /// Returns the number of acquisitions for each result, and asserts that the counter and the
+    /// wait histogram agree.
     fn searches(&self) -> Vec<(&str, u64)> {
         let of = |name: &str| {
             let counts = self.0.iter().filter(|((found, _), _)| found == name);
@@ -117,7 +118,7 @@ async fn metered(id: u32, body: Body) -> Result<u32, LockError> {
 }
 
 #[tokio::test]
-async fn meters_count_by_function_and_never_by_key() {
+async fn metrics_are_labeled_by_function_and_never_by_key() {
     Said::begin();
     let locks = LockManager::in_memory();
     let about = || Said::about("observing::metered::metered");
@@ -157,7 +158,7 @@ async fn meters_count_by_function_and_never_by_key() {
 
 #[distributed_lock(keys = ["gauged:a", "gauged:b", "gauged:c"], global, wait = time)]
 async fn metered_group(time: Duration) -> Result<(), LockError> {
-    // Nested: it passes under all three.
+    // This nested call reenters a lock that is already held.
     metered_within().await
 }
 
@@ -167,7 +168,7 @@ async fn metered_within() -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn a_call_for_several_locks_is_one_search_and_as_many_locks() {
+async fn a_multi_key_call_counts_as_one_acquisition_and_one_hold_per_key() {
     Said::begin();
     let locks = LockManager::in_memory();
     let guard = locks.lock("gauged:c").acquire().await.unwrap();
@@ -185,7 +186,7 @@ async fn a_call_for_several_locks_is_one_search_and_as_many_locks() {
     assert_eq!(group.searches(), [("acquired", 1), ("busy", 2)]);
     assert_eq!(within.searches(), [("nested", 1)]);
     assert!(group.value("distlock_held", "").abs() < 0.1);
-    // The locks that were acquired on the way, and released again, don't count.
+    // Locks that were acquired along the way and released again aren't counted.
     assert!((group.value("distlock_held_seconds", "") - 3.0).abs() < 0.1);
 }
 
@@ -195,11 +196,11 @@ async fn metered_ends() -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn every_search_has_one_end() {
+async fn each_acquisition_records_exactly_one_outcome() {
     Said::begin();
     let locks = LockManager::in_memory();
     let guard = locks.lock("gauged:ended").acquire().await.unwrap();
-    // So long it waits; then it is dropped.
+    // The call waits for this long, and is then dropped.
     let dropped = tokio::time::timeout(Duration::from_millis(5), locks.scope(metered_ends())).await;
     assert!(dropped.is_err());
     let waits = tokio::spawn(locks.scope(metered_ends()));
@@ -232,8 +233,8 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
     );
 }
 
-/// The first run outlasts two periods. So one later due time is skipped, or more on a slow machine,
-/// but never its own.
+/// The first run takes longer than two periods. As a result, one later due time is skipped, or more
+/// on a slow machine, but the run's own due time must not be counted as skipped.
 #[tokio::test]
 async fn each_due_time_of_a_job_is_counted_once() {
     Said::begin();
@@ -248,7 +249,7 @@ async fn each_due_time_of_a_job_is_counted_once() {
                     if !is_first {
                         return Ok(());
                     }
-                    sleep(Duration::from_millis(2_500)).await; // This is the work.
+                    sleep(Duration::from_millis(2_500)).await; // Simulate the work.
                     Err("no paper")
                 }
             })
@@ -302,13 +303,13 @@ async fn each_metric_of_a_call_and_a_job_has_a_description() {
     .await;
 }
 
-/// A snapshot resets the gauges, so each look needs a run of its own.
+/// A snapshot resets the gauges, so each point in time needs its own simulation.
 #[test]
-fn a_gauge_tells_when_a_run_hangs_and_a_pause_raises_no_alert() {
+fn a_gauge_shows_when_a_run_hangs_and_a_pause_raises_no_alert() {
     const START: u32 = 1_798_761_600;
     const MINUTE: Duration = Duration::from_secs(60);
     let hour = |hours: u32| DebugValue::Gauge(f64::from(START + hours * 3_600).into());
-    // The run of the first hour takes five minutes, and the job is paused during that run.
+    // The first hourly run takes five minutes, and the job is paused during that run.
     let values_after = async |minutes: u32| {
         follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(START.into()));
         let recorder = DebuggingRecorder::new();

@@ -1,4 +1,4 @@
-//! The log and the traces of a small service, with the loggers that services use.
+//! The log and traces of a small service, using common loggers.
 
 use std::time::{Duration, SystemTime};
 
@@ -96,7 +96,8 @@ async fn run_part(part: &str, store: &TestStore) {
     }
 }
 
-/// The arguments are the logger and the part. A logger is global, so this needs its own process.
+/// The arguments are the logger and the part to run. Loggers are global, so this needs its own
+/// process.
 pub(crate) fn serve(arguments: &[&str]) {
     if arguments[0] == "env_logger" {
         env_logger::builder().parse_filters("info").init();
@@ -107,11 +108,12 @@ pub(crate) fn serve(arguments: &[&str]) {
             .unwrap();
     }
     run(arguments[1]);
-    // This is the stream of the log, so the test has read the whole log when it sees this line.
+    // This goes to the same stream as the log, so once the test sees this line, it has read the
+    // whole log.
     eprintln!("the end of the log");
 }
 
-/// Returns the lines that a part logs with the target `distlock`.
+/// Runs a part of the service, and returns the lines that it logs with the `distlock` target.
 async fn log_of(logger: &str, part: &str) -> Vec<String> {
     let child = Child::spawn("observing: serve", &[logger, part]).await;
     assert!(child.wait().await.status.success());
@@ -145,7 +147,7 @@ async fn a_warning_names_its_function(#[values("env_logger", "bunyan")] logger: 
 }
 
 #[tokio::test]
-async fn a_warning_has_the_fields_of_its_request() {
+async fn a_warning_includes_the_fields_of_its_request() {
     let lines = log_of("bunyan", "refusal").await;
     let warning: Value = serde_json::from_str(&lines[0]).unwrap();
     assert_eq!((&warning["level"], &warning["id"]), (&40.into(), &7.into()));
@@ -153,7 +155,7 @@ async fn a_warning_has_the_fields_of_its_request() {
 
 #[rstest]
 #[tokio::test]
-async fn each_line_of_a_job_names_its_function(#[values("env_logger", "bunyan")] logger: &str) {
+async fn each_log_line_of_a_job_names_its_function(#[values("env_logger", "bunyan")] logger: &str) {
     let lines = log_of(logger, "job").await;
     assert!(lines.concat().contains("job succeeded"), "{lines:#?}");
     for line in lines {
@@ -165,7 +167,7 @@ async fn each_line_of_a_job_names_its_function(#[values("env_logger", "bunyan")]
     }
 }
 
-/// Returns the spans that a part exports, in the order of their ends.
+/// Runs a part of the service, and returns the exported spans in the order in which they ended.
 fn spans_of(part: &str, filter: &str) -> Vec<SpanData> {
     keep_callsites_enabled();
     let exporter = InMemorySpanExporter::default();
@@ -225,7 +227,7 @@ fn the_body_runs_in_its_callers_span(#[case] filter: &str, #[case] expected: &[&
 }
 
 #[test]
-fn min_hold_keeps_no_request_open() {
+fn min_hold_does_not_keep_the_request_span_open() {
     let spans = spans_of("min_hold", "info");
 
     let names: Vec<_> = spans.iter().map(|span| &span.name).collect();
@@ -233,10 +235,10 @@ fn min_hold_keeps_no_request_open() {
 }
 
 #[rstest]
-fn a_run_is_one_root_span(#[values("info", "trace")] filter: &str) {
+fn each_job_run_is_a_single_root_span(#[values("info", "trace")] filter: &str) {
     let spans = spans_of("job", filter);
 
-    // The job's task was started in the request.
+    // The job's span is a root, even though its task was started inside the request.
     assert_eq!(paths(&spans), ["job", "request"]);
     let function = attribute(&spans, "job", "function").unwrap();
     assert_eq!(function, "it::observing::service::report");
@@ -245,7 +247,7 @@ fn a_run_is_one_root_span(#[values("info", "trace")] filter: &str) {
 }
 
 #[test]
-fn a_run_that_is_stopped_is_an_error() {
+fn the_span_of_a_stopped_run_has_an_error_status() {
     let spans = spans_of("hanging", "info");
 
     assert_eq!(paths(&spans), ["job"]);

@@ -1,4 +1,4 @@
-//! Long waits and long holds leave a bounded trace in the log.
+//! Long waits and long holds are logged, with a bounded number of lines.
 
 use std::time::{Duration, SystemTime};
 
@@ -24,7 +24,7 @@ fn start() -> LockManager {
     LockManager::in_memory()
 }
 
-/// Returns the lines at info level about a key that have the field `time`.
+/// Returns the info-level events for `key` that have the field named by `time`.
 fn lines(key: &str, time: &str) -> Vec<Fields> {
     let told = events::events_for(key, "slow").into_iter();
     told.filter(|seen| seen.level == Level::INFO && seen.fields.contains_key(time))
@@ -33,7 +33,7 @@ fn lines(key: &str, time: &str) -> Vec<Fields> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_holder_and_each_waiter_log_key_function_and_time() {
+async fn slow_holders_and_waiters_log_their_key_function_and_duration() {
     let locks = start();
     let times = (0..16).map(|call| {
         if call == 0 {
@@ -61,7 +61,7 @@ async fn the_holder_and_each_waiter_log_key_function_and_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_is_logged_while_it_lasts_and_when_it_is_cancelled() {
+async fn a_long_wait_is_logged_periodically_and_when_it_is_cancelled() {
     let locks = start();
     let other = LockManager::builder()
         .store(locks.store())
@@ -83,7 +83,7 @@ async fn a_wait_is_logged_while_it_lasts_and_when_it_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lines_are_bounded() {
+async fn the_number_of_log_lines_is_bounded() {
     let locks = start();
     let crowd = (0..2_000).map(|call| export("c", SECOND * 6 * u32::from(call == 0)));
     locks.scope(join_all(crowd)).await;

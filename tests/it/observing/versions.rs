@@ -1,4 +1,4 @@
-//! A build with both versions of the crate `metrics`, and a recorder for each.
+//! A build with both versions of the `metrics` crate, and a recorder for each.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,8 @@ const ALERTS: &str = include_str!("../../../docs/observability/prometheus/alerts
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// All that a recorder knows of one series. The types of the two versions differ, so these are texts.
+/// Everything that a recorder knows about one series. The fields are strings, because the two
+/// versions have different types.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Series {
     name: String,
@@ -57,14 +58,14 @@ async fn endless_payment() -> Result<(), LockError> {
     std::future::pending().await
 }
 
-/// Causes an event for each metric.
+/// Makes distlock record every metric at least once.
 async fn cause_each_metric() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let locks = LockManager::builder().store(store.clone()).build().await;
     let locks = locks.unwrap();
 
-    // A lock is refused to a second call, renewed and lost.
+    // A second call finds this lock busy. The lock is then renewed, and finally lost.
     let guard = locks.lock("lost").acquire().await.unwrap();
     locks
         .lock("lost")
@@ -78,7 +79,7 @@ async fn cause_each_metric() {
     drop(guard);
     sleep(MINUTE).await;
 
-    // A release fails, and the watchdog repeats it.
+    // A release fails, and the watchdog retries it.
     let guard = locks.lock("reclaimed").acquire().await.unwrap();
     store.fail(1);
     guard.release().await.unwrap_err();
@@ -95,7 +96,7 @@ async fn cause_each_metric() {
     sleep(2 * MINUTE).await;
 }
 
-/// Returns the series of the recorder of 0.24, and those of the recorder of 0.25.
+/// Returns the series from the 0.24 recorder and from the 0.25 recorder.
 async fn record() -> [BTreeSet<Series>; 2] {
     let old = metrics_util::debugging::DebuggingRecorder::new();
     let new = metrics_util_0_21::debugging::DebuggingRecorder::new();
@@ -114,7 +115,7 @@ fn queried_by(file: &str) -> BTreeSet<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_recorders_get_the_same_series_of_the_dashboard_and_the_alerts() {
+async fn both_recorders_get_every_series_that_the_dashboard_and_alerts_use() {
     let [old, new] = record().await;
 
     assert_eq!(old, new);

@@ -1,4 +1,5 @@
-//! No files import each other in a cycle. A module and its own submodules count as one.
+//! Checks that there are no import cycles between files. A module and its submodules are treated as
+//! one unit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,7 +72,7 @@ fn in_cycles(sources: &BTreeMap<Module, &str>) -> Vec<String> {
         .collect()
 }
 
-/// The files that the `use` declarations of a module name.
+/// Returns the files that a module's `use` declarations refer to.
 fn imported<'a>(module: &Module, sources: &'a BTreeMap<Module, &str>) -> Vec<&'a Module> {
     let declarations = sources[module]
         .split(';')

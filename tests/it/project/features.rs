@@ -1,8 +1,9 @@
-//! Which features of other crates distlock turns on in an application's build.
+//! Which features of its dependencies distlock enables in an application's build.
 
 use std::process::Command;
 
-/// Returns each crate with its version and features, if an application turns on these of distlock.
+/// Returns every crate with its version and features, given the distlock features that an
+/// application enables.
 fn tree(features: &str) -> String {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--package=distlock", "--edges=normal"])
@@ -14,7 +15,8 @@ fn tree(features: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the features that `crate_name` has if an application turns on these of distlock.
+/// Returns the enabled features of `crate_name`, given the distlock features that an application
+/// enables.
 fn features_of(crate_name: &str, features: &str) -> Vec<String> {
     let tree = tree(features);
     let line = tree
@@ -25,13 +27,13 @@ fn features_of(crate_name: &str, features: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_tls_of_the_redis_crate_stays_off() {
+fn the_tls_features_of_the_redis_crate_stay_disabled() {
     let features = features_of("redis", "tls,postgres,mysql,etcd,kubernetes,zookeeper-tls");
     assert!(!features.concat().contains("tls"), "{features:?}");
 }
 
 #[test]
-fn only_the_plain_features_choose_a_provider() {
+fn the_no_provider_feature_variants_do_not_enable_ring() {
     let providers = |features: &str| {
         let mut found = features_of("rustls", features);
         found.retain(|feature| ["ring", "aws_lc_rs"].contains(&feature.as_str()));
@@ -50,7 +52,7 @@ fn only_the_plain_features_choose_a_provider() {
 }
 
 #[test]
-fn each_feature_for_metrics_builds_only_its_version() {
+fn each_metrics_feature_builds_only_its_own_version() {
     for (feature, expected) in [("metrics", [true, false]), ("metrics-0_25", [false, true])] {
         let tree = tree(feature);
         let is_built = |version| tree.contains(&format!("\nmetrics v{version}."));

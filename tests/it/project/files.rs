@@ -1,4 +1,4 @@
-//! Reads the files of the repository, and reports places in them.
+//! Helpers for reading the repository's files and reporting locations in them.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ pub(crate) struct File {
 }
 
 impl File {
-    /// The text without its unit tests.
+    /// Returns the file's text without its unit tests.
     pub(crate) fn code(&self) -> &str {
         &self.text[..self
             .text

@@ -1,12 +1,12 @@
-//! The runtime's layers: what may import what. ARCHITECTURE.md says what happens in each.
+//! Checks which of the runtime's layers may import which. ARCHITECTURE.md describes each layer.
 
 use std::path::Path;
 use std::sync::LazyLock;
 
 use super::files::{File, files, none_of};
 
-/// From the top down. A layer may import only what stands below it. So there is no circle among
-/// them.
+/// The layers from top to bottom. A layer may only import the layers below it, which rules out
+/// cycles.
 const LAYERS: &[&str] = &[
     "private",
     "operator",
@@ -24,10 +24,10 @@ const LAYERS: &[&str] = &[
     "base",
 ];
 
-/// The layers whose modules are ordered, too. Their `mod` lines go from the top down.
+/// The layers whose modules are also ordered. Their `mod` lines are listed from top to bottom.
 const GROUPS: [&str; 2] = ["types", "base"];
 
-/// The `LAYERS`, with the modules of each group in the group's place.
+/// The `LAYERS`, with each group replaced by its modules.
 static ORDER: LazyLock<Vec<String>> = LazyLock::new(|| {
     let mut order = Vec::new();
     for &layer in LAYERS {
@@ -43,8 +43,8 @@ static ORDER: LazyLock<Vec<String>> = LazyLock::new(|| {
     order
 });
 
-/// What only some layers may name. The simulation puts something in their place, so that it can
-/// repeat a run exactly. It has no real store, and no listener.
+/// APIs that only certain layers may use. The simulation replaces them, so that it can reproduce a
+/// run exactly. It uses no real store and no listener.
 const SEAMS: &[(&str, &[&str])] = &[
     ("Instant::now", &["clock"]),
     ("SystemTime::now", &["clock"]),
@@ -55,11 +55,12 @@ const SEAMS: &[(&str, &[&str])] = &[
     ("tokio::spawn", &["task"]),
 ];
 
-/// The deprecated API and the helps for tests. They see all layers, and no layer imports them.
+/// The deprecated API and the test helpers. They may import any layer, but no layer may import
+/// them.
 const OUTSIDE: &[&str] = &["compat", "conformance", "sim", "test_util"];
 
 #[test]
-fn each_layer_imports_only_what_stands_below_it() {
+fn each_layer_imports_only_the_layers_below_it() {
     let files = files(&["distlock-runtime/src"], "rs");
     let exports = &ungrouped(&files.iter().find(|file| layer(file) == "lib").unwrap().text);
     let mut wrong = Vec::new();
@@ -80,7 +81,7 @@ fn each_layer_imports_only_what_stands_below_it() {
 }
 
 #[test]
-fn only_the_seams_have_time_threads_and_chance() {
+fn only_designated_layers_use_clocks_threads_or_randomness() {
     let mut wrong = Vec::new();
     let is_simulated = |file: &&File| layer(file) != "builtin" && !OUTSIDE.contains(&layer(file));
     for file in files(&["distlock-runtime/src"], "rs")
@@ -102,15 +103,16 @@ fn only_the_seams_have_time_threads_and_chance() {
 fn may_import(from: &str, to: &str) -> bool {
     let place = |layer: &str| ORDER.iter().position(|known| known == layer);
     match to {
-        // Only a lock manager knows which stores there are.
+        // Only the lock manager knows which stores exist.
         "builtin" => from == "manager",
-        // In unit tests alone.
+        // These imports occur only in unit tests.
         "sim" => ["clock", "task"].contains(&from),
         _ => place(from).is_some() && place(from) < place(to),
     }
 }
 
-/// The first folder or file below `src`. In one of the `GROUPS`, each module counts by itself.
+/// Returns the first directory or file below `src`. Within one of the `GROUPS`, each module is its
+/// own layer.
 fn layer(file: &File) -> &str {
     let below = file.path.iter().skip_while(|part| *part != "src").skip(1);
     let mut names = below.map(|part| Path::new(part).file_stem().unwrap().to_str().unwrap());
@@ -123,8 +125,8 @@ fn ungrouped(code: &str) -> String {
     GROUPS.iter().fold(code.to_owned(), remove)
 }
 
-/// Returns the lines of `code` with their numbers, without comments. A list of imports that spans
-/// several lines counts as one.
+/// Returns the lines of `code` with their line numbers, skipping comments. An import list that
+/// spans several lines is joined into one.
 fn lines(code: &str) -> Vec<(String, usize)> {
     let mut lines: Vec<(String, usize)> = Vec::new();
     for (line, number) in code.lines().map(str::trim).zip(1..) {
@@ -137,7 +139,7 @@ fn lines(code: &str) -> Vec<(String, usize)> {
     lines
 }
 
-/// The names that follow on `crate::` in a line.
+/// Returns the names that follow `crate::` in a line.
 fn imports(line: &str) -> Vec<&str> {
     let after = line.split("crate::").skip(1);
     let names = after.flat_map(|rest| match rest.strip_prefix('{') {
@@ -155,7 +157,7 @@ fn imports(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The layer that a name is from: `lib.rs` exports types under their bare names.
+/// Returns the layer that a name comes from, by looking it up among the re-exports in `lib.rs`.
 fn layer_of<'a>(name: &'a str, exports: &'a str) -> &'a str {
     let exported = exports
         .split(';')
@@ -172,7 +174,7 @@ mod tests {
     use super::{imports, layer_of, lines, may_import};
 
     #[test]
-    fn an_import_may_lead_only_downwards() {
+    fn imports_may_only_point_downwards() {
         assert_eq!(
             imports("use crate::{LostReason, task};"),
             ["LostReason", "task"]

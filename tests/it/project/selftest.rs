@@ -1,4 +1,4 @@
-//! The faults of the harness that no other test would miss if they had no effect.
+//! Tests for the harness's injected faults, where no other test would notice if they had no effect.
 
 use std::time::{Duration, Instant};
 
@@ -19,10 +19,11 @@ async fn set(url: String) -> bool {
 }
 
 #[tokio::test]
-async fn each_trip_has_its_effect() {
+async fn each_proxy_fault_takes_effect() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
-    // Whether the command is answered, whether it arrives, and the least time for that.
+    // Each row has the fault, whether the command gets a reply, whether it reaches the server, and
+    // the minimum time that takes.
     let table = [
         (Trip::Late(DELAY), true, true, DELAY),
         (Trip::LateReply(DELAY), true, true, DELAY),
@@ -46,7 +47,7 @@ async fn each_trip_has_its_effect() {
 }
 
 #[tokio::test]
-async fn a_split_link_fails_alone() {
+async fn blocking_a_split_link_does_not_affect_other_clients() {
     let server = Server::options()
         .user("asker on >password ~* +@all")
         .start()
@@ -62,7 +63,7 @@ async fn a_split_link_fails_alone() {
 }
 
 #[tokio::test]
-async fn a_server_clock_jumps() {
+async fn a_servers_clock_can_be_set_back() {
     let server = Server::options().own_clock().start().await;
     let now = async || server.query::<(i64, i64)>(&cmd("TIME")).await.unwrap().0;
     let before = now().await;

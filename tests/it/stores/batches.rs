@@ -1,8 +1,8 @@
-//! Requests that share a batch get the same answers, and leave the same data, as single requests.
+//! Batched requests must get the same responses, and leave the same data, as single requests.
 //!
-//! A walk has [`LANES`] lanes, each with its own keys. In each round, all lanes send their random
-//! requests at once, so that these share batches. Then the same requests go one by one to a second
-//! set of keys.
+//! Each random walk has [`LANES`] lanes, each with its own keys. In each round, all lanes send
+//! their random requests concurrently, so that the requests are batched. The same requests are then
+//! sent one by one, using a second set of keys.
 
 use std::iter::successors;
 use std::sync::Mutex;
@@ -23,10 +23,11 @@ const LANES: usize = 24;
 /// The keys of a lane. Only payments use the last one.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// Nothing expires within a walk. The two times are far enough apart to tell them in the store.
+/// Both durations are long enough that nothing expires during a walk, and far enough apart to tell
+/// them apart in the store.
 const TIMES: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(36_000)];
 
-/// The modes of the callers, who come in groups of [`GROUP`].
+/// The lock mode of each group of callers. Each group has [`GROUP`] callers.
 const MODES: [LockMode; 5] = [
     LockMode::Exclusive,
     LockMode::Exclusive,
@@ -51,7 +52,7 @@ struct Request {
     ask: Ask,
     caller: usize,
     keys: &'static [&'static str],
-    /// The ttl, and for how long a result is kept.
+    /// The ttl, which is also how long a result is kept.
     time: Duration,
 }
 
@@ -69,7 +70,7 @@ enum Ask {
         old: Option<String>,
         new: String,
     },
-    /// A whole at-most-once call, because only a call can ask for a mark.
+    /// A complete at-most-once call, because only a call can write a mark.
     Pay {
         receipt: Option<u32>,
     },
@@ -78,14 +79,15 @@ enum Ask {
 /// The requests of one lane so far.
 #[derive(Default)]
 struct Lane {
-    /// Each with its answer, for the message of a failure.
+    /// Each request with its response, for use in failure messages.
     history: Vec<String>,
-    /// The granted acquisitions that no release has followed yet.
+    /// The granted acquisitions that haven't been released yet.
     held: Vec<Request>,
 }
 
 impl Lane {
-    /// Returns the requests of the next round: one, or acquisitions of several callers.
+    /// Returns the requests for the next round: either a single request, or acquisitions by several
+    /// callers.
     fn draw(&mut self, random: &mut Rng) -> Vec<Request> {
         let mut request = Request::acquisition(random.usize(..CALLERS), random);
         request.ask = match random.u8(..16) {
@@ -104,7 +106,8 @@ impl Lane {
             }
             6 => Ask::Renew,
             7..=12 => {
-                // Most releases are for a held lock: by its holder, or by another caller.
+                // Most releases target a held lock, and come from either its holder or another
+                // caller.
                 if let Some(index) = random.choice(0..self.held.len()) {
                     request = self.held[index].clone();
                     if random.u8(..3) == 0 {
@@ -140,7 +143,7 @@ impl Lane {
     }
 }
 
-/// Returns one of a few results. The last one is too long for the reply to an acquisition.
+/// Returns one of a few results. The last one is too long to fit in the reply to an acquisition.
 fn result(random: &mut Rng) -> String {
     match random.u8(..6) {
         5 => "long".repeat(3_000),
@@ -170,16 +173,16 @@ impl Request {
     }
 }
 
-/// One set of keys of a lane.
+/// One of a lane's two sets of keys: the batched one or the unbatched one.
 struct Side<'a> {
     manager: &'a LockManager,
     prefix: String,
-    /// Whether a request for several locks is sent as one. Such a release is a batch, too.
+    /// Whether several locks are sent in a single request, which also makes a release a batch.
     is_batched: bool,
 }
 
 impl Side<'_> {
-    /// Sends a request. The answer has its details after a colon.
+    /// Sends a request and describes the response. Any details come after a colon.
     async fn answer(&self, request: &Request) -> String {
         let store = self.manager.store();
         let keys: Vec<_> = request.keys.iter().map(|key| self.key(key)).collect();
@@ -223,7 +226,7 @@ impl Side<'_> {
         format!("{}:{key}", self.prefix)
     }
 
-    /// Renews or releases locks, and returns for each whether it was held.
+    /// Renews or releases locks, and returns whether each one was held.
     async fn each_lock(&self, store: &dyn Store, locks: &[Lock<'_>], ask: Held) -> String {
         let answers = Mutex::new(vec![None; locks.len()]);
         let size = if self.is_batched { locks.len() } else { 1 };
@@ -245,11 +248,12 @@ impl Side<'_> {
         format!("held {:?}", answers.into_inner().unwrap())
     }
 
-    /// Makes an at-most-once call. Without a receipt, its function fails, and leaves a doubt.
+    /// Makes an at-most-once call. If `receipt` is `None`, the function fails and leaves the key in
+    /// doubt.
     async fn pay(&self, key: &str, receipt: Option<u32>, keep: Duration) -> String {
         let call = self.manager.lock(key).idempotent(keep).at_most_once();
         let paid = call.run(async { receipt.ok_or(LockError::NotInstalled) });
-        // The text after an error's kind has keys and times.
+        // Keep only the kind of error, because the rest contains keys and times.
         let paid = format!("{:?}", paid.await);
         paid.split(':').next().unwrap().to_owned()
     }
@@ -286,7 +290,7 @@ impl Side<'_> {
     }
 }
 
-/// A request for locks that the caller may hold.
+/// A request that applies to locks that the caller may be holding.
 #[derive(Clone, Copy)]
 enum Held {
     Renew,
@@ -301,7 +305,7 @@ async fn acquire(store: &dyn Store, locks: &[Lock<'_>]) -> String {
     }
 }
 
-/// Shortens a result. The records of calls differ in their tokens and times.
+/// Shortens a result. The records of calls are left out, because their tokens and times differ.
 fn summary(result: &str) -> String {
     if result.starts_with('{') {
         return "a record".to_owned();
@@ -325,7 +329,7 @@ async fn walk(manager: &LockManager, seed: u64) -> usize {
 
     for _ in 0..ROUNDS {
         let round: Vec<_> = lanes.iter_mut().map(|it| it.draw(&mut random)).collect();
-        // One task polls all requests, so they are ready at once.
+        // A single task polls all requests, so they all become ready at the same time.
         let answers = join_all(batched.iter().zip(&round).map(|(side, requests)| {
             join_all(requests.iter().map(async |it| (it, side.answer(it).await)))
         }));
@@ -342,14 +346,14 @@ async fn walk(manager: &LockManager, seed: u64) -> usize {
     lanes.iter().map(|lane| lane.history.len()).sum()
 }
 
-/// Requires that a lane's requests of one round get the same answers if each is sent alone.
+/// Asserts that a lane's requests from one round get the same responses when sent one by one.
 async fn repeat_one_by_one(
     lane: &mut Lane,
     side: &Side<'_>,
     mut answered: Vec<(&Request, String)>,
 ) {
-    // The store may take rival acquisitions in any order. A refusal changes nothing, so the grants
-    // can go first. Only the details of a refusal depend on that order.
+    // The store may process competing acquisitions in any order. A refusal changes nothing, so we
+    // can send the granted ones first. Only the details of a refusal depend on the order.
     answered.sort_by_key(|(_, answer)| !answer.starts_with("granted"));
     let compared_parts = if answered.len() > 1 { 1 } else { 2 };
     let compared = |answer: &str| answer.split(':').take(compared_parts).collect::<String>();
@@ -381,12 +385,12 @@ async fn compare(url: &str) {
 }
 
 #[tokio::test]
-async fn answers_agree_on_redis() {
+async fn batched_and_single_requests_agree_on_redis() {
     let server = Server::start().await;
     let monitor = server.monitor().await;
     compare(&server.url()).await;
 
-    // A script is sent once with its text, and then by its hash.
+    // Each script is sent in full once, and by its hash after that.
     let folder = "../distlock-runtime/src/builtin/redis/protocol/scripts/batches";
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     for file in std::fs::read_dir(folder).unwrap() {
@@ -398,12 +402,12 @@ async fn answers_agree_on_redis() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn answers_agree_on_postgres() {
+async fn batched_and_single_requests_agree_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     compare(&server.url()).await;
 
-    // The log has each statement with its parameters. The members of a batch are JSON objects.
+    // The log contains each statement with its parameters. The members of a batch are JSON objects.
     let log = server.log();
     let batches: Vec<_> = log.split("LOG:").filter(|it| it.contains("},{")).collect();
     for (name, part) in [

@@ -1,4 +1,4 @@
-//! The records of files and MySQL, after the store's clock was set back.
+//! How the records of the file and MySQL stores behave after the store's clock is set back.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -16,7 +16,8 @@ const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 const NOON: u64 = 500_000 * HOUR;
 
-/// Its clock stands still. The next reading is `lag` too early, as if its reader had been paused.
+/// A table with a frozen clock. The next reading is behind by `lag`, as if its reader had been
+/// paused.
 #[derive(Debug, Default)]
 struct Table {
     rows: Mutex<HashMap<String, String>>,
@@ -73,7 +74,7 @@ fn lock(token: &str) -> Lock<'_> {
     lock
 }
 
-/// Returns the seconds for which a new caller is refused, or `None` if it gets the lock.
+/// Returns how many seconds a new caller is told to wait, or `None` if it acquires the lock.
 async fn refusal(store: &impl Store) -> Option<u64> {
     match store.acquire(&[lock("next")]).await.unwrap() {
         Acquired::Refused(refusal) => Some(refusal.remaining.as_secs()),
@@ -82,7 +83,7 @@ async fn refusal(store: &impl Store) -> Option<u64> {
 }
 
 #[tokio::test]
-async fn a_lease_keeps_what_it_had_left() {
+async fn a_lease_keeps_its_remaining_time_when_the_clock_is_set_back() {
     let (table, store) = store();
     store.acquire(&[lock("crashed")]).await.unwrap();
     // The lock has been held for longer than the clock will be set back.
@@ -107,7 +108,7 @@ async fn a_lease_keeps_what_it_had_left() {
 }
 
 #[tokio::test]
-async fn revoke_corrects_a_record_of_an_earlier_version_and_keeps_its_result() {
+async fn revoke_corrects_a_record_from_an_earlier_version_and_keeps_its_result() {
     for role in ["holds", "waits"] {
         let (table, store) = store();
         let (written, result) = (NOON + 3 * HOUR, format!("result {}\n7", NOON + 24 * HOUR));
@@ -118,7 +119,7 @@ async fn revoke_corrects_a_record_of_an_earlier_version_and_keeps_its_result() {
         );
         table.rows.lock().unwrap().insert("k".to_owned(), text);
         assert_eq!(refusal(&store).await, Some(10_802));
-        // A waiter writes the record with the time of the clock that is behind.
+        // A waiter rewrites the record, using the time of the clock that was set back.
         let mut waiter = store.wait(lock("waiter"), &|_| ()).unwrap();
         let is_queued = async || table.rows.lock().unwrap()["k"].contains("written");
         tokio::select! { _ = &mut waiter => panic!("granted"), _ = eventually("the waiter", is_queued) => {} }

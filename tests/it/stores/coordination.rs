@@ -1,4 +1,4 @@
-//! etcd, ZooKeeper and Kubernetes: what only these stores have.
+//! Tests specific to etcd, ZooKeeper and Kubernetes.
 #![cfg_attr(
     not(all(feature = "etcd", feature = "zookeeper")),
     allow(dead_code, reason = "some tools serve only those two")
@@ -30,7 +30,7 @@ use crate::calls::{FOREVER, SHORT_TTL, hold, release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT};
 
-/// The ttl is the default, which a default ZooKeeper allows.
+/// Keeps the default ttl, which ZooKeeper's default configuration allows.
 fn builder(url: impl Into<String>) -> LockManagerBuilder {
     LockManager::builder()
         .url(url)
@@ -69,8 +69,8 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
         .await
 }
 
-/// The tokens of Redis and PostgreSQL are the time in microseconds. They may have been in use since
-/// this store's last token.
+/// Redis and PostgreSQL use the time in microseconds as fencing tokens. An application may have
+/// used one of them since this store issued its last token.
 async fn tokens_are_above_the_time(locks: &LockManager) {
     let mut last = 0;
     for _ in 0..2 {
@@ -83,7 +83,8 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
             )
             .unwrap()
         };
-        // ZooKeeper's tokens jump by 19 hours with an election, and there is none here.
+        // ZooKeeper's tokens jump ahead by 19 hours after an election, but no election happens
+        // here.
         eventually("the time to pass the last token", async || {
             now() > last + 1_000
         })
@@ -94,7 +95,7 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
     }
 }
 
-/// The holder can't remove its own node, and the server doesn't within the test.
+/// The holder can't remove its own node, and the server won't remove it during the test.
 async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn(&str) -> String) {
     let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
     let (silent, other) = (
@@ -106,25 +107,25 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
         hold(silent.lock("silent").ttl(SHORT_TTL)).await,
     );
     proxy.blackhole();
-    // The holder's ttl counts, and not the caller's.
+    // The holder's ttl is what matters here, not the caller's.
     drop(hold(other.lock("silent").ttl(SHORT_TTL / 2).wait(LONG)).await);
     assert!(begin.elapsed() > SHORT_TTL && !guard.lease().is_held());
 }
 
-/// The store removes its own expired nodes. One whose renewal has arrived, but has no answer yet,
-/// isn't expired.
+/// The store removes its own expired nodes. It must not treat a node as expired if its renewal has
+/// reached the server but the reply is still pending.
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     let (store, mut lock) = (
         locks.store(),
         distlock::store::Lock::new("in-flight", "token", SHORT_TTL),
     );
     lock.timeout = LONG;
-    // On a slow machine, the first lease may end before the renewal, or the second before the
-    // check. Such a round is repeated.
+    // On a slow machine, the first lease may expire before the renewal, or the second before the
+    // check. In that case, we repeat the round.
     let is_conclusive = async || {
         let (held, is_extended) = ([lock], std::sync::OnceLock::new());
         store.acquire(&held).await.unwrap();
-        // The renewal comes late in the lease.
+        // Send the renewal late in the lease.
         tokio::time::sleep(SHORT_TTL * 3 / 4).await;
         let answer = |_, renewed| {
             _ = is_extended.set(matches!(renewed, Ok(distlock::store::Renewed::Extended)));
@@ -133,7 +134,7 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
         if futures_util::FutureExt::now_or_never(&mut renewal).is_some() {
             return false;
         }
-        // Its answer is read only after the first lease has ended.
+        // Read the reply only after the first lease has expired.
         tokio::time::sleep(SHORT_TTL * 3 / 5).await;
         renewal.await;
         let is_held = locks.status("in-flight").await.unwrap().is_held();
@@ -148,7 +149,7 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     eventually("a renewal that extends the lease in time", is_conclusive).await;
 }
 
-/// Each member in turn is the leader or the one that the client uses.
+/// Kills each member in turn, so that both the leader and the member that the client uses go down.
 async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
     let locks = builder(url)
         .connect_timeout(5 * TIMEOUT)
@@ -178,7 +179,7 @@ async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
     assert!(guard.lease().is_held());
 }
 
-/// Another client of the store, as a process.
+/// Another client of the store, running as a separate process.
 struct Peer {
     process: Child,
     lines: mpsc::UnboundedReceiver<String>,
@@ -230,13 +231,13 @@ impl Drop for Peer {
     }
 }
 
-/// `peer` asks for the key `job`, prints `acquired` when it holds it, and releases it after a line
-/// of input.
+/// `peer` must request the key `job`, print `acquired` once it holds it, and release it after
+/// reading a line of input.
 async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl AsyncFn() -> usize) {
     let guard = hold(locks.lock("job")).await;
     let mut peer = Peer::start(peer).await;
     eventually("the peer to queue", async || callers().await == 2).await;
-    // The peer has decided by then.
+    // By then, the peer has decided whether it holds the lock.
     tokio::time::sleep(TIMEOUT).await;
     assert!(!peer.has_printed("acquired"));
     release(guard).await;

@@ -14,11 +14,11 @@ const SECOND: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 const TTL: Duration = Duration::from_secs(30);
 
-/// The delay of a request on a silent connection.
+/// The delay of a request on a connection that never responds.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_renewal_is_repeated() {
+async fn an_unanswered_renewal_is_retried() {
     for request in [Request::Read, Request::Write] {
         let (locks, database) = connect(COMMAND_TIMEOUT).await;
         let guard = locks.lock("k").acquire().await.unwrap();
@@ -32,7 +32,7 @@ async fn a_silent_renewal_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_passes_a_silent_request_whose_caller_is_gone() {
+async fn a_renewal_overtakes_a_stuck_request_whose_caller_is_gone() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -47,7 +47,7 @@ async fn a_renewal_passes_a_silent_request_whose_caller_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_read_whose_caller_is_gone_holds_up_nothing() {
+async fn a_stuck_read_whose_caller_is_gone_does_not_block_a_release() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -58,7 +58,7 @@ async fn a_silent_read_whose_caller_is_gone_holds_up_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_save_passes_its_silent_renewal() {
+async fn a_nested_save_overtakes_a_stuck_renewal() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
 
     let mut returned = Instant::now();
@@ -80,7 +80,7 @@ async fn a_nested_save_passes_its_silent_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_passes_its_late_renewal_which_then_changes_nothing() {
+async fn a_release_overtakes_a_delayed_renewal_which_then_has_no_effect() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let guard = locks.lock("k").acquire().await.unwrap();
     database.delay_next(Request::Write, 8 * SECOND);
@@ -97,7 +97,7 @@ async fn a_release_passes_its_late_renewal_which_then_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_release_is_repeated() {
+async fn an_unanswered_release_is_retried() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -109,7 +109,7 @@ async fn a_silent_release_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_save_is_repeated() {
+async fn an_unanswered_save_is_retried() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
 
     let call = locks.lock("k").idempotent(TTL).run(async {
@@ -139,7 +139,7 @@ async fn a_release_waits_for_the_write_of_its_dropped_acquisition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_waits_for_a_slow_request_that_has_a_caller() {
+async fn a_renewal_waits_for_a_slow_request_whose_caller_is_still_waiting() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -183,13 +183,13 @@ struct Database {
 #[derive(Debug, Default)]
 struct State {
     rows: HashMap<String, (String, u64)>,
-    /// The number of successful writes, which also supplies the versions.
+    /// The number of successful writes, which also serves as the version number.
     writes: u64,
     next_delay: Option<(Request, Duration)>,
 }
 
 impl Database {
-    /// Delays the next such request for the key `k`. Pings read another key.
+    /// Delays the next request of this kind for the key `k`. Pings read a different key.
     fn delay_next(&self, request: Request, delay: Duration) {
         self.state.lock().unwrap().next_delay = Some((request, delay));
     }

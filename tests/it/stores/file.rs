@@ -1,4 +1,5 @@
-//! What only the file store has: its files. `tests/portable` kills processes that write them.
+//! Tests of the file store's files. Killing a process in the middle of a write is covered in
+//! `tests/portable`.
 
 pub(crate) mod limits;
 
@@ -27,7 +28,7 @@ pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u6
 }
 
 #[tokio::test]
-async fn a_damaged_record_stops_its_key_and_no_other() {
+async fn a_damaged_record_affects_only_its_own_key() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
     pay(&locks, "order:1", 1).await.unwrap();
@@ -58,10 +59,10 @@ async fn a_damaged_record_stops_its_key_and_no_other() {
     assert_eq!(pay(&locks, "order:1", 2).await.unwrap(), 1);
 }
 
-/// A power failure leaves a file that wasn't synced empty, or filled with zeros.
+/// A power failure leaves an unsynced file empty or filled with zeros.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
+async fn a_wiped_file_is_tolerated_only_if_it_had_no_result_or_token() {
     for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
         for lost in [&[][..], &[0; 200]] {
             let folder = Folder::new();
@@ -83,7 +84,7 @@ async fn only_a_file_without_a_result_or_a_token_may_be_lost() {
 }
 
 #[tokio::test]
-async fn doctor_warns_of_a_temporary_folder() {
+async fn doctor_warns_about_a_temporary_folder() {
     let folder = Folder::on_disk();
     let findings = connect(&folder.url()).await.diagnose().await;
     assert!(
@@ -121,7 +122,7 @@ async fn a_paused_writer_blocks_only_its_key() {
 }
 
 #[tokio::test]
-async fn files_are_private_unless_the_group_may_write() {
+async fn files_are_private_unless_the_root_is_group_writable() {
     let mode = |path: &Path| path.metadata().unwrap().mode() & 0o777;
     for (root, expected) in [
         (None, [0o700, 0o600]),
@@ -145,7 +146,7 @@ async fn files_are_private_unless_the_group_may_write() {
 }
 
 #[tokio::test]
-async fn a_wrong_folder_is_named() {
+async fn an_unusable_folder_is_reported_with_the_reason() {
     let folder = Folder::new();
     let refusal = async |below: &str| {
         LockManager::connect(folder.url() + below)
@@ -172,7 +173,7 @@ async fn a_wrong_folder_is_named() {
 }
 
 #[tokio::test]
-async fn no_link_is_followed_and_a_deleted_folder_is_noticed() {
+async fn symlinks_are_not_followed_and_a_deleted_folder_is_detected() {
     let (folder, elsewhere) = (Folder::new(), tempfile::tempdir().unwrap());
     let locks = connect(&format!("{}?prefix=Shop", folder.url())).await;
     std::os::unix::fs::symlink(elsewhere.path(), folder.root().join("prefix=%53hop")).unwrap();
@@ -185,7 +186,7 @@ async fn no_link_is_followed_and_a_deleted_folder_is_noticed() {
 
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn only_what_has_expired_is_swept() {
+async fn only_expired_files_are_swept() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
     pay(&locks, "kept", 1).await.unwrap();
@@ -208,14 +209,14 @@ async fn only_what_has_expired_is_swept() {
             .set_modified(UNIX_EPOCH)
             .unwrap();
     }
-    // A power failure leaves a file that wasn't synced empty. Such a file has the sticky bit.
+    // A power failure leaves an unsynced file empty. Unsynced files have the sticky bit set.
     let truncated = kept.with_file_name("0".repeat(64));
     let sticky = Permissions::from_mode(0o1600);
     File::create(&truncated)
         .unwrap()
         .set_permissions(sticky)
         .unwrap();
-    // Each lock manager begins with a random subfolder.
+    // Each lock manager starts its sweep in a random subfolder.
     let url = folder.url();
     eventually("the sweep", async || {
         let _sweeping = join_all((0..40).map(|_| connect(&url))).await;
@@ -227,7 +228,7 @@ async fn only_what_has_expired_is_swept() {
 }
 
 #[tokio::test]
-async fn format_1_is_read() {
+async fn format_1_files_can_be_read() {
     let folder = Folder::new();
     for entry in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/file-1"))
         .unwrap()

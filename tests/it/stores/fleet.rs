@@ -1,4 +1,4 @@
-//! What standbys and the runs of a job cost Redis and PostgreSQL.
+//! How much load standbys and job runs put on Redis and PostgreSQL.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ use crate::fixture::{builder, connect};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The time in which commands are counted.
+/// How long to count commands for.
 const WINDOW: Duration = Duration::from_secs(3);
 
 #[tokio::test]
-async fn a_standby_sends_redis_under_two_commands_a_second() {
+async fn a_standby_sends_at_most_two_redis_commands_per_second() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let bare = connect(&format!("{}?keys=bare&prefix=bare:", server.url())).await;
@@ -38,8 +38,8 @@ async fn a_standby_sends_redis_under_two_commands_a_second() {
         tokio::spawn(standby.lead(|_| pending::<()>()));
     }
 
-    // The run never ends, so at each later due time one replica queues for the job's lock, and
-    // another one is the standby of that replica.
+    // The run never finishes, so at each later due time one replica queues for the job's lock, and
+    // another acts as that replica's standby.
     for _ in 0..3 {
         let replica = builder(server.url())
             .trigger_poll(None)
@@ -94,7 +94,7 @@ async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_redis() {
+async fn the_first_call_after_an_idle_period_keeps_its_lock_at_maxclients() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let locks = connect(&proxy.url()).await;
@@ -120,7 +120,7 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_redis() {
 }
 
 #[tokio::test]
-async fn a_run_moves_few_bytes_on_redis() {
+async fn a_job_run_transfers_few_bytes_on_redis() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     assert_few_bytes(&proxy, &proxy.url()).await;
@@ -128,7 +128,7 @@ async fn a_run_moves_few_bytes_on_redis() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_run_moves_few_bytes_on_postgres() {
+async fn a_job_run_transfers_few_bytes_on_postgres() {
     let server = harness::postgres::Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     assert_few_bytes(&proxy, &server.url_at(&proxy.address())).await;
@@ -159,7 +159,7 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
         await_runs(1).await;
     }
 
-    // A slow machine makes replicas miss due times, and then they have to read the state.
+    // On a slow machine, replicas may miss due times, and then they have to read the state.
     eventually("three runs within the budget", async || {
         let before = proxy.traffic().bytes;
         await_runs(3).await;
@@ -171,7 +171,8 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
     .await;
 }
 
-/// Each write and each row lock takes a transaction id, and leaves a row version for an open snapshot.
+/// Every write and every row lock uses up a transaction ID, and leaves a row version behind while a
+/// snapshot is open.
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn a_standby_writes_nothing_to_postgres() {

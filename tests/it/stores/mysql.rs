@@ -1,4 +1,4 @@
-//! What only MySQL and MariaDB have: their table, their settings and their ways to connect.
+//! Tests specific to MySQL and MariaDB: the table, server settings and connection options.
 
 mod client;
 
@@ -19,7 +19,7 @@ async fn refusal(url: String) -> String {
 }
 
 #[tokio::test]
-async fn the_table_is_made_once_and_keeps_keys_apart() {
+async fn the_table_is_created_once_and_keeps_similar_keys_distinct() {
     let server = Mysql::start("--sql-mode=NO_BACKSLASH_ESCAPES,ANSI --autocommit=0").await;
     let locks = builder(server.url()).build().await.unwrap();
     let error = locks.lock("k").acquire().await.unwrap_err();
@@ -49,8 +49,8 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
     }
     crate::manager::config::prefixes_are_apart(&server.url()).await;
 
-    // A user who may only read can look at locks. One who could acquire a lock and not release it
-    // is refused.
+    // A read-only user can inspect locks. A user who could acquire a lock but not release it is
+    // rejected.
     server
         .run("CREATE USER few; GRANT SELECT ON shop.distlock_records TO few")
         .await;
@@ -94,7 +94,7 @@ async fn the_table_is_made_once_and_keeps_keys_apart() {
 }
 
 #[tokio::test]
-async fn format_1_is_read_and_what_has_expired_is_swept() {
+async fn format_1_rows_can_be_read_and_expired_rows_are_swept() {
     let server = Mysql::start("").await;
     server
         .run(concat!(
@@ -124,7 +124,7 @@ async fn format_1_is_read_and_what_has_expired_is_swept() {
     has_the_records_of_format_1(&locks).await;
 }
 
-/// Returns a server with 1,500 live rows, and an expired one for each of these keys.
+/// Returns a server with 1,500 live rows, plus an expired row for each of these keys.
 async fn littered(expired: &[&str]) -> Mysql {
     let server = Mysql::start("").await;
     connect(&server.url()).await.shutdown(LONG).await;
@@ -167,7 +167,7 @@ async fn short_lived_processes_sweep_all_keys() {
 }
 
 #[tokio::test]
-async fn a_sweep_wraps_around_under_ascending_keys() {
+async fn a_sweep_wraps_around_even_while_ascending_keys_are_added() {
     let server = littered(&["z"]).await;
     // Each new page ends with an expired row, whose deletion shows that the sweep has reached it.
     let append = async |page: usize| {
@@ -186,7 +186,7 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
             // Writes keep the sweep going through pages without expired rows.
             join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
                 .await;
-            // The pause between two polls.
+            // Pause between polls.
             tokio::time::sleep(Duration::from_millis(100)).await;
             if page > 5 && count(&server, "name = 'a'").await == 0 {
                 return;
@@ -200,10 +200,10 @@ async fn a_sweep_wraps_around_under_ascending_keys() {
 }
 
 #[tokio::test]
-async fn a_read_only_server_is_left_for_the_next_host() {
+async fn a_read_only_server_is_skipped_in_favor_of_the_next_host() {
     let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&first.url()).await, connect(&second.url()).await));
-    // A user with all rights could write there.
+    // A user with all privileges could write even to a read-only server.
     first.run("GRANT ALL ON *.* TO app").await;
     second.run("SET GLOBAL read_only = 1").await;
     assert!(refusal(second.url()).await.contains("is read-only"));
@@ -217,7 +217,7 @@ async fn a_read_only_server_is_left_for_the_next_host() {
 }
 
 #[tokio::test]
-async fn doctor_names_dangerous_settings() {
+async fn doctor_reports_dangerous_settings() {
     let server = Mysql::start("").await;
     let locks = builder(server.url()).build().await.unwrap();
     let errors = async |locks: &LockManager| -> Vec<_> {
@@ -237,7 +237,7 @@ async fn doctor_names_dangerous_settings() {
 }
 
 #[tokio::test]
-async fn tls_is_checked_as_the_url_says() {
+async fn tls_verification_follows_the_url_parameters() {
     let files = Certificates::new();
     let [ca, cert, key, stranger] =
         ["ca.pem", "cert.pem", "key.pem", "stranger.pem"].map(|name| files.path(name));

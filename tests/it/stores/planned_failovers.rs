@@ -18,7 +18,7 @@ async fn run(server: &Server, line: &str) {
 
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn lost_results_are_noticed() {
+async fn the_harness_detects_lost_results() {
     let server = Server::start().await;
     let orders = Orders::start(&server.url()).await;
 
@@ -28,7 +28,7 @@ async fn lost_results_are_noticed() {
 
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn sentinel() {
+async fn sentinel_failover_is_safe() {
     let guarded = Guarded::start(1).await;
     for sentinel in &guarded.sentinels {
         // Restore Sentinel's defaults, which the harness has shortened.
@@ -51,10 +51,11 @@ async fn sentinel() {
     assert_eq!(orders.count_harm().await, Harm::default());
 }
 
-/// A paused primary doesn't answer the sentinels, so they may fail over before they are told to.
+/// A paused primary doesn't respond to the sentinels, so they may fail over before they are told
+/// to.
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn sentinel_fails_over_during_the_pause() {
+async fn sentinel_failover_during_the_pause_is_safe() {
     let guarded = Guarded::start(1).await;
     let orders = Orders::start(&guarded.url()).await;
 
@@ -71,7 +72,7 @@ async fn sentinel_fails_over_during_the_pause() {
 
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn cluster() {
+async fn cluster_failover_is_safe() {
     let cluster = Cluster::start(3, 1).await;
     let orders = Orders::start(&cluster.url()).await;
 
@@ -84,7 +85,7 @@ async fn cluster() {
 #[cfg(feature = "postgres")]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn postgres() {
+async fn postgres_failover_is_safe() {
     let old = harness::postgres::Postgres::start().await;
     let new = old.standby(false).await;
     let hosts = format!("{},{}", old.address(), new.address());
@@ -99,7 +100,7 @@ async fn postgres() {
 #[cfg(feature = "mysql")]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn mysql() {
+async fn mysql_failover_is_safe() {
     use harness::mysql::Mysql;
 
     let (flags, position, wait) = if Mysql::is_mariadb() {
@@ -132,7 +133,7 @@ async fn mysql() {
 #[cfg(feature = "etcd")]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn etcd() {
+async fn etcd_failover_is_safe() {
     use harness::tied::finish;
 
     let etcd = harness::etcd::Options::default().start().await;
@@ -153,7 +154,7 @@ async fn etcd() {
 #[cfg(feature = "zookeeper")]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn zookeeper() {
+async fn zookeeper_failover_is_safe() {
     let ensemble = harness::zookeeper::Options::default().start().await;
     let orders = Orders::start(&ensemble.url()).await;
 

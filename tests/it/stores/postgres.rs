@@ -1,4 +1,4 @@
-//! Locks in PostgreSQL: what only this store has.
+//! Tests specific to PostgreSQL.
 
 mod batches;
 mod callers_transaction;
@@ -25,14 +25,14 @@ use tokio_postgres::{Client, NoTls};
 
 use crate::fixture::connect as locks;
 
-/// A connection of the application's own.
+/// Opens a connection that belongs to the application.
 pub(crate) async fn client(url: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
     tokio::spawn(connection);
     client
 }
 
-/// The token of a lock that is free again.
+/// Acquires and releases a lock, and returns its fencing token.
 async fn fencing_token(locks: &LockManager) -> FencingToken {
     let guard = locks
         .lock("order:42")
@@ -46,7 +46,7 @@ async fn fencing_token(locks: &LockManager) -> FencingToken {
 }
 
 #[tokio::test]
-async fn nobody_listens_behind_a_pooler() {
+async fn listen_is_not_used_behind_a_pooler() {
     let database = Database::create().await;
     let locks = locks(&database.pooled_url()).await;
     let _holder = locks.lock("k").acquire().await.unwrap();
@@ -56,7 +56,7 @@ async fn nobody_listens_behind_a_pooler() {
         .acquire()
         .await
         .unwrap_err();
-    // Other clients of the pooler must not get notifications, which they don't expect.
+    // Other clients of the pooler must not receive notifications that they don't expect.
     for _ in 0..20 {
         let listening = client(&database.pooled_url())
             .await
@@ -70,6 +70,6 @@ async fn nobody_listens_behind_a_pooler() {
 }
 
 #[tokio::test]
-async fn the_prefix_of_a_url_is_a_schema() {
+async fn the_prefix_in_a_url_selects_a_schema() {
     crate::manager::config::prefixes_are_apart(&Database::create().await.url()).await;
 }

@@ -1,4 +1,4 @@
-//! What only Redis and Valkey have: their data, protocol, topologies and faults.
+//! Tests specific to Redis and Valkey: data, protocol, topologies and faults.
 #![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
 
 mod inspect;
@@ -71,10 +71,10 @@ use crate::calls::{
 use crate::events;
 use crate::fixture::{LONG, TIMEOUT, base_builder, builder, connect, connect_fail_fast};
 
-/// The value of another process's lock.
+/// A lock value that belongs to another process.
 const ANOTHER: &str = "00000000-0000-4000-8000-000000000000/another-host/1";
 
-/// The options `mode` and `permits` as one value, for tables.
+/// Combines the `mode` and `permits` options into one value, for table-driven tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Plain,
@@ -102,7 +102,7 @@ async fn owned(server: &Server, owner: &str) -> LockManager {
     builder(server.url()).owner(owner).build().await.unwrap()
 }
 
-/// Returns the holder for whom a request is refused.
+/// Asserts that a request fails as busy, and returns the current holder.
 async fn expect_busy(request: LockRequest) -> String {
     match request.acquire().await {
         Err(LockError::Busy { holder, .. }) => holder,
@@ -110,7 +110,7 @@ async fn expect_busy(request: LockRequest) -> String {
     }
 }
 
-/// An idempotent call that returns `receipt` if it runs.
+/// Makes an idempotent call that returns `receipt` if it runs.
 async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
     request.idempotent(FOREVER).run(async { Ok(receipt) }).await
 }
@@ -123,7 +123,7 @@ async fn token_of(request: LockRequest) -> u64 {
     token
 }
 
-/// Loads the scripts of plain locks, so that each later request is one command.
+/// Loads the scripts for plain locks, so that each later request is a single command.
 async fn warm_up(manager: &LockManager) {
     let guard = hold(manager.lock("warm-up")).await;
     manager
@@ -136,7 +136,8 @@ async fn warm_up(manager: &LockManager) {
     release(guard).await;
 }
 
-/// A server, a proxy before it, and a lock manager with short timeouts that uses the proxy.
+/// Starts a server, a proxy in front of it, and a lock manager with short timeouts that connects
+/// through the proxy.
 async fn proxied() -> (Server, Proxy, LockManager) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -1,4 +1,4 @@
-//! The warning that a `#[once]` function relies on asynchronous replicas.
+//! The warning that is logged when a `#[once]` function relies on asynchronous replicas.
 
 use distlock::{LockError, LockManager, LockManagerBuilder, ServerCheck, once};
 use harness::eventually::eventually;
@@ -15,7 +15,7 @@ async fn charge(id: u128) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Starts a service that charges two orders.
+/// Starts a service and charges two orders.
 async fn service(builder: LockManagerBuilder) -> LockManager {
     let locks = builder.migrate(true).build().await.unwrap();
     for _ in 0..2 {
@@ -30,7 +30,7 @@ fn warnings(address: &str) -> Vec<String> {
     warnings
 }
 
-/// Runs three services, of which only the last has a reason to warn.
+/// Runs three services. Only the last one should log a warning.
 async fn warns_once(url: &str, address: &str, advice: &str) {
     let plain = connect(url).await;
     lock_and_release(&plain, "k").await;
@@ -47,7 +47,7 @@ async fn warns_once(url: &str, address: &str, advice: &str) {
 }
 
 #[tokio::test]
-async fn on_redis() {
+async fn asynchronous_replicas_cause_a_warning_on_redis() {
     capture_logs();
     let servers = harness::sentinel::followed(1, Server::options()).await;
     let url = servers[0].url();
@@ -58,7 +58,7 @@ async fn on_redis() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn on_postgres() {
+async fn asynchronous_replicas_cause_a_warning_on_postgres() {
     capture_logs();
     let server = harness::postgres::Postgres::start().await;
     server
@@ -72,7 +72,7 @@ async fn on_postgres() {
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn on_mariadb() {
+async fn asynchronous_replicas_cause_a_warning_on_mariadb() {
     use harness::mysql::Mysql;
 
     capture_logs();

@@ -1,5 +1,5 @@
-//! The server and the client of a gRPC service with one method, as tonic's code generator would
-//! write them. Its messages are texts.
+//! The server and client of a gRPC service with one method, written as tonic would generate them.
+//! The messages are plain strings.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};

@@ -1,4 +1,4 @@
-//! One payment service behind axum or tonic, as a process. Its charges are counters in Redis.
+//! A payment service process that runs on axum or tonic. It records charges as counters in Redis.
 
 use std::error::Error;
 use std::time::Duration;
@@ -33,8 +33,8 @@ trait Payments {
 pub(super) struct Shop {
     locks: LockManager,
     provider: MultiplexedConnection,
-    /// While this is true, the provider doesn't answer for every tenth order. The clients of these
-    /// orders hang up during their charges, however slow the machine is.
+    /// While this is true, the provider stalls on every tenth order. This guarantees that those
+    /// clients disconnect in the middle of a charge, however slow the machine is.
     is_stalled: watch::Sender<bool>,
 }
 
@@ -55,7 +55,7 @@ impl Payments for Shop {
 }
 
 impl Shop {
-    /// Handles a request, which has more to do after the payment.
+    /// Handles a request, which does more work after the payment.
     pub(super) async fn handle(&self, id: &str) -> Result<String, Failure> {
         let mut connection = self.provider.clone();
         let receipt = self.pay(&mut connection, id).await?;
@@ -66,8 +66,8 @@ impl Shop {
     }
 }
 
-/// The arguments are `axum` or `tonic`, `layer` or `none`, `stalled` or `healthy` for the provider,
-/// and the URL of Redis.
+/// Takes four arguments: `axum` or `tonic`, `layer` or `none`, the provider's state (`stalled` or
+/// `healthy`), and the Redis URL.
 pub(crate) fn serve(arguments: &[&str]) {
     let &[protocol, layer, provider, url] = arguments else {
         panic!("{arguments:?}")
@@ -95,12 +95,12 @@ async fn serve_until_sigterm(shop: Shop, protocol: &str, has_layer: bool) {
         serve_grpc(listener, shop.clone(), has_layer, sigterm).await;
     }
 
-    // All connections are closed, so the server has seen each hang-up.
+    // All connections are closed, so the server has seen every disconnect.
     shop.is_stalled.send_replace(false);
     shop.locks.shutdown(Duration::from_secs(50)).await;
 }
 
-/// The timeouts are long, so that a slow machine fails no request.
+/// Uses long timeouts, so that requests don't fail on a slow machine.
 async fn connect(url: &str) -> Shop {
     let builder = LockManager::builder()
         .url(url)

@@ -11,7 +11,7 @@ use super::PayError;
 type Paid = Result<String, PayError>;
 type Found = Result<Option<String>, PayError>;
 
-/// It isn't `Clone`.
+/// Deliberately not `Clone`.
 struct Order(String);
 
 #[allow(clippy::unused_async)]
@@ -33,7 +33,7 @@ async fn assert_recovers(call: impl AsyncFn() -> Paid) {
 }
 
 #[tokio::test]
-async fn recover_borrows_what_the_body_owns() {
+async fn recover_can_borrow_parameters_that_the_body_owns() {
     #[distributed_lock(key = "<order.0>", idempotent = "1h", recover = find(&order), settle = Duration::ZERO)]
     async fn owned(order: Order) -> Paid {
         drop(order);
@@ -65,7 +65,7 @@ async fn recover_borrows_what_the_body_owns() {
 }
 
 #[tokio::test]
-async fn functions_that_return_a_future_recover() {
+async fn recover_works_on_functions_that_return_a_future() {
     #[async_trait]
     trait Shop {
         async fn shared(self: Arc<Self>, id: u32) -> Paid;
@@ -118,7 +118,7 @@ fn a_blocking_function_recovers_without_a_runtime() {
 }
 
 #[tokio::test]
-async fn definite_takes_alternatives_and_a_guard() {
+async fn definite_accepts_or_patterns_and_a_guard() {
     #[distributed_lock(
         key = "k", global, idempotent = "1h", at_most_once,
         definite = PayError::Declined | PayError::Lock(LockError::NotInstalled),
@@ -155,7 +155,7 @@ async fn definite_takes_alternatives_and_a_guard() {
 }
 
 #[tokio::test]
-async fn a_busy_second_lock_leaves_no_doubt() {
+async fn a_busy_second_lock_does_not_leave_the_key_in_doubt() {
     #[distributed_lock(key = "order", idempotent = "1h", at_most_once)]
     #[distributed_lock(key = "account")]
     async fn pay() -> Result<(), LockError> {

@@ -1,4 +1,4 @@
-//! Functions with two attributes, of which one or both are idempotent.
+//! Functions with two stacked attributes, where one or both are idempotent.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{SECOND, start};
 
 #[test]
-fn a_blocking_function_in_doubt_returns() {
+fn a_blocking_function_returns_an_in_doubt_error() {
     #[distributed_lock(key = "order", global, blocking, manager = locks, idempotent = "1h", at_most_once)]
     #[distributed_lock(key = "account", global, blocking, manager = locks)]
     fn pay(locks: &LockManager) -> Result<u32, LockError> {
@@ -24,7 +24,7 @@ fn a_blocking_function_in_doubt_returns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_loss_of_the_lower_lock_keeps_the_result() {
+async fn the_result_is_saved_even_if_the_lower_lock_is_lost() {
     #[distributed_lock(key = "order", global, idempotent = "1h")]
     #[distributed_lock(key = "account", global)]
     async fn pay(store: &TestStore, charges: &AtomicU32) -> Result<u32, LockError> {
@@ -41,9 +41,9 @@ async fn the_loss_of_the_lower_lock_keeps_the_result() {
     assert_eq!(locks.scope(pay(&store, &charges)).await.unwrap(), 0);
 }
 
-/// The function has returned, and the lower lock's release is still on its way.
+/// The function has returned, and the request that releases the lower lock is still in flight.
 #[tokio::test(start_paused = true)]
-async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
+async fn the_result_survives_a_loss_or_drop_while_the_lower_lock_is_released() {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
     #[distributed_lock(key = "account:<id>")]
     async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
@@ -74,7 +74,7 @@ async fn a_loss_or_a_drop_during_the_lower_release_keeps_the_result() {
 }
 
 #[tokio::test]
-async fn a_doubt_about_one_key_leaves_none_about_the_other() {
+async fn one_in_doubt_key_does_not_leave_the_other_key_in_doubt() {
     #[distributed_lock(key = "<upper>", idempotent = "1h", skip(lower), at_most_once)]
     #[distributed_lock(key = "<lower>", idempotent = "1h", skip(upper), at_most_once)]
     async fn pay(upper: &str, lower: &str) -> Result<u32, LockError> {
@@ -94,7 +94,7 @@ async fn a_doubt_about_one_key_leaves_none_about_the_other() {
 }
 
 #[tokio::test]
-async fn a_result_from_the_upper_recover_ends_both_doubts() {
+async fn a_result_from_the_upper_recover_clears_both_marks() {
     #[distributed_lock(key = "order", idempotent = "1h", recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", idempotent = "1h", at_most_once)]
     async fn pay() -> Result<u32, LockError> {
@@ -141,7 +141,7 @@ async fn the_upper_recover_respects_the_lower_fingerprint() {
 }
 
 #[tokio::test]
-async fn the_value_of_or_else_for_a_doubt_is_not_saved() {
+async fn the_or_else_value_for_an_in_doubt_key_is_not_saved() {
     #[distributed_lock(key = "order", global, idempotent = "1h", at_most_once, or_else = |_| Ok(0))]
     #[distributed_lock(key = "account", global, idempotent = "1h")]
     async fn pay(outcome: Result<u32, LockError>) -> Result<u32, LockError> {
@@ -160,7 +160,7 @@ async fn the_value_of_or_else_for_a_doubt_is_not_saved() {
 }
 
 #[tokio::test]
-async fn a_busy_lower_lock_reports_no_doubt() {
+async fn a_busy_lower_lock_does_not_emit_an_in_doubt_event() {
     #[distributed_lock(key = "order", idempotent = "1h", at_most_once)]
     #[distributed_lock(key = "account")]
     async fn pay() -> Result<(), LockError> {
@@ -189,7 +189,7 @@ async fn a_busy_lower_lock_reports_no_doubt() {
 
 /// With `on_lost = finish`, nothing would stop the function once it has started.
 #[tokio::test(start_paused = true)]
-async fn no_function_starts_if_one_lock_is_lost_during_the_recovery_of_another() {
+async fn the_body_does_not_start_if_one_lock_is_lost_while_another_recovers() {
     #[distributed_lock(
         key = "request:<request>", idempotent = "1h", skip(order),
         at_most_once, on_lost = finish,
@@ -209,7 +209,7 @@ async fn no_function_starts_if_one_lock_is_lost_during_the_recovery_of_another()
     }
 
     let (store, locks, _) = start().await;
-    // The watchdog has to begin, so that it hears of the loss.
+    // Let the watchdog start, so that it is notified of the loss.
     sleep(SECOND).await;
 
     locks.scope(pay(&store, 1, 1)).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Stores of applications, and what stands in a store.
+//! `at_most_once` with custom stores, and the format of stored marks.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{DAY, PayError, SECOND};
 
-/// Has only the methods that `idempotent` needs.
+/// A store that implements only the methods that `idempotent` needs.
 #[derive(Debug, Default)]
 struct Minimal {
     memory: MemoryStore,
@@ -53,7 +53,8 @@ async fn a_job_runs_on_a_store_that_cannot_compare_and_swap() {
     }
 }
 
-/// Returns results in another form than its inner store has, as a wrapper that encrypts them does.
+/// A wrapper that transforms the results it reads from its inner store, as an encrypting wrapper
+/// would.
 #[derive(Debug, Default)]
 struct Decoding(MemoryStore);
 
@@ -81,7 +82,7 @@ async fn forget_works_through_a_wrapper_that_changes_results() {
     }
 }
 
-/// Puts a tenant's name before each key.
+/// A wrapper that prefixes each key with a tenant's name.
 #[derive(Debug, Default)]
 struct Tenant(MemoryStore);
 
@@ -127,7 +128,7 @@ impl Store for Tenant {
 }
 
 #[tokio::test]
-async fn a_wrapper_that_changes_keys_gets_the_mark_under_its_own() {
+async fn a_wrapper_that_rewrites_keys_also_rewrites_the_key_of_the_mark() {
     let builder = LockManager::builder().store(Tenant::default());
     let locks = builder.build().await.unwrap();
     let request = locks.lock("k").idempotent(DAY).at_most_once();
@@ -147,7 +148,7 @@ async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_status_settle_counts_from_the_first_look() {
+async fn without_store_status_settle_starts_when_the_mark_is_first_seen() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::builder()
         .store(Minimal::default())
@@ -174,7 +175,7 @@ async fn without_status_settle_counts_from_the_first_look() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_replaces_no_result_fails_closed() {
+async fn a_store_that_cannot_replace_results_fails_closed() {
     follow_tokio_clock(UNIX_EPOCH);
     let store = Minimal {
         keeps_first_result: true,
@@ -194,9 +195,9 @@ async fn a_store_that_replaces_no_result_fails_closed() {
     );
 }
 
-/// Later versions have to read these texts.
+/// Future versions must still be able to read these strings.
 #[tokio::test]
-async fn marks_of_format_1_are_read() {
+async fn format_1_marks_can_be_read() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", name = "pay", fingerprint = cents, at_most_once)]
     async fn pay(id: u32, cents: u32) -> Result<u32, LockError> {
         Ok(cents)
@@ -237,9 +238,10 @@ async fn marks_of_format_1_are_read() {
     assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 
-/// An earlier version rewrites a running mark with each renewal, and its `ttl` is the lease.
+/// Earlier versions rewrite a running mark on each renewal, and set its `ttl` to the length of the
+/// lease.
 #[tokio::test(start_paused = true)]
-async fn a_running_mark_of_an_earlier_version_settles_after_its_ttl() {
+async fn a_running_mark_from_an_earlier_version_settles_after_its_ttl() {
     const RUNNING: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"format":2,"write":3,"state":"running"}"#;
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
@@ -259,10 +261,10 @@ async fn a_running_mark_of_an_earlier_version_settles_after_its_ttl() {
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
 }
 
-/// An earlier version takes a running attempt to be over `ttl` after the write, whose age is `keep`
-/// minus the time that the mark has left.
+/// Earlier versions assume that a running attempt is over `ttl` after its mark was written. They
+/// compute the mark's age as `keep` minus its remaining lifetime.
 #[tokio::test(start_paused = true)]
-async fn an_earlier_version_never_takes_a_running_call_for_over() {
+async fn an_earlier_version_never_mistakes_a_running_call_for_a_finished_one() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
     let begin = tokio::time::Instant::now();

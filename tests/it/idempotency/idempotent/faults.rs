@@ -1,4 +1,5 @@
-//! Idempotent calls when something fails: the store, the lock, the caller, or the result itself.
+//! Idempotent calls when something fails: the store, the lock, the caller, or serialization of the
+//! result.
 
 use distlock::test_util::TestStore;
 use distlock::{LostReason, distributed_lock};
@@ -15,7 +16,7 @@ async fn on(store: &TestStore) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_result_is_saved_after_a_loss_if_nobody_came_first() {
+async fn a_result_is_saved_after_the_lock_is_lost_if_nobody_else_took_it() {
     let store = TestStore::new();
     let locks = on(&store).await;
     let lost = locks.lock("k").idempotent(DAY).run(async {
@@ -33,7 +34,7 @@ async fn a_result_is_saved_after_a_loss_if_nobody_came_first() {
 }
 
 #[tokio::test]
-async fn a_nested_call_has_a_result_of_its_own() {
+async fn a_nested_call_saves_its_own_result() {
     let (locks, work) = (LockManager::in_memory(), Work::default());
     let outer = locks.lock("k").run(async {
         pay(locks.lock("k"), &work).await?;
@@ -45,7 +46,7 @@ async fn a_nested_call_has_a_result_of_its_own() {
 }
 
 #[tokio::test]
-async fn a_nested_result_is_saved_after_a_loss_if_nobody_came_first() {
+async fn a_nested_result_is_saved_after_the_lock_is_lost_if_nobody_else_took_it() {
     let store = TestStore::new();
     let (locks, work) = (on(&store).await, Work::default());
     let outer = locks.lock("k").run(async {
@@ -63,7 +64,7 @@ async fn a_nested_result_is_saved_after_a_loss_if_nobody_came_first() {
 }
 
 #[tokio::test]
-async fn a_nested_call_needs_a_key_of_its_own_if_the_outer_one_saves_a_result() {
+async fn nested_idempotent_calls_need_different_keys() {
     let (locks, work) = (LockManager::in_memory(), Work::default());
     let nested = async { locks.lock("k").run(pay(locks.lock("k"), &work)).await };
     let error = locks
@@ -89,7 +90,7 @@ async fn a_nested_call_needs_a_key_of_its_own_if_the_outer_one_saves_a_result() 
     );
 }
 
-/// A value that can't be written, or not be read.
+/// A value that can't be serialized or deserialized.
 struct Bad(&'static str);
 
 impl Serialize for Bad {
@@ -109,7 +110,7 @@ impl<'de> Deserialize<'de> for Bad {
 }
 
 #[tokio::test]
-async fn a_result_that_can_not_be_saved_is_returned_once_and_the_work_is_not_done_again() {
+async fn an_unsavable_result_is_returned_once_and_the_work_is_not_repeated() {
     let locks = LockManager::in_memory();
     for (bad, why) in [
         ("fails", "it has no form"),
@@ -138,7 +139,7 @@ async fn a_result_that_can_not_be_saved_is_returned_once_and_the_work_is_not_don
 }
 
 #[tokio::test]
-async fn a_time_that_is_too_short_is_refused() {
+async fn a_zero_idempotent_period_is_rejected() {
     #[distributed_lock(key = "k", global, idempotent = Duration::ZERO)]
     async fn never() -> Result<(), LockError> {
         Ok(())
@@ -157,7 +158,7 @@ async fn a_time_that_is_too_short_is_refused() {
 }
 
 #[tokio::test]
-async fn a_panic_while_a_result_is_read_is_an_error() {
+async fn a_panic_while_deserializing_a_result_becomes_an_error() {
     #[derive(Debug, Serialize)]
     struct Panics;
 

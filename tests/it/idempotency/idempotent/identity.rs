@@ -1,4 +1,5 @@
-//! Whose result it is: another function, another key or another fingerprint makes another request.
+//! Which request a result belongs to. A different function, key or fingerprint makes it a different
+//! request.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -20,7 +21,7 @@ async fn is_another_request<T: Debug>(
     );
 }
 
-/// What handles an event: two functions of one name, in two types.
+/// Event handlers that have the same method name on two different types.
 mod handlers {
     use super::*;
 
@@ -52,7 +53,7 @@ mod handlers {
 }
 
 #[tokio::test]
-async fn a_method_of_the_same_name_on_another_type_gets_no_result() {
+async fn methods_with_the_same_name_on_different_types_do_not_share_results() {
     is_another_request(
         handlers::SendReceipt.handle(1),
         handlers::BookRevenue.handle(1),
@@ -61,7 +62,7 @@ async fn a_method_of_the_same_name_on_another_type_gets_no_result() {
 }
 
 #[tokio::test]
-async fn a_function_of_the_same_name_in_another_module_gets_no_result() {
+async fn functions_with_the_same_name_in_different_modules_do_not_share_results() {
     is_another_request(
         handlers::elsewhere::handle(1),
         handlers::BookRevenue.handle(1),
@@ -76,17 +77,17 @@ async fn reserve(items: &[u32]) -> Result<Vec<u32>, LockError> {
 }
 
 #[tokio::test]
-async fn one_key_alone_gets_no_result_of_several() {
+async fn a_single_key_call_does_not_replay_a_multi_key_result() {
     is_another_request(reserve(&[1, 2]), reserve(&[1])).await;
 }
 
 #[tokio::test]
-async fn several_keys_get_no_result_of_the_first_alone() {
+async fn a_multi_key_call_does_not_replay_the_result_of_its_first_key() {
     is_another_request(reserve(&[1]), reserve(&[1, 2])).await;
 }
 
 #[tokio::test]
-async fn a_call_without_a_fingerprint_gets_no_result_of_one_with_it() {
+async fn a_call_without_a_fingerprint_does_not_replay_a_fingerprinted_result() {
     let locks = LockManager::in_memory();
     locks
         .lock("k")
@@ -107,7 +108,7 @@ async fn a_call_without_a_fingerprint_gets_no_result_of_one_with_it() {
 }
 
 #[tokio::test]
-async fn work_without_a_function_gets_no_result_of_one() {
+async fn manual_calls_do_not_replay_the_result_of_an_annotated_function() {
     let locks = LockManager::in_memory();
     locks.scope(handlers::elsewhere::handle(1)).await.unwrap();
     let refunded: Result<(), LockError> = locks
@@ -121,7 +122,7 @@ async fn work_without_a_function_gets_no_result_of_one() {
     );
 }
 
-/// What is done with an event, for each kind of it.
+/// Event handlers that are generic over the kind of event.
 mod generic {
     use super::*;
 
@@ -157,7 +158,7 @@ mod generic {
 }
 
 #[tokio::test]
-async fn a_method_of_a_generic_type_gets_no_result_of_another_type() {
+async fn methods_of_a_generic_type_do_not_share_results_across_type_arguments() {
     use generic::{Charge, Refund, Worker};
     is_another_request(
         Worker::<Charge>(PhantomData).handle(1),
@@ -167,7 +168,7 @@ async fn a_method_of_a_generic_type_gets_no_result_of_another_type() {
 }
 
 #[tokio::test]
-async fn a_generic_function_gets_no_result_of_another_type() {
+async fn a_generic_function_does_not_share_results_across_type_arguments() {
     is_another_request(
         generic::process(1, PhantomData::<fn() -> generic::Charge>),
         generic::process(1, PhantomData::<fn() -> generic::Refund>),
@@ -176,7 +177,7 @@ async fn a_generic_function_gets_no_result_of_another_type() {
 }
 
 #[tokio::test]
-async fn a_provided_method_of_a_trait_gets_no_result_of_another_type() {
+async fn a_default_trait_method_does_not_share_results_across_implementors() {
     use generic::Handler;
     is_another_request(
         generic::SendReceipt.handle(1),

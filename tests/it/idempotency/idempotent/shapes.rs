@@ -1,4 +1,4 @@
-//! The attribute, on every kind of function that returns something.
+//! Tests `idempotent` on every kind of function signature.
 
 use std::pin::Pin;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 
-/// What a shop gives its customers.
+/// The result of a payment.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct Receipt {
     number: u32,
@@ -74,7 +74,7 @@ impl Shop {
         self.work.clone().once_more()
     }
 
-    /// Two locks, of which the inner one has the result.
+    /// Takes two locks. The result is saved under the inner one.
     #[distributed_lock(key = "account:<account>", manager = self.locks)]
     #[distributed_lock(key = "invoice:<id>", idempotent = "24h", skip(account), manager = self.locks)]
     async fn invoice(&self, account: u32, id: u32) -> Result<u32, LockError> {
@@ -116,7 +116,7 @@ async fn a_fingerprint_tells_requests_apart() {
 }
 
 #[tokio::test]
-async fn a_function_without_a_value_runs_once_too() {
+async fn a_function_that_returns_unit_also_runs_once() {
     let shop = Shop::open();
     for _ in 0..3 {
         shop.report(1).await.unwrap();
@@ -125,20 +125,20 @@ async fn a_function_without_a_value_runs_once_too() {
 }
 
 #[tokio::test]
-async fn of_a_plain_type_every_value_is_saved() {
+async fn non_result_return_values_are_always_saved() {
     let shop = Shop::open();
     assert_eq!((shop.label(1).await, shop.label(1).await), (1, 1));
 }
 
 #[tokio::test]
-async fn a_failure_is_not_saved_if_there_is_an_or_else() {
+async fn an_error_is_not_saved_even_with_or_else() {
     let shop = Shop::open();
     assert_eq!(shop.card(1).await, Err("declined"));
     assert_eq!((shop.card(1).await, shop.card(1).await), (Ok(2), Ok(2)));
 }
 
 #[tokio::test]
-async fn of_several_keys_the_first_one_names_the_work() {
+async fn the_result_of_a_multi_key_call_is_saved_under_its_first_key() {
     let shop = Shop::open();
     assert_eq!(
         (
@@ -156,7 +156,8 @@ async fn of_several_keys_the_first_one_names_the_work() {
         );
     }
     assert!(shop.locks.forget("transfer:1").await.unwrap());
-    // The result of a transfer is there, whoever works on one of the accounts.
+    // A transfer's result is replayed even while another caller holds the lock on one of the
+    // accounts.
     let _other = shop.locks.lock("account:8").acquire().await.unwrap();
     assert_eq!(soon("the result", shop.transfer(2, 8, 9)).await.unwrap(), 2);
 }
@@ -185,7 +186,7 @@ async fn functions_that_return_a_future_are_idempotent_too() {
     );
 }
 
-/// Functions of the same result, which are easily confused.
+/// Two functions with the same key and return type, whose results could easily be mixed up.
 mod same_key {
     use super::*;
 
@@ -201,7 +202,7 @@ mod same_key {
 }
 
 #[tokio::test]
-async fn another_function_with_the_same_key_gets_no_result() {
+async fn a_different_function_with_the_same_key_is_rejected() {
     let both = async {
         same_key::ship(1).await.unwrap();
         same_key::cancel(1).await.unwrap_err()

@@ -1,5 +1,5 @@
-//! Follows the advice of each warning and error to the letter. None may lead to a wrong `Ok`.
-//! `tests/ui/fail` has the texts.
+//! Follows the advice in each warning and error literally, and checks that it never leads to a
+//! wrong `Ok`. The messages are in `tests/ui/fail`.
 #![deny(deprecated)]
 #![allow(
     unused_variables,
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::*;
 
-/// Requires that a retry gets the first result, and that other work doesn't.
+/// Asserts that a retry returns the first result, and that a different request doesn't.
 macro_rules! check {
     ($first:expr, retry: $retry:expr, other: $other:expr) => {{
         let locks = LockManager::in_memory();
@@ -23,7 +23,7 @@ macro_rules! check {
     }};
 }
 
-/// Returns a new number in each run of a function.
+/// Returns a different number on every call.
 #[allow(clippy::unnecessary_wraps, reason = "it stands for a charge")]
 fn charge() -> Result<u32, LockError> {
     static CHARGES: AtomicU32 = AtomicU32::new(0);
@@ -41,7 +41,7 @@ const fn order(cents: u64) -> Order {
 }
 
 #[tokio::test]
-async fn a_request_id_in_the_key_is_replaced_or_renamed() {
+async fn replacing_or_renaming_a_request_id_in_the_key_works() {
     #[once(key = "order:<order>:refund:<refund_id>", skip(request_id))]
     async fn replaced(order: u64, refund_id: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
@@ -56,7 +56,7 @@ async fn a_request_id_in_the_key_is_replaced_or_renamed() {
 }
 
 #[tokio::test]
-async fn a_compared_request_id_is_skipped() {
+async fn skipping_a_request_id_lets_retries_replay() {
     #[once(key = "order:<id>", skip(request_id))]
     async fn pay(id: u64, cents: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
@@ -66,7 +66,7 @@ async fn a_compared_request_id_is_skipped() {
 }
 
 #[tokio::test]
-async fn an_ignored_parameter_is_added_to_the_fingerprint() {
+async fn adding_an_ignored_parameter_to_the_fingerprint_works() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = (cents, currency))]
     async fn pay(id: u64, cents: u64, currency: &str) -> Result<u32, LockError> {
         charge()
@@ -83,13 +83,13 @@ impl Order {
 }
 
 #[tokio::test]
-async fn the_fields_of_self_are_named() {
+async fn listing_the_fields_of_self_in_the_fingerprint_works() {
     check!(order(100).pay(5), retry: order(100).pay(5), other: order(900).pay(5));
     check!(order(100).pay(5), retry: order(100).pay(5), other: order(100).pay(9));
 }
 
 #[tokio::test]
-async fn a_wrapper_is_unwrapped_and_a_pool_is_skipped() {
+async fn destructuring_a_wrapper_and_skipping_a_pool_works() {
     struct Json<T>(T);
     struct Pool;
     #[once(key = "order:<id>", skip(_pool))]
@@ -102,7 +102,7 @@ async fn a_wrapper_is_unwrapped_and_a_pool_is_skipped() {
 }
 
 #[tokio::test]
-async fn a_failure_is_returned_as_an_error() {
+async fn returning_a_failure_as_a_definite_error_allows_a_retry() {
     #[once(key = "order:<id>", definite = LockError::AlreadyInstalled)]
     async fn pay(id: u64, is_declined: bool) -> Result<bool, LockError> {
         (!is_declined)
@@ -116,7 +116,7 @@ async fn a_failure_is_returned_as_an_error() {
 }
 
 #[tokio::test]
-async fn a_name_lets_type_arguments_differ() {
+async fn setting_a_name_allows_different_type_arguments() {
     #[once(key = "order:<id>", skip(db))]
     async fn pay<D: Sync>(id: u64, db: &D) -> Result<u32, LockError> {
         charge()
@@ -137,7 +137,7 @@ async fn a_name_lets_type_arguments_differ() {
 }
 
 #[tokio::test]
-async fn a_webhook_in_doubt_runs_again_with_idempotent() {
+async fn an_in_doubt_webhook_runs_again_after_switching_to_idempotent() {
     #[once(key = "webhook:<id>", name = "webhook")]
     async fn before(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
         if id == 1 {
@@ -163,7 +163,7 @@ async fn a_webhook_in_doubt_runs_again_with_idempotent() {
 }
 
 #[tokio::test]
-async fn only_a_busy_lock_is_skipped() {
+async fn the_suggested_or_else_ignores_only_a_busy_lock() {
     #[distributed_lock(
         key = "refresh",
         wait = "0s",

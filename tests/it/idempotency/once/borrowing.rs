@@ -1,4 +1,4 @@
-//! A function that borrows, and `finish_on_drop` around its caller.
+//! Functions that borrow their parameters, and wrapping their callers in `finish_on_drop`.
 
 use std::sync::Mutex;
 
@@ -17,12 +17,12 @@ use tracing::Level;
 use super::*;
 use crate::events::{capture_logs, logs_containing};
 
-/// Records the steps that have ended.
+/// Records the steps that have completed.
 #[derive(Default)]
 struct Shop(Mutex<Vec<&'static str>>);
 
 impl Shop {
-    /// Takes a second.
+    /// Runs a step, which takes one second.
     async fn step(&self, name: &'static str) {
         sleep(SECOND).await;
         self.0.lock().unwrap().push(name);
@@ -59,7 +59,7 @@ impl Payments for Shop {
     }
 }
 
-/// A request with work before the payment, after it, and under a further lock.
+/// A request that does some work before the payment, some after it, and some under another lock.
 async fn request(shop: Arc<Shop>) -> Result<(), LockError> {
     let id = String::from("1");
     shop.step("check").await;
@@ -68,14 +68,14 @@ async fn request(shop: Arc<Shop>) -> Result<(), LockError> {
     shop.mail(&id).await
 }
 
-/// Makes a request whose caller leaves after `time`.
+/// Makes a request and drops it after `time`, as if the client had disconnected.
 async fn hang_up(locks: &LockManager, shop: &Arc<Shop>, time: Duration) {
     let request = locks.scope(finish_on_drop(request(shop.clone())));
     timeout(time, request).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replay_changes_nothing_through_a_reference() {
+async fn a_replay_does_not_modify_mutable_reference_arguments() {
     let (_, locks, _) = start().await;
     let (shop, mut calls) = (Shop::default(), 0);
 
@@ -86,7 +86,7 @@ async fn a_replay_changes_nothing_through_a_reference() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_function_leaves_a_doubt() {
+async fn a_dropped_function_leaves_its_key_in_doubt() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -103,7 +103,7 @@ async fn a_dropped_function_leaves_a_doubt() {
 #[case::in_the_body(3, &["check", "charge", "book", "mail"])]
 #[case::after_the_body(5, &["check", "charge", "book", "mail"])]
 #[tokio::test(start_paused = true)]
-async fn a_request_finishes_once_its_body_has_begun(
+async fn a_dropped_request_finishes_if_its_body_has_started(
     #[case] half_seconds: u32,
     #[case] steps: &[&str],
 ) {
@@ -118,7 +118,7 @@ async fn a_request_finishes_once_its_body_has_begun(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_finishes_once_recover_has_begun() {
+async fn a_dropped_request_finishes_if_recover_has_started() {
     let (store, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
     store.crash(|_| async { shop.pay("1", &mut 0).await }).await;
@@ -131,7 +131,7 @@ async fn a_request_finishes_once_recover_has_begun() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_waits_or_replays_is_cancelled() {
+async fn a_request_that_only_waits_or_replays_can_be_cancelled() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -151,7 +151,7 @@ async fn a_request_that_waits_or_replays_is_cancelled() {
 #[case::outside(true, &["check", "charge", "book", "mail"])]
 #[case::inside(false, &["check"])]
 #[tokio::test(start_paused = true)]
-async fn only_a_timeout_outside_of_the_layer_spares_the_charge(
+async fn the_charge_survives_a_timeout_only_if_it_is_outside_the_layer(
     #[case] is_outside: bool,
     #[case] steps: &[&str],
 ) {
@@ -179,7 +179,7 @@ async fn only_a_timeout_outside_of_the_layer_spares_the_charge(
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_of_two_nested_futures_finishes() {
+async fn nested_finish_on_drop_futures_both_finish() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -204,7 +204,7 @@ async fn a_shutdown_waits_for_the_whole_request(#[values(false, true)] has_left:
     let began = Instant::now();
     let caller = tokio::spawn(locks.scope(finish_on_drop(request(shop.clone()))));
 
-    // The payment has ended by then, so the request holds no lock.
+    // By then the payment has finished, so the request holds no lock.
     sleep(5 * SECOND / 2).await;
     if has_left {
         caller.abort();
@@ -216,7 +216,7 @@ async fn a_shutdown_waits_for_the_whole_request(#[values(false, true)] has_left:
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_has_ended_or_panicked_delays_no_shutdown() {
+async fn a_finished_or_panicked_request_does_not_delay_shutdown() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -233,7 +233,7 @@ async fn a_request_that_has_ended_or_panicked_delays_no_shutdown() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_runtime_is_logged() {
+async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
     #[once(key = "order:<id>")]
     async fn cut_off_by_the_runtime(id: &str) -> Result<(), LockError> {
         std::future::pending().await
@@ -247,7 +247,7 @@ async fn the_end_of_the_runtime_is_logged() {
         runtime.unwrap().block_on(async {
             let locks = LockManager::in_memory();
             let request = finish_on_drop(locks.scope(cut_off_by_the_runtime("1")));
-            // The memory store answers at once, so one poll starts the body.
+            // The memory store responds immediately, so one poll is enough to start the body.
             assert!(futures_util::FutureExt::now_or_never(request).is_none());
         });
     };
@@ -259,7 +259,7 @@ async fn the_end_of_the_runtime_is_logged() {
 
 /// A supertrait makes this future `'static`, which the attribute can't see.
 #[tokio::test(start_paused = true)]
-async fn a_generic_function_that_owns_its_parameters_finishes_by_itself() {
+async fn a_generic_function_that_owns_its_parameters_finishes_automatically() {
     trait Owned: AsRef<Shop> + Send + Sync + 'static {}
     impl Owned for Arc<Shop> {}
     #[once(key = "order:<id>", skip(shop))]
@@ -277,7 +277,8 @@ async fn a_generic_function_that_owns_its_parameters_finishes_by_itself() {
     assert_eq!(shop.steps(), ["charge"]);
 }
 
-/// Defines a function that borrows. The log has a warning only once for each function.
+/// Defines a function that borrows. Each case needs its own, because the warning is logged only
+/// once per function.
 macro_rules! borrowing {
     ($name:ident $(, $($argument:tt)*)?) => {
         #[once(key = "order:<id>" $(, $($argument)*)?)]
@@ -288,7 +289,7 @@ macro_rules! borrowing {
 }
 
 #[tokio::test]
-async fn a_function_that_nothing_would_finish_warns_once() {
+async fn a_borrowing_function_warns_once_if_nothing_would_finish_it() {
     borrowing!(without_a_finisher);
     borrowing!(in_a_spawned_task);
     capture_logs();
@@ -310,7 +311,7 @@ async fn a_function_that_nothing_would_finish_warns_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
+async fn a_function_that_has_a_finisher_or_allows_cancellation_does_not_warn() {
     borrowing!(quiet_with_cancel, on_drop = cancel);
     borrowing!(quiet_in_a_request);
     borrowing!(quiet_after_a_drop);
@@ -356,7 +357,7 @@ async fn a_function_that_would_finish_or_may_be_cancelled_is_quiet() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
+async fn the_warning_points_to_a_timeout_inside_the_layer() {
     capture_logs();
     let (_, locks, _) = start().await;
     let shop: &Shop = Box::leak(Box::default());
@@ -367,7 +368,7 @@ async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
             .count()
     };
 
-    // As with tower's timeout, the call is dropped only together with the timeout's future.
+    // As with tower's timeout, the call isn't dropped until the timeout's future is.
     let inside = finish_on_drop(timeout(SECOND / 2, shop.mail("timeout-inside")));
     locks.scope(inside).await.unwrap_err();
     assert_eq!(causes("mail:timeout-inside"), 1);
@@ -382,7 +383,7 @@ async fn a_timeout_inside_the_layer_is_named_as_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_in_a_stream_finishes_in_finish_on_drop() {
+async fn a_call_in_a_stream_finishes_when_wrapped_in_finish_on_drop() {
     let (_, locks, _) = start().await;
     let shop = Arc::new(Shop::default());
 

@@ -1,4 +1,4 @@
-//! `crash_at_each_await`.
+//! Tests for `crash_at_each_await`.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
@@ -15,7 +15,7 @@ struct Shop {
     bookings: AtomicU32,
     /// Whether `recover` does the rest of the interrupted work.
     is_booked_by_recover: bool,
-    /// Whether the provider's answer gets lost.
+    /// Whether the provider's response is lost.
     times_out: bool,
 }
 
@@ -42,7 +42,7 @@ impl Shop {
         Ok(is_charged.then_some(()))
     }
 
-    /// Returns the charges and the bookings.
+    /// Returns the number of charges and the number of bookings.
     fn state(&self) -> (u32, u32) {
         let [charges, bookings] = [&self.charges, &self.bookings];
         (
@@ -62,7 +62,7 @@ impl Shop {
     }
 }
 
-/// Returns the message with which the scenario fails.
+/// Runs a scenario that is expected to fail, and returns its panic message.
 async fn failure(scenario: impl AsyncFnMut(TestStore)) -> String {
     follow_tokio_clock(SystemTime::now());
     let outcome = AssertUnwindSafe(crash_at_each_await(scenario)).catch_unwind();
@@ -74,7 +74,7 @@ async fn failure(scenario: impl AsyncFnMut(TestStore)) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recover_that_does_not_book_is_found() {
+async fn a_recover_that_skips_the_booking_is_detected() {
     let message = failure(async |store| {
         let shop = Shop::default();
         store.crash(|_| shop.pay(42)).await;
@@ -88,12 +88,13 @@ async fn a_recover_that_does_not_book_is_found() {
     );
 }
 
-/// Each state is the charges, the bookings, and whether the key is in doubt or has a result.
+/// Each state lists the number of charges, the number of bookings, and whether the key is free, is
+/// in doubt or has a result.
 #[rstest::rstest]
 #[case::success(false, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt"), (1, 1, "doubt"), (1, 1, "result")])]
 #[case::error(true, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt")])]
 #[tokio::test(start_paused = true)]
-async fn a_correct_function_passes_in_each_state(
+async fn a_correct_function_passes_at_every_crash_point(
     #[case] times_out: bool,
     #[case] expected: &[(u32, u32, &str)],
 ) {
@@ -146,7 +147,7 @@ async fn a_scenario_that_tests_nothing_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_failure_after_a_jump_of_the_clock_blames_a_socket() {
+async fn a_failure_mentions_start_paused_only_if_the_clock_jumped() {
     #[once(key = "order", max_hold = "1m", on_drop = cancel)]
     async fn wait_for_socket() -> Result<(), LockError> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;

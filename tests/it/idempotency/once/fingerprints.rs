@@ -1,4 +1,4 @@
-//! The default fingerprint: what it compares, and which changes of a function it survives.
+//! The default fingerprint: what it compares, and which signature changes it tolerates.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,8 +11,8 @@ use tracing::Level;
 use super::*;
 use crate::events::{capture_logs, logs_containing};
 
-/// Calls one version of the function `pay`, which returns the line of the call. Before the `;` stand
-/// further arguments of the attribute.
+/// Defines and calls one version of the `pay` function, which returns the line number of the call.
+/// Extra attribute arguments go before the `;`.
 macro_rules! pay {
     ($locks:expr, $($more:ident $arguments:tt)?; $($name:ident: $type:ty = $value:expr),*) => {{
         #[once(key = "order:<id>", name = "pay" $(, $more $arguments)?)]
@@ -52,7 +52,7 @@ impl fmt::Display for Order {
 }
 
 #[tokio::test]
-async fn a_key_that_shows_a_part_of_a_parameter_hides_no_other_amount() {
+async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
     #[once(key = "order:<order>")]
     async fn by_template(order: Order) -> Result<u32, LockError> {
         Ok(1)
@@ -70,7 +70,7 @@ async fn a_key_that_shows_a_part_of_a_parameter_hides_no_other_amount() {
     }
     assert_differs_in(locks.scope(by_template(order(900))).await, "order");
     assert_differs_in(locks.scope(by_expression(order(900))).await, "order");
-    // Earlier versions expect no fingerprint for such a function.
+    // Earlier versions expect this kind of function to have no fingerprint.
     assert_eq!(record(&locks, "order:1").await.get("fingerprint"), None);
 }
 
@@ -93,7 +93,7 @@ async fn a_renamed_parameter_in_the_key_is_still_compared() {
 }
 
 #[tokio::test]
-async fn a_call_whose_parameters_are_all_none_equals_one_without_any() {
+async fn passing_none_for_every_parameter_matches_a_call_without_parameters() {
     let locks = LockManager::in_memory();
     let first = pay!(locks, ; coupon: Option<u8> = None).unwrap();
     assert_eq!(pay!(locks, ;).unwrap(), first);
@@ -105,7 +105,7 @@ async fn a_call_whose_parameters_are_all_none_equals_one_without_any() {
 }
 
 #[tokio::test]
-async fn parameters_that_only_hygiene_tells_apart_are_both_compared() {
+async fn parameters_that_differ_only_by_macro_hygiene_are_both_compared() {
     macro_rules! with_cents {
         ($locks:expr, $other:ident = $values:expr) => {
             pay!($locks, ; cents: u64 = $values.0, $other: u64 = $values.1)
@@ -119,7 +119,7 @@ async fn parameters_that_only_hygiene_tells_apart_are_both_compared() {
 }
 
 #[tokio::test]
-async fn an_ordinary_deployment_refuses_no_retry() {
+async fn routine_signature_changes_do_not_break_retries() {
     let locks = LockManager::in_memory();
     let first = pay!(locks, ; cents: u64 = 100, tip: u64 = 5, source: u8 = 1).unwrap();
     let retries = [
@@ -151,9 +151,9 @@ async fn an_ordinary_deployment_refuses_no_retry() {
     assert_differs_in(with_coupon, "coupon");
 }
 
-/// During a rolling deployment, the retry may reach a process with the earlier code.
+/// During a rolling deployment, the retry may reach a process that still runs the old code.
 #[tokio::test]
-async fn the_earlier_code_accepts_a_retry_of_the_later_code() {
+async fn old_code_accepts_a_retry_of_a_call_made_by_new_code() {
     let locks = LockManager::in_memory();
     let first =
         pay!(locks, skip(source); coupon: Option<u8> = None, source: u8 = 1, cents: u64 = 100);
@@ -165,7 +165,7 @@ async fn the_earlier_code_accepts_a_retry_of_the_later_code() {
 }
 
 #[tokio::test]
-async fn a_resolved_doubt_is_returned_after_a_deployment() {
+async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
     #[once(key = "order:<id>", name = "pay")]
     async fn times_out(id: u64, cents: u64, source: u8) -> Result<u32, LockError> {
         Err(LockError::NotInstalled)
@@ -181,9 +181,10 @@ async fn a_resolved_doubt_is_returned_after_a_deployment() {
     assert_differs_in(retry(900).await, "cents");
 }
 
-/// The records of `2e3d392` have only the hash of the tuple, as those with `fingerprint` have.
+/// Records written by `2e3d392` contain only the hash of the whole tuple, like records with an
+/// explicit `fingerprint`.
 #[tokio::test]
-async fn a_record_without_names_is_compared_by_position() {
+async fn a_record_without_parameter_names_is_compared_by_position() {
     let locks = LockManager::in_memory();
     let earlier = locks.lock("order:1").idempotent(DAY).name("pay");
     let earlier = earlier.fingerprint(&(100, None::<u8>, 5));
@@ -199,7 +200,7 @@ async fn a_record_without_names_is_compared_by_position() {
 
 /// The hashes were computed from `FORMATS.md`, and must never change.
 #[tokio::test]
-async fn a_stored_record_is_compared_by_name() {
+async fn a_stored_record_is_compared_by_parameter_name() {
     let record = r#"{"fingerprint":"6382ea50a3e4fc44608606ae7e607b2d05e2903910838d6ae4b907482db9bc67","format":2,"name":"pay","parameters":{"cents":"1005fb0ca9e6d40e","source":null,"card+cvc":"d26f5d0c2fa4f56e"},"result":7,"token":"t"}"#;
     let locks = LockManager::in_memory();
     let store = locks.store();
@@ -211,7 +212,7 @@ async fn a_stored_record_is_compared_by_name() {
 }
 
 #[tokio::test]
-async fn secrets_share_one_hash() {
+async fn secret_parameters_are_hashed_together() {
     let locks = LockManager::in_memory();
     let first = pay!(locks, ; card_number: u64 = 4242, cvc: u16 = 123, cents: u64 = 100).unwrap();
     let record = record(&locks, "order:1").await;
@@ -225,7 +226,7 @@ async fn secrets_share_one_hash() {
 }
 
 #[tokio::test]
-async fn whatever_serde_can_serialize_is_compared() {
+async fn any_serializable_parameter_can_be_compared() {
     type Seats = BTreeMap<(u8, u8), f64>;
     let locks = LockManager::in_memory();
     let seats = |row| Seats::from([((row, 1), f64::NAN)]);
@@ -237,7 +238,7 @@ async fn whatever_serde_can_serialize_is_compared() {
 }
 
 #[tokio::test]
-async fn the_spelling_of_a_decimal_does_not_count() {
+async fn trailing_zeros_in_a_decimal_are_ignored() {
     #[derive(Serialize)]
     struct Decimal(&'static str);
 
@@ -250,7 +251,7 @@ async fn the_spelling_of_a_decimal_does_not_count() {
 }
 
 #[tokio::test]
-async fn a_borrowed_text_is_the_same_request_as_an_owned_one() {
+async fn borrowed_and_owned_strings_have_the_same_fingerprint() {
     #[once(key = "mail:<id>", on_drop = cancel)]
     async fn send(id: u64, to: impl Into<String> + Serialize) -> Result<String, LockError> {
         Ok(to.into())
@@ -265,7 +266,7 @@ async fn a_borrowed_text_is_the_same_request_as_an_owned_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusals_are_warned_of_within_a_limit() {
+async fn warnings_about_rejected_requests_are_rate_limited() {
     #[once(key = "refused-often:<id>")]
     async fn pay(id: u64, often: u64) -> Result<u32, LockError> {
         Ok(1)
@@ -282,9 +283,9 @@ async fn refusals_are_warned_of_within_a_limit() {
     );
 }
 
-/// The payments guide gives this advice.
+/// Tests advice from the payments guide.
 #[tokio::test(start_paused = true)]
-async fn a_skipped_token_lets_a_new_card_entry_end_the_doubt() {
+async fn skipping_the_card_token_lets_a_retry_with_a_new_token_recover() {
     #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
     async fn pay(id: u64, cents: u64, token: &str) -> Result<String, LockError> {
         if token == "first" {
@@ -300,9 +301,9 @@ async fn a_skipped_token_lets_a_new_card_entry_end_the_doubt() {
     }
 }
 
-/// The payments guide gives this advice.
+/// Tests advice from the payments guide.
 #[tokio::test(start_paused = true)]
-async fn a_new_parameter_is_added_by_way_of_skip() {
+async fn a_new_parameter_can_be_rolled_out_by_skipping_it_first() {
     #[once(key = "order:<id>", name = "pay")]
     async fn first(id: u64, cents: u64) -> Result<u32, LockError> {
         Ok(1)

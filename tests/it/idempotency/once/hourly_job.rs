@@ -1,4 +1,5 @@
-//! A job that reconciles the orders that nobody retries, with several kinds of functions and ids.
+//! A job that reconciles orders that nobody retries, tested with several kinds of functions and
+//! IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -8,7 +9,7 @@ use tracing::Level;
 use super::*;
 use crate::events;
 
-/// A payment provider that charges, but whose answers never arrive.
+/// A payment provider that makes the charge, but whose responses never arrive.
 #[derive(Default)]
 struct Provider(Mutex<BTreeMap<String, u32>>);
 
@@ -29,7 +30,7 @@ impl Provider {
     }
 }
 
-/// Defines a `Shop` with such a job, and with functions that leave doubts.
+/// Defines a `Shop` with a reconciliation job, and with functions that leave their keys in doubt.
 macro_rules! shop {
     ($id:ty) => {
         type OrderId = $id;
@@ -80,7 +81,7 @@ macro_rules! shop {
                 self.provider.find(order).await
             }
 
-            /// Lets the job have two due times, and returns the keys that stay in doubt.
+            /// Runs the job for two hours, and returns the keys that are still in doubt.
             async fn doubts_after_the_job(&self) -> Vec<String> {
                 let job = timeout(DAY / 12, self.recover_payments()).await;
                 assert!(job.is_err(), "the job has ended: {job:?}");
@@ -135,9 +136,9 @@ mod texts {
         }
     }
 
-    /// This job passes the whole key to the look-up, in place of the id.
+    /// This job has a bug: it passes the whole key to the lookup instead of the ID.
     #[tokio::test(start_paused = true)]
-    async fn a_wrong_job_is_reported_and_charges_nothing() {
+    async fn a_job_with_a_wrong_lookup_is_reported_and_causes_no_second_charge() {
         events::capture_logs();
         let shop = Shop::new().await;
         shop.pay("4712".to_owned()).await.unwrap_err();
@@ -148,7 +149,7 @@ mod texts {
         let outcome = shop.locks.recover(&doubt, lookup).await.unwrap();
         assert_eq!(outcome, distlock::Recovery::NotDone);
 
-        // The mark lasts as long as a result would.
+        // The mark is kept for as long as a result would be.
         sleep(DAY.saturating_sub(SECOND)).await;
         let receipt = shop.pay("4712".to_owned()).await.unwrap();
         assert_eq!(receipt, "receipt of 4712");
@@ -175,7 +176,7 @@ async fn pay_amount(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missed_charge_pays_for_no_other_amount() {
+async fn a_charge_that_recover_missed_is_not_replayed_for_another_amount() {
     let (locks, provider) = (start().await.1, Provider::default());
     let pay = |cents| pay_amount(&locks, &provider, 4, cents);
     pay(500).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! A `recover` that is slow, or that stands in for a result.
+//! What happens when `recover` is slow, or when it replaces an unreadable result.
 
 use distlock::track_replay;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ async fn search(found: Option<u32>) -> Result<Option<u32>, LockError> {
     Ok(found)
 }
 
-/// The first run times out. Later ones take 5 s, and return their number.
+/// The first run times out. Later runs take 5 s, and return their run number.
 async fn work(charges: &Charges) -> Result<u32, LockError> {
     let count = charges.fetch_add(1, Ordering::Relaxed) + 1;
     if count == 1 {
@@ -34,7 +34,7 @@ async fn pay(charges: Charges, id: u64, found: Option<u32>) -> Result<u32, LockE
 #[case::paid(Some(9), 9, 1)]
 #[case::unpaid(None, 2, 2)]
 #[tokio::test(start_paused = true)]
-async fn retries_behind_a_timeout_end_the_doubt(
+async fn retries_with_a_short_timeout_eventually_resolve_an_in_doubt_key(
     #[case] found: Option<u32>,
     #[case] receipt: u32,
     #[case] runs: u32,
@@ -52,11 +52,11 @@ async fn retries_behind_a_timeout_end_the_doubt(
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_work_starts_for_a_caller_that_has_left() {
+async fn the_work_is_not_rerun_after_the_caller_is_cancelled() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, None));
     pay().await.unwrap_err();
-    // The first search begins before `settle` has passed, and the second one after it.
+    // The first lookup starts before `settle` has passed, and the second one after.
     for is_in_doubt in [true, false] {
         timeout(SECOND, pay()).await.unwrap_err();
         sleep(60 * SECOND).await;
@@ -67,7 +67,7 @@ async fn no_work_starts_for_a_caller_that_has_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rerun_gets_its_whole_max_hold() {
+async fn a_rerun_gets_the_full_max_hold() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, None));
     pay().await.unwrap_err();
@@ -76,7 +76,7 @@ async fn a_rerun_gets_its_whole_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_still_ends_a_rerun() {
+async fn max_hold_still_limits_a_rerun() {
     let (_, locks, _) = start().await;
     let request = || {
         let request = locks.lock("k").max_hold(6 * SECOND).idempotent(DAY);
@@ -92,7 +92,7 @@ async fn max_hold_still_ends_a_rerun() {
     assert_eq!(start.elapsed().as_secs(), (SEARCH + 6 * SECOND).as_secs());
 }
 
-/// The limit of an outer call can't be moved.
+/// The `max_hold` of an outer call can't be extended.
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
 async fn a_rerun_without_enough_time_is_left_to_the_next_call(
@@ -109,8 +109,8 @@ async fn a_rerun_without_enough_time_is_left_to_the_next_call(
 }
 
 #[tokio::test]
-async fn an_unreadable_result_asks_recover() {
-    /// Without `default`, this can't be read back.
+async fn an_unreadable_result_falls_back_to_recover() {
+    /// Without `#[serde(default)]`, this type can't be deserialized when `notes` is empty.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Receipt {
         #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -138,7 +138,7 @@ async fn an_unreadable_result_asks_recover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
+async fn a_recovered_value_is_a_replay_only_if_it_replaces_a_saved_result() {
     type Answer = Result<Option<u32>, ()>;
     async fn find(answer: Answer) -> Result<Option<u32>, LockError> {
         std::future::ready(answer.map_err(|()| LockError::NotInstalled)).await
@@ -154,7 +154,7 @@ async fn only_an_answer_in_place_of_a_result_counts_as_a_replay() {
         (receipt.ok(), is_replayed)
     };
 
-    // No caller has had the result of an interrupted attempt.
+    // The attempt was interrupted, so no caller has seen its result and this isn't a replay.
     assert_eq!(retry(1, Err(())).await, (None, false));
     assert_eq!(retry(1, Ok(Some(7))).await, (Some(7), false));
 

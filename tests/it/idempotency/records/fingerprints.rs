@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::with_record;
 use crate::fixture::LONG;
 
-/// Whether a call with this fingerprint gets the saved result.
+/// Returns whether a call with this fingerprint replays the saved result.
 async fn replays(locks: &LockManager, fingerprint: impl Serialize) -> bool {
     match locks
         .lock("k")
@@ -37,8 +37,8 @@ async fn are_equal(locks: &LockManager, first: impl Serialize, retry: impl Seria
     replays(locks, retry).await
 }
 
-/// Has no null members. The texts imitate JSON's punctuation, and are few, so that many values are
-/// nearly equal.
+/// Generates a random value without null members. The strings mimic JSON punctuation, and there are
+/// only a few of them, so that many values are nearly equal.
 fn generate(random: &mut Rng, depth: u8) -> Value {
     let text = |random: &mut Rng| {
         random
@@ -63,8 +63,8 @@ fn generate(random: &mut Rng, depth: u8) -> Value {
     }
 }
 
-/// Writes the members of each object in a random order, as `preserve_order` may, and adds a null
-/// one.
+/// Serializes the members of each object in random order, as `preserve_order` might, and adds a
+/// null member.
 struct Permuted<'a>(&'a Value, u64);
 
 impl Serialize for Permuted<'_> {
@@ -90,7 +90,7 @@ impl Serialize for Permuted<'_> {
 }
 
 #[tokio::test]
-async fn permuted_maps_have_one_fingerprint() {
+async fn map_order_does_not_affect_the_fingerprint() {
     let locks = LockManager::in_memory();
     for seed in 0..500 {
         let value = generate(&mut Rng::with_seed(seed), 3);
@@ -157,9 +157,9 @@ async fn rust_types_compare_by_value() {
     assert!(!are_equal(locks, u128::MAX, u128::MAX - 1).await);
 }
 
-/// The hash was computed apart from the library, by the rules in `FORMATS.md`.
+/// The hash was computed independently of the library, following the rules in `FORMATS.md`.
 #[tokio::test]
-async fn the_hash_of_format_2_never_changes() {
+async fn the_format_2_hash_never_changes() {
     let hash = "9ed8e7b427681bef4a6142624098ce4606ce994a27d5b67e0e58f656eae3c11e";
     let locks = with_record(
         &json!({"format": 2, "fingerprint": hash, "token": "t", "result": 1}).to_string(),
@@ -179,7 +179,7 @@ async fn the_hash_of_format_2_never_changes() {
 }
 
 #[tokio::test]
-async fn a_clear_fingerprint_of_format_1_matches_in_any_order() {
+async fn a_plaintext_format_1_fingerprint_matches_in_any_field_order() {
     let locks = with_record(r#"{"fingerprint":{"b":2,"c":null,"a":1},"result":1}"#).await;
     assert!(replays(&locks, json!({"a": 1, "b": 2})).await);
     assert!(!replays(&locks, json!({"a": 2, "b": 1})).await);

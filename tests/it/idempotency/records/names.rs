@@ -1,4 +1,4 @@
-//! A result with a name outlives refactoring.
+//! A result that is saved under an explicit `name` survives refactoring.
 
 use distlock::{LockError, LockManager, distributed_lock};
 
@@ -24,7 +24,7 @@ impl Shop<'_> {
     }
 }
 
-/// Whether `call` replays a record with these members, or is refused.
+/// Returns `true` if `call` replays a record with these members, and `false` if it is rejected.
 async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError>>) -> bool {
     let record = format!(
         r#"{{{},"result":7}}"#,
@@ -38,7 +38,7 @@ async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError
 }
 
 #[tokio::test]
-async fn only_the_name_counts() {
+async fn a_named_result_is_matched_only_by_its_name() {
     let locks = LockManager::in_memory();
     let calls = async {
         assert_eq!(named("pay", 1_u8).await.unwrap(), 1);
@@ -85,7 +85,7 @@ async fn a_name_can_be_added_in_a_rolling_deployment() {
 }
 
 #[tokio::test]
-async fn the_old_path_serves_as_a_name() {
+async fn the_old_function_path_can_be_used_as_the_name() {
     assert!(replays(r#""function":"orders::pay""#, named("orders::pay", 0_u8)).await);
     assert!(
         replays(
@@ -98,7 +98,7 @@ async fn the_old_path_serves_as_a_name() {
 }
 
 #[tokio::test]
-async fn the_compiler_version_does_not_count() {
+async fn function_paths_match_across_compiler_versions() {
     assert!(replays(r#""function":"HERE::Shop::unnamed""#, Shop(&0).unnamed()).await);
     assert!(
         replays(

@@ -26,7 +26,7 @@ async fn pay(
 }
 
 #[tokio::test]
-async fn the_lock_is_given_up_and_that_is_reported() {
+async fn the_lock_is_released_and_the_unsaved_result_is_reported() {
     let (server, key) = (Server::start().await, "refused:acl");
     let locks = connect(&server.url()).await;
     let revoke = async {
@@ -79,7 +79,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_shutdown_saves_the_tombstone_at_once() {
+    async fn a_shutdown_saves_the_tombstone_immediately() {
         let (_database, locks, other) = refusing().await;
         locks
             .lock("k")
@@ -92,7 +92,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_fix_within_the_ttl_saves_the_result() {
+    async fn the_result_is_saved_if_the_store_is_fixed_within_the_ttl() {
         let ((database, locks, other), key) = (refusing().await, "refused:fixed");
         capture_logs();
         locks

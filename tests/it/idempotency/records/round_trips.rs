@@ -1,4 +1,4 @@
-//! A result replays as it was, or the first call reports it.
+//! Either a result is replayed unchanged, or the first call reports that it can't be saved.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -78,8 +78,8 @@ fn generate(random: &mut Rng, depth: u8) -> Tree {
     }
 }
 
-/// Returns `true` if the value replays equal, and `false` if it is reported. Fails on anything
-/// else.
+/// Returns `true` if the value is replayed unchanged, and `false` if it is reported as not saved.
+/// Panics otherwise.
 async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
     locks: &LockManager,
     value: T,
@@ -102,7 +102,7 @@ async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
 }
 
 #[tokio::test]
-async fn exactly_the_values_that_change_are_reported() {
+async fn a_value_is_reported_if_and_only_if_it_does_not_round_trip() {
     let (locks, mut survivors) = (LockManager::in_memory(), 0);
     for seed in 0..300 {
         let value = generate(&mut Rng::with_seed(seed), 2);
@@ -118,7 +118,7 @@ async fn exactly_the_values_that_change_are_reported() {
 }
 
 #[tokio::test]
-async fn the_variant_of_a_result_counts_unless_it_is_a_cow() {
+async fn a_changed_enum_variant_is_reported_except_for_cow() {
     let locks = LockManager::in_memory();
     assert!(!replays(&locks, State::Refunded { id: 1 }).await);
     assert!(replays(&locks, State::Pending { id: 1 }).await);
@@ -133,7 +133,7 @@ async fn the_variant_of_a_result_counts_unless_it_is_a_cow() {
 }
 
 #[tokio::test]
-async fn a_nonce_is_not_a_change() {
+async fn a_nonce_in_the_serialized_form_is_not_reported_as_a_change() {
     #[derive(Clone, Debug, PartialEq, Deserialize)]
     struct Sealed {
         cents: u8,

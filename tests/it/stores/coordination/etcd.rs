@@ -19,7 +19,7 @@ async fn single() -> (Etcd, LockManager) {
     (etcd, locks)
 }
 
-/// The same on a server that other tests use, too.
+/// Like `single`, but uses a server that is shared with other tests.
 async fn shared() -> (Arc<Etcd>, LockManager) {
     static SERVER: Shared<Etcd> = Shared::new();
     let etcd = SERVER.get_or_start(Options::single("").start()).await;
@@ -44,10 +44,10 @@ async fn revision(etcd: &Etcd) -> u64 {
 }
 
 #[tokio::test]
-async fn etcdctl_lock_is_excluded() {
+async fn distlock_and_etcdctl_lock_exclude_each_other() {
     let (etcd, locks) = shared().await;
     let mut peer = etcd.etcdctl("lock --ttl 600 lock:job -- sh -c");
-    // `etcdctl` gives its command no input.
+    // `etcdctl` doesn't pass its stdin to the command.
     peer.arg("echo acquired; read line < /proc/$PPID/fd/0");
     excludes_both_ways(&locks, peer, async || etcd.list("lock:job/").await.len()).await;
 }
@@ -64,7 +64,7 @@ async fn nested_names_are_separate_locks() {
 }
 
 #[tokio::test]
-async fn tokens_and_silent_holders() {
+async fn tokens_exceed_the_current_time_and_silent_holders_are_evicted() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| {
@@ -74,17 +74,17 @@ async fn tokens_and_silent_holders() {
 }
 
 #[tokio::test]
-async fn a_failover_loses_nothing() {
+async fn locks_and_results_survive_a_failover() {
     let etcd = Options::default().start().await;
     locks_survive_each_member(&etcd, &etcd.url()).await;
 }
 
 #[tokio::test]
-async fn a_frozen_member_is_passed_over() {
+async fn a_frozen_member_is_skipped() {
     let (etcd, _) = shared().await;
     let silent = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
     silent.blackhole();
-    // Each lock manager begins at a random member.
+    // Each lock manager starts with a random member.
     for _ in 0..8 {
         release(
             hold(
@@ -99,7 +99,7 @@ async fn a_frozen_member_is_passed_over() {
 }
 
 #[tokio::test]
-async fn a_compaction_hides_no_release() {
+async fn a_waiter_does_not_miss_a_release_because_of_a_compaction() {
     let (etcd, locks) = single().await;
     let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
     let (guard, other) = (
@@ -135,9 +135,10 @@ async fn concurrent_calls_share_transactions_and_leases() {
     );
 }
 
-/// For a user other than root, a current etcd checks the rights to all keys of a lease at each put.
+/// For users other than root, current versions of etcd check the permissions for every key of a
+/// lease on each put.
 #[tokio::test]
-async fn with_a_login_a_lease_has_few_keys() {
+async fn the_number_of_keys_per_lease_is_limited_when_logged_in() {
     let etcd = Options::single("").start().await;
     let locks = connect(format!("etcd://app:password@{}", etcd.addresses[0])).await;
     let _guard = hold(
@@ -166,12 +167,12 @@ async fn with_a_login_a_lease_has_few_keys() {
 }
 
 #[tokio::test]
-async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
-    /// A GOAWAY of HTTP/2 that names no stream as processed.
+async fn a_request_that_the_server_did_not_process_is_resent() {
+    /// An HTTP/2 GOAWAY frame that says that no stream was processed.
     fn go_away(_: &[u8]) -> Vec<u8> {
         vec![0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
     }
-    /// Resets the stream whose frame has the key, with the code `REFUSED_STREAM`.
+    /// Resets the stream whose frame contains the key, with the `REFUSED_STREAM` code.
     fn refuse(frames: &[u8]) -> Vec<u8> {
         let (frame, rest) =
             frames.split_at(9 + usize::from(u16::from_be_bytes([frames[1], frames[2]])));
@@ -187,14 +188,14 @@ async fn a_request_that_the_server_has_not_looked_at_is_sent_again() {
     let locks = connect(format!("etcd://{}", proxy.address())).await;
     for (times, answer) in (1..).zip([go_away, refuse]) {
         proxy.arm("crossed", 0, Trip::Answer(answer));
-        // Unlike an acquisition, this isn't repeated after a broken connection.
+        // Unlike an acquisition, this request isn't retried after a broken connection.
         locks.status("crossed").await.unwrap();
         proxy.tripped(times).await;
     }
 }
 
 #[tokio::test]
-async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
+async fn a_corrupt_token_base_fails_fenced_calls_and_frees_their_keys() {
     let (etcd, locks) = single().await;
     etcd.put("lock:%tokens", "damaged").await;
     let error = locks
@@ -212,7 +213,7 @@ async fn a_damaged_base_fails_fenced_calls_and_frees_their_keys() {
 }
 
 #[tokio::test]
-async fn watches_leave_streams_for_transactions() {
+async fn watches_do_not_use_up_the_streams_that_transactions_need() {
     let etcd = Options::single("--max-concurrent-streams 8").start().await;
     let locks = connect(etcd.url()).await;
     let keys = || (0..20).map(|key| key.to_string());
@@ -233,7 +234,7 @@ async fn watches_leave_streams_for_transactions() {
 }
 
 #[tokio::test]
-async fn a_revoked_lease_ends_only_its_locks() {
+async fn revoking_a_lease_affects_only_its_own_locks() {
     let (etcd, locks) = single().await;
     let guard = hold(locks.lock("k").ttl(FOREVER)).await;
     for lease in etcd.post("lease/leases", &json!({})).await["leases"]
@@ -253,7 +254,7 @@ async fn a_revoked_lease_ends_only_its_locks() {
 }
 
 #[tokio::test]
-async fn the_longest_result_is_saved() {
+async fn a_result_of_the_maximum_size_is_saved() {
     let (_etcd, locks) = single().await;
     let receipt = "r".repeat((1 << 20) - 2);
     join_all(["a", "b", "c"].map(|key| pay(&locks, key, receipt.clone()))).await;
@@ -262,10 +263,10 @@ async fn the_longest_result_is_saved() {
     }
 }
 
-/// A restart starts each lease again, so only the count of hours ends this result.
+/// Restarting etcd resets every lease, so only the hour counter can expire this result.
 #[rstest::rstest]
 #[tokio::test]
-async fn a_result_is_revoked_after_its_hours(#[values((600, 2), (7_200, 4))] case: (u64, u32)) {
+async fn a_result_is_deleted_by_the_hour_counter(#[values((600, 2), (7_200, 4))] case: (u64, u32)) {
     let (seconds, hours) = case;
     let (etcd, locks) = single().await;
     eventually("the first hour", async || {
@@ -296,13 +297,14 @@ async fn a_result_is_revoked_after_its_hours(#[values((600, 2), (7_200, 4))] cas
 }
 
 #[tokio::test]
-async fn a_full_quota_names_compaction_and_allows_releases_and_replays() {
+async fn a_full_quota_suggests_compaction_and_still_allows_releases_and_replays() {
     let etcd = Options::single("--quota-backend-bytes 300000")
         .start()
         .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOREVER)).await;
-    // With `locks`, this call would leave a lease that a later lock can use in a full etcd.
+    // Use a separate manager. With `locks`, this call would leave behind a lease that a later lock
+    // could use even when etcd is full.
     let payer = connect(etcd.url()).await;
     pay(&payer, "paid", "receipt".to_owned()).await.unwrap();
     etcd.etcdctl("put filler")
@@ -375,7 +377,7 @@ async fn logins_expire_and_rotate() {
         .unwrap();
     let guard = hold(locks.lock("k").fencing_token(true)).await;
     password.send_replace("second");
-    // This also ends the user's tokens.
+    // This also invalidates the user's auth tokens.
     for line in [
         "user delete app",
         "user add app:second",
@@ -431,7 +433,7 @@ async fn tls_verifies_both_sides() {
 }
 
 #[tokio::test]
-async fn no_function_starts_whose_result_the_user_may_not_save() {
+async fn a_function_does_not_start_if_the_user_cannot_save_its_result() {
     let (etcd, anonymous) = single().await;
     pay(&anonymous, "order:1", "first".to_owned())
         .await
@@ -452,7 +454,7 @@ async fn no_function_starts_whose_result_the_user_may_not_save() {
     never_starts(locks.lock("order:2").wait(LONG)).await;
     never_starts(locks.lock_all(["order:3", "order:2"]).wait(LONG)).await;
 
-    // These rights are enough for a plain lock and for a replay.
+    // These permissions are enough for a plain lock and for a replay.
     let nested = async {
         never_starts(locks.lock("order:2")).await;
         Ok::<_, LockError>(())
@@ -463,7 +465,7 @@ async fn no_function_starts_whose_result_the_user_may_not_save() {
         "first"
     );
 
-    // The right to one key's result proves nothing for another key.
+    // Permission to save one key's result doesn't imply permission for another key.
     for prefix in ["%leases/", "%results/order:2"] {
         never_starts(locks.lock("order:2")).await;
         let line = format!(
@@ -480,7 +482,7 @@ async fn no_function_starts_whose_result_the_user_may_not_save() {
     never_starts(locks.lock("order:3")).await;
 }
 
-/// Requires that an idempotent call is refused for its rights, before its function starts.
+/// Asserts that an idempotent call fails with a permission error before its function starts.
 async fn never_starts(request: distlock::LockRequest) {
     let body = async { panic!("the function has started") };
     let outcome: Result<(), LockError> = request.idempotent(FOREVER).run(body).await;
@@ -495,7 +497,7 @@ async fn never_starts(request: distlock::LockRequest) {
 }
 
 #[tokio::test]
-async fn a_late_deletion_spares_a_newer_result() {
+async fn a_delayed_deletion_does_not_remove_a_newer_result() {
     let (etcd, _) = shared().await;
     let url_at = |address: &str| format!("etcd://{address}");
     forget::spares_a_newer_result(&etcd.addresses[0], url_at, "%long/forgotten").await;

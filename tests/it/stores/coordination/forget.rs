@@ -1,4 +1,4 @@
-//! These stores forget a result in two requests: a read, and a deletion on the condition that the
+//! These stores forget a result in two requests: a read, then a deletion that only applies if the
 //! result is unchanged.
 
 use distlock::store::Lock;
@@ -6,8 +6,8 @@ use harness::proxy::Trip;
 
 use super::*;
 
-/// Replaces a result while a proxy holds back its deletion, which is the request with the text
-/// `deletion`. `url_at` returns the store's URL for another address.
+/// Replaces a result while a proxy delays its deletion, which is the request that contains
+/// `deletion`. `url_at` returns the store's URL for a given address.
 pub(super) async fn spares_a_newer_result(
     address: &str,
     url_at: impl Fn(&str) -> String,
@@ -40,7 +40,7 @@ pub(super) async fn spares_a_newer_result(
         pay(2).await
     };
 
-    // On a slow machine, the late deletion may come first and succeed.
+    // On a slow machine, the delayed deletion may arrive first and succeed.
     let (_, second) = tokio::join!(store.forget(lock), replace);
     assert_eq!([second, pay(3).await], [2, 2]);
 }

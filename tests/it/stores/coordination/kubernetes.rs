@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// An API server takes seconds to start, so the cases share one.
+/// An API server takes seconds to start, so these cases share one.
 #[tokio::test]
-async fn on_one_server() {
+async fn all_cases_pass_on_a_shared_api_server() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;
     let locks = connect(cluster.url("shop")).await;
@@ -40,7 +40,7 @@ async fn on_one_server() {
         polite::retry_after_is_kept(&cluster),
     );
 
-    // A proxy can recognize the sweep's request only without TLS.
+    // The proxy can only recognize the sweep's request if TLS is off.
     let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
     shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
     let forgetting = forget::spares_a_newer_result(&cluster.admin_address, url_at, "DELETE /");
@@ -55,7 +55,7 @@ async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Valu
         .find(|lease| lease["metadata"]["name"] == name)
 }
 
-/// Each rule has its verbs, and the names of its Leases if it isn't for all.
+/// Each rule is a list of verbs and a list of Lease names. With no names, it applies to all Leases.
 async fn set_role(cluster: &Kubernetes, namespace: &str, rules: &[(&[&str], &[&str])]) {
     let path = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/distlock");
     let grant = |(verbs, names): &(&[&str], &[&str])| json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs, "resourceNames": names });
@@ -74,7 +74,7 @@ fn write_kubeconfig(cluster: &Kubernetes) {
     std::fs::write(cluster.files.path("kubeconfig"), config.to_string()).unwrap();
 }
 
-/// The proxy speaks HTTP/1.1 without TLS, and logs in by itself.
+/// The proxy speaks HTTP/1.1 without TLS, and handles authentication itself.
 async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockManager) {
     let port = free_port();
     let mut command = tied::tied(program("kubectl"));
@@ -102,7 +102,7 @@ async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockMan
         hold(laptop.lock("proxied").ttl(SHORT_TTL).wait(LONG)),
         release(guard)
     );
-    // Only renewals keep the lock for so long.
+    // The lock can only last this long if it is renewed.
     tokio::time::sleep(2 * SHORT_TTL).await;
     release(next).await;
 }
@@ -117,13 +117,13 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     let guard = hold(locks.lock("job").ttl(SHORT_TTL)).await;
     let mut scheduler = Peer::start(command).await;
     scheduler.until_it_prints("ttempting to acquire").await;
-    // Only renewals keep it out for so long.
+    // The scheduler stays locked out for this long only if our lock is renewed.
     tokio::time::sleep(2 * SHORT_TTL).await;
     assert!(!scheduler.has_printed("uccessfully acquired"));
     release(guard).await;
     scheduler.until_it_prints("uccessfully acquired").await;
 
-    // Its own duration counts, and its renewals.
+    // The scheduler's own lease duration and renewals apply, not our shorter ttl.
     let error = locks
         .lock("job")
         .ttl(SHORT_TTL / 2)
@@ -145,8 +145,8 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     );
 }
 
-/// A cron job has observed nothing, and makes one attempt. The holder's `renewTime` alone ends no
-/// Lease.
+/// A cron job makes a single attempt, without having observed the Lease before. The holder's
+/// `renewTime` alone must never expire a Lease.
 async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     cluster.create_namespace("jobs").await;
     let crashed = async |name: &str, seconds: u32, labels: Value| {
@@ -187,7 +187,7 @@ async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     };
     eventually("a takeover", async || gets("nightly").await).await;
     assert!(!gets("held").await);
-    // A lock manager sweeps when it starts, and spares a Lease in the second of its end.
+    // A lock manager sweeps when it starts, but skips a Lease that expires in the current second.
     let is_swept = async || {
         let _sweeps = connect(cluster.url("jobs")).await;
         tokio::time::sleep(Duration::from_millis(500)).await; // The sweep runs in the background.
@@ -267,7 +267,7 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
         locks.ping().await.is_err()
     })
     .await;
-    // Each 401 ends the connection that they share.
+    // Each 401 closes the connection that these requests share.
     for refused in join_all((0..16).map(|_| locks.status("k"))).await {
         assert!(
             refused
@@ -388,10 +388,10 @@ async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
     assert_eq!(lease(cluster, "named", "other").await, None);
 }
 
-/// Some clusters have the time in nanoseconds as their `resourceVersion`. After a restart, etcd
-/// goes on from its last compaction.
+/// Some clusters use the time in nanoseconds as their `resourceVersion`. To simulate that, we edit
+/// etcd's last compaction, which is where it resumes after a restart.
 #[tokio::test]
-async fn tokens_rise_with_versions_of_19_digits() {
+async fn fencing_tokens_increase_with_19_digit_resource_versions() {
     const REVISION: u64 = 1_768_821_682_186_527_019;
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;

@@ -1,5 +1,5 @@
-//! A shutdown waits for the sweep that is running. Otherwise, a service of short-lived processes
-//! might never delete what has expired.
+//! A shutdown waits for a running sweep. Otherwise, a service with short-lived processes might
+//! never delete its expired data.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use harness::server::free_port;
 
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// How long after its start a sweep may delay a shutdown.
+/// How long a sweep may delay a shutdown, measured from the start of the sweep.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// Shuts processes down while a proxy holds back the `request` of their first sweep. Each must live
-/// for [`MAX_DELAY`]. `url_at` returns the store's URL for another address.
+/// Shuts processes down while a proxy delays `request` in their first sweep. Each process must stay
+/// alive for [`MAX_DELAY`]. `url_at` returns the store's URL for a given address.
 pub(super) async fn waits_for_the_sweep(
     address: &str,
     url_at: impl Fn(&str) -> String,
     request: &str,
 ) {
-    // A process that starts slowly lives long enough without waiting. So there are several.
+    // Try several times, because a process that starts slowly would pass even without waiting.
     for _ in 0..10 {
         let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
         proxy.arm(request, 0, Trip::Late(MAX_DELAY));

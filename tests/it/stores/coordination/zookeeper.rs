@@ -19,14 +19,14 @@ use super::*;
 
 const PERSISTENT: CreateOptions<'_> = CreateMode::Persistent.with_acls(Acls::anyone_all());
 
-/// The session is long, since its heartbeats queue behind a test's other requests.
+/// Uses a long session timeout, because heartbeats queue behind the test's other requests.
 async fn single() -> (ZooKeeper, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
     let locks = connect(format!("{}?session_timeout=600", server.url())).await;
     (server, locks)
 }
 
-/// The same on a server that other tests use, too.
+/// Like `single`, but uses a server that is shared with other tests.
 async fn shared() -> (Arc<ZooKeeper>, LockManager) {
     static SERVER: Shared<ZooKeeper> = Shared::new();
     let server = SERVER
@@ -46,7 +46,7 @@ async fn nodes(server: &ZooKeeper, key: &str) -> usize {
 }
 
 #[tokio::test]
-async fn curators_mutex_is_excluded() {
+async fn distlock_and_the_curator_mutex_exclude_each_other() {
     let (server, locks) = shared().await;
     let mut peer = tied::tied("java");
     let jars = class_path(&[
@@ -65,7 +65,7 @@ async fn curators_mutex_is_excluded() {
 }
 
 #[tokio::test]
-async fn tokens_and_silent_holders() {
+async fn tokens_exceed_the_current_time_and_silent_holders_are_evicted() {
     let (server, locks) = shared().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {
@@ -75,7 +75,7 @@ async fn tokens_and_silent_holders() {
 }
 
 #[tokio::test]
-async fn a_failover_loses_nothing() {
+async fn locks_and_results_survive_a_failover() {
     let ensemble = Options {
         config: "maxSessionTimeout=600000".to_owned(),
         ..Options::default()
@@ -91,7 +91,7 @@ async fn a_failover_loses_nothing() {
 
 /// ZooKeeper 3.8.0 can leave a write unanswered until it receives another request (ZOOKEEPER-4537).
 #[tokio::test]
-async fn a_stuck_first_write_is_followed_by_further_requests() {
+async fn more_requests_are_sent_while_the_first_write_is_stuck() {
     let (server, _locks) = shared().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
     proxy.arm("%results", 0, Trip::LateReply(FOREVER));
@@ -107,7 +107,7 @@ async fn a_stuck_first_write_is_followed_by_further_requests() {
 }
 
 #[tokio::test]
-async fn limits_are_errors_that_name_their_fix() {
+async fn exceeding_a_limit_returns_an_error_that_suggests_a_fix() {
     let server = Options::single("").start().await;
     let locks = connect(server.url()).await;
     let error = locks
@@ -158,7 +158,7 @@ async fn limits_are_errors_that_name_their_fix() {
 }
 
 #[tokio::test]
-async fn a_session_stays_within_one_packet() {
+async fn the_locks_of_a_session_are_limited_to_what_fits_in_one_packet() {
     let (_server, locks) = shared().await;
     let call = |call: usize| {
         locks
@@ -182,7 +182,7 @@ async fn a_session_stays_within_one_packet() {
 }
 
 #[tokio::test]
-async fn a_lost_answer_leaves_no_second_node() {
+async fn a_lost_reply_does_not_leave_a_duplicate_node() {
     let (server, _) = shared().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
     let locks = connect(format!("zookeeper://{}", proxy.address())).await;
@@ -190,7 +190,7 @@ async fn a_lost_answer_leaves_no_second_node() {
     let guard = hold(locks.lock("retried").retry(100)).await;
     assert_eq!(nodes(&server, "retried").await, 1);
     release(guard).await;
-    // The store repeats the request once, so the link stays down until the call has failed.
+    // The store retries the request once, so keep the link down until the call has failed.
     proxy.arm("-lock-", 0, Trip::LoseReply(LONG));
     let cut_off = async {
         proxy.tripped(2).await;
@@ -207,12 +207,12 @@ async fn a_lost_answer_leaves_no_second_node() {
     .await;
 }
 
-/// The ttl outlasts the test, and there is no renewal that would notice.
+/// The ttl is longer than the test, so no renewal runs that could notice the loss.
 #[tokio::test]
-async fn the_end_of_a_session_stops_its_functions() {
+async fn losing_the_session_stops_its_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
-    // A ZooKeeper that is still loading its data leaves connections open and silent, so only the
-    // timeout ends such an attempt.
+    // While ZooKeeper is still loading its data, it leaves connections open without replying, so
+    // only the timeout ends such an attempt.
     let url = format!("{}?session_timeout=900", server.url());
     let locks = builder(url)
         .connect_timeout(LONG / 6)
@@ -230,7 +230,8 @@ async fn the_end_of_a_session_stops_its_functions() {
         nodes(&server, "a").await + nodes(&server, "b").await == 2
     })
     .await;
-    // A server without its data knows no session. It refuses clients that have seen later writes.
+    // A server that has lost its data doesn't recognize any session. It rejects clients that have
+    // seen later writes.
     server.members[0].kill();
     std::fs::remove_dir_all(server.folder.path().join("m0/version-2")).unwrap();
     server.restart().await;
@@ -267,7 +268,7 @@ async fn expired_results_are_deleted() {
             .filter(|(_, data, _)| data.starts_with(keep.as_bytes()))
             .count()
     };
-    // Each lock manager begins with a random folder.
+    // Each lock manager starts its sweep in a random folder.
     let mut managers = Vec::new();
     while count("1000\n").await > 490 {
         assert!(managers.len() < 300, "nothing is deleted");
@@ -355,9 +356,9 @@ async fn tls_verifies_both_sides() {
     }
 }
 
-/// The server deletes no container during the test.
+/// The server doesn't delete any container nodes during this test.
 #[tokio::test]
-async fn only_own_parents_are_deleted() {
+async fn only_parent_nodes_created_by_distlock_are_deleted() {
     let flags = "-Dznode.container.checkIntervalMs=3600000".to_owned();
     let server = Options {
         flags,
@@ -381,7 +382,7 @@ async fn only_own_parents_are_deleted() {
         for guard in [reader().await, reader().await] {
             release(guard).await;
         }
-        // A nested call saves its result while the lock stays.
+        // A nested call saves its result while the lock is still held.
         locks
             .lock(key)
             .run(pay(&locks, key, String::new()))
@@ -405,7 +406,7 @@ async fn only_own_parents_are_deleted() {
 }
 
 #[tokio::test]
-async fn a_shutdown_ends_the_session_unless_the_store_is_still_in_use() {
+async fn a_shutdown_closes_the_session_unless_the_store_is_still_in_use() {
     let server =
         Options::single("4lw.commands.whitelist=dump,srvr,ruok,mntr\nmaxSessionTimeout=600000")
             .start()
@@ -444,7 +445,7 @@ async fn a_shutdown_ends_the_session_unless_the_store_is_still_in_use() {
 }
 
 #[tokio::test]
-async fn a_tenant_needs_rights_only_on_its_subtree() {
+async fn a_tenant_needs_permissions_only_on_its_own_subtree() {
     let server = Options::single("").start().await;
     let client = server.client().await;
     client.create("/shop", &[], &PERSISTENT).await.unwrap();
@@ -457,9 +458,10 @@ async fn a_tenant_needs_rights_only_on_its_subtree() {
     }
 }
 
-/// A user who lacks a right must not get as far as a function whose result or release then fails.
+/// If a permission is missing, the function must not start, only for its save or release to fail
+/// later.
 #[tokio::test]
-async fn a_missing_right_shows_before_a_function_starts() {
+async fn a_missing_permission_is_detected_before_a_function_starts() {
     const RIGHTS: [Permission; 4] = [
         Permission::READ,
         Permission::WRITE,
@@ -530,7 +532,7 @@ async fn try_a_payment(url: String) -> &'static str {
 }
 
 #[tokio::test]
-async fn local_sessions_name_their_fix() {
+async fn the_error_for_local_sessions_suggests_a_fix() {
     let ensemble = Options {
         config: "localSessionsEnabled=true".to_owned(),
         ..Options::default()

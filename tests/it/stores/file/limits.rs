@@ -1,4 +1,4 @@
-//! What a process inherits: its limit of descriptors, and its umask.
+//! Settings that a process inherits: its file descriptor limit and its umask.
 
 use futures_util::future::try_join_all;
 use rustix::fs::Mode;
@@ -7,7 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 use super::*;
 use crate::calls::SHORT_TTL;
 
-/// A role: makes many calls with few descriptors, and then holds locks without any.
+/// Runs as a child process: makes many calls with a low file descriptor limit, then holds locks
+/// while no descriptors are free.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn work_within_limits(arguments: &[&str]) {
     setrlimit(
@@ -33,8 +34,8 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
     let plain = hold(locks.lock("plain").ttl(SHORT_TTL)).await;
     let fenced = hold(locks.lock("fenced").ttl(SHORT_TTL).fencing_token(true)).await;
     let mut files = Vec::new();
-    // Only renewals keep the locks for so long. Meanwhile, the application takes each descriptor
-    // that is free.
+    // The locks can only last this long if they are renewed. Meanwhile, the application uses up
+    // every free descriptor.
     for _ in 0..12 {
         files.extend(std::iter::from_fn(|| File::open("/").ok()));
         tokio::time::sleep(SHORT_TTL / 10).await;
@@ -44,7 +45,7 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn neither_few_descriptors_nor_a_umask_fail_a_call() {
+async fn calls_succeed_with_a_low_descriptor_limit_and_a_strict_umask() {
     let folder = Folder::new();
     let ended = Child::spawn("file: work within limits", &[&(folder.url() + "/below")])
         .await

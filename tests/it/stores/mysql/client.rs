@@ -1,4 +1,4 @@
-//! Which server gets the connections, how they begin and end, and what they send.
+//! Which server the client connects to, how its connections open and close, and what it sends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -18,8 +18,8 @@ use crate::fixture::LONG;
 
 const WITHOUT_TLS: &str = "--loose-tls-version= --loose-skip-ssl";
 
-/// Returns the URL of a proxy that lets `change` edit each packet of a client. That also gets the
-/// packet's sequence number.
+/// Returns the URL of a proxy that calls `change` to edit each client packet. `change` also
+/// receives the packet's sequence number.
 async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = server.url_at(&listener.local_addr().unwrap().to_string()) + "?ssl-mode=DISABLED";
@@ -47,7 +47,7 @@ async fn editing(server: &Mysql, change: impl Fn(u8, &mut [u8]) + Send + Sync + 
     url
 }
 
-/// Replaces a text by one of the same length. Returns whether it was there.
+/// Replaces a string with another of the same length. Returns whether it was found.
 fn replace(packet: &mut [u8], old: &str, new: &str) -> bool {
     let places: Vec<_> = (0..packet.len())
         .filter(|at| packet[*at..].starts_with(old.as_bytes()))
@@ -67,7 +67,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
+async fn a_host_that_was_writable_alongside_the_primary_is_never_used() {
     events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
@@ -111,7 +111,7 @@ async fn a_host_that_takes_writes_beside_the_primary_is_never_used() {
 }
 
 #[tokio::test]
-async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
+async fn a_process_on_the_second_host_stops_while_the_first_is_writable() {
     let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
     first.run("SET GLOBAL read_only = 1").await;
     let locks = connect(&first.url_at(&format!("{},{}", first.address(), second.address()))).await;
@@ -119,7 +119,7 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
         first
             .run(&format!("SET GLOBAL read_only = {is_read_only}"))
             .await;
-        // This asks the hosts at once.
+        // This checks all hosts immediately.
         locks.diagnose().await;
         eventually("the survey", async || {
             locks.status("k").await.is_ok() == is_read_only
@@ -128,9 +128,10 @@ async fn a_process_on_the_second_host_stops_while_the_first_takes_writes() {
     }
 }
 
-/// A primary that waits for a missing replica stands in for a group's primary in the minority.
+/// A primary that is waiting for a missing replica simulates a group's primary that has lost its
+/// majority.
 #[tokio::test]
-async fn a_host_is_no_rival_of_a_mariadb_that_cannot_commit() {
+async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
     drop((connect(&old.url()).await, connect(&new.url()).await));
     new.run("SET GLOBAL read_only = 1").await;
@@ -144,16 +145,16 @@ async fn a_host_is_no_rival_of_a_mariadb_that_cannot_commit() {
     old.run("SET GLOBAL rpl_semi_sync_master_timeout = 600000, rpl_semi_sync_master_enabled = 1")
         .await;
     new.run("SET GLOBAL read_only = 0").await;
-    // This asks the hosts at once.
+    // This checks all hosts immediately.
     locks.diagnose().await;
     old.kill();
     let _held = hold(locks.lock("after").wait(LONG)).await;
     assert_eq!(new.entries("").await, [("after".to_owned(), "holds")]);
 }
 
-/// The node is a real one. A plain server stands in for the rest of its cluster.
+/// The Galera node is real. A plain server stands in for the rest of its cluster.
 #[tokio::test]
-async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
+async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
     let port = free_port();
     let flags = format!(
         "--wsrep-on=1 --wsrep-provider=/usr/lib/galera/libgalera_smm.so --binlog-format=ROW \
@@ -172,7 +173,7 @@ async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
     node.run(&format!("SET GLOBAL wsrep_cluster_address = '{nowhere}'"))
         .await;
     healthy.run("SET GLOBAL read_only = 0").await;
-    // This asks the hosts at once.
+    // This checks all hosts immediately.
     old.diagnose().await;
     let _held = [
         hold(old.lock("old").wait(LONG)).await,
@@ -182,8 +183,9 @@ async fn a_galera_node_without_a_quorum_is_left_for_the_next_host() {
 }
 
 #[tokio::test]
-async fn doctor_names_a_host_that_could_not_take_over() {
-    // MySQL has a binary log by default. `doctor` would then need the right to list the replicas.
+async fn doctor_reports_a_host_that_could_not_take_over() {
+    // MySQL enables the binary log by default, and `doctor` would then need permission to list the
+    // replicas.
     let (primary, replica) = tokio::join!(Mysql::start("--skip-log-bin"), Mysql::start(""));
     replica.run("SET GLOBAL read_only = 1").await;
     let hosts = [
@@ -213,9 +215,9 @@ async fn doctor_names_a_host_that_could_not_take_over() {
     );
 }
 
-/// Only a replica that has stopped replicating and has later writes of its own looks promoted.
+/// A replica only looks promoted if it has stopped replicating and has made its own writes since.
 #[tokio::test]
-async fn a_writable_mariadb_replica_stops_only_new_processes_once_it_looks_promoted() {
+async fn a_mariadb_replica_that_looks_promoted_blocks_only_new_processes() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
@@ -248,7 +250,7 @@ async fn a_writable_mariadb_replica_stops_only_new_processes_once_it_looks_promo
 }
 
 #[tokio::test]
-async fn a_primary_that_refuses_the_login_is_not_passed_over() {
+async fn a_primary_that_rejects_the_login_is_not_skipped() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
     let error =
@@ -257,7 +259,7 @@ async fn a_primary_that_refuses_the_login_is_not_passed_over() {
 }
 
 #[tokio::test]
-async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
+async fn a_proxy_or_an_old_server_never_causes_two_holders() {
     const CLIENT_FOUND_ROWS: u8 = 2;
     let server = Mysql::start("").await;
     let url = editing(&server, |number, login| {
@@ -279,7 +281,7 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
         _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED");
     })
     .await;
-    // The server's version isn't old, so the error blames a proxy.
+    // The server reports a recent version, so the error blames a proxy.
     let error = refusal(old.clone()).await;
     assert!(
         error.contains("SKIP_LOCKED") && error.contains("a proxy, it must forward"),
@@ -296,13 +298,13 @@ async fn a_proxy_or_an_old_server_gives_no_lock_two_holders() {
 
 #[tokio::test]
 async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
-    // The proxy can change the clock only in a statement's text.
+    // Disable prepared statements, because the proxy can only fake the clock in a statement's text.
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
     let (requests, has_jumped) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // This is the key `key`.
+        // This is `key` in hex.
         shared
             .0
             .fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
@@ -318,7 +320,7 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     })
     .await;
     let (locks, other) = (connect(&url).await, connect(&url).await);
-    // On a slow machine, the estimate of the server's clock may miss.
+    // On a slow machine, the estimate of the server's clock may be off.
     eventually("two round trips", async || {
         requests.store(0, SeqCst);
         lock_and_release(&locks, "key").await;
@@ -354,15 +356,15 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
     let requests = Arc::new(AtomicUsize::new(0));
     let count = requests.clone();
     let url = editing(&server, move |_, query| {
-        // These are the keys `key` and `slow`.
+        // These are `key` and `slow` in hex.
         count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
         if replace(query, "x'736c6f77'", "x'736c6f77'") {
-            // This stops the proxy for all connections, and so for the next login.
+            // This blocks the proxy for all connections, which delays the next login.
             std::thread::sleep(Duration::from_millis(300));
         }
     })
     .await;
-    // On a slow machine, the estimate of the server's clock may miss.
+    // On a slow machine, the estimate of the server's clock may be off.
     eventually("one round trip", async || {
         let locks = connect(&url).await;
         let guard = locks.lock("key").acquire().await.unwrap();
@@ -386,7 +388,7 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
         })
         .await;
         let locks = connect(&url).await;
-        // A write that finds its guessed time wrong is sent again.
+        // If a write guessed the server's time wrong, it is resent.
         let expected = if epoch == "1970-01-01" { 2 } else { 4 };
         eventually(epoch, async || {
             let before = status(&server, "Com_stmt_execute").await;
@@ -400,9 +402,9 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
 }
 
 #[tokio::test]
-async fn no_connection_is_aborted_and_a_refused_login_is_followed_by_a_pause() {
+async fn connections_close_cleanly_and_rejected_logins_back_off() {
     let server = Mysql::start(WITHOUT_TLS).await;
-    // The connections of the test itself say no goodbye, so this counts the lines about our user.
+    // The test's own connections don't close cleanly, so only count the lines about our user.
     let aborted = || {
         server
             .log()
@@ -446,7 +448,7 @@ async fn no_connection_is_aborted_and_a_refused_login_is_followed_by_a_pause() {
                 .contains("Access denied")
         );
     }
-    // A refused login counts once. An aborted handshake before it would count, too.
+    // A rejected login is counted once. An aborted handshake before it would also be counted.
     let refused = status(&server, "Aborted_connects").await - before;
     assert!(
         (1..=begin.elapsed().as_secs() + 1).contains(&refused),
@@ -455,7 +457,7 @@ async fn no_connection_is_aborted_and_a_refused_login_is_followed_by_a_pause() {
 }
 
 #[tokio::test]
-async fn lone_writes_are_prepared_where_the_server_allows_that() {
+async fn unbatched_writes_use_prepared_statements_if_the_server_allows_it() {
     let server = Mysql::start("").await;
     for limit in [100, 0] {
         server
@@ -476,9 +478,9 @@ async fn lone_writes_are_prepared_where_the_server_allows_that() {
     }
 }
 
-/// A holder can't rely on a new connection, because the server may be full by then.
+/// A holder can't rely on opening a new connection, because the server may be full by then.
 #[tokio::test]
-async fn only_a_holder_keeps_a_connection() {
+async fn a_connection_stays_open_only_while_a_lock_is_held() {
     let server = Mysql::start("").await;
     let holder = connect(&server.url()).await;
     let guard = hold(holder.lock("held").ttl(10 * LONG)).await;
@@ -519,7 +521,7 @@ async fn calls_queue_at_the_connection_limit() {
 }
 
 #[tokio::test]
-async fn an_uncommitted_row_fails_no_call_for_another_key() {
+async fn an_uncommitted_row_does_not_affect_calls_for_other_keys() {
     let server = Mysql::start("").await;
     pay(&connect(&server.url()).await, "deleted", 1)
         .await
@@ -529,7 +531,7 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
     let _session = server
         .run(&format!("BEGIN; {inserted}; DELETE FROM shop.distlock_records WHERE prefix = '' AND name = 'deleted'"))
         .await;
-    // How often a stuck key was inserted alone, and how often in a batch.
+    // Counts the inserts of a stuck key: those sent alone, and those sent in a batch.
     let inserts = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
     let counted = inserts.clone();
     let url = editing(&server, move |_, query| {
@@ -564,7 +566,7 @@ async fn an_uncommitted_row_fails_no_call_for_another_key() {
 }
 
 #[tokio::test]
-async fn a_connection_that_begins_in_a_transaction_still_commits() {
+async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
     let server = Mysql::start("").await;
     connect(&server.url()).await;
     // The server skips `init_connect` for administrators.
@@ -580,14 +582,14 @@ async fn a_connection_that_begins_in_a_transaction_still_commits() {
 }
 
 #[tokio::test]
-async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
+async fn a_wrong_clock_guess_does_not_affect_other_writes_in_the_batch() {
     const KEYS: usize = 40;
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));
     let (requests, was_mixed) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // No guess of the server's clock is right any more.
+        // Make every guess of the server's clock wrong.
         if replace(query, " BETWEEN 1", " BETWEEN 9") && replace(query, " OR n", " OR n") {
             shared.1.store(true, SeqCst);
         }
@@ -599,7 +601,7 @@ async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
     .await;
     let locks = connect(&url).await;
     let cycles = async |key: usize| {
-        // The calls begin at different times, so that guessed writes meet others.
+        // Stagger the calls, so that writes that guess the time are batched with writes that don't.
         tokio::time::sleep(Duration::from_micros(200) * u32::try_from(key).unwrap()).await;
         lock_and_release(&locks, &format!("k{key:02}")).await;
     };
@@ -609,16 +611,17 @@ async fn a_wrong_guess_spares_the_other_writes_of_its_batch() {
         was_mixed.load(SeqCst)
     })
     .await;
-    // An acquisition and a release each take a guess, a read and a write. A sweep may name a key.
+    // An acquisition and a release each need a guess, a read and a write. A sweep may add one more
+    // request for a key.
     let requests = *requests.lock().unwrap();
     assert!(requests.iter().all(|count| *count <= 7), "{requests:?}");
 }
 
 #[tokio::test]
-async fn a_lasting_server_error_is_reported_without_a_flood_of_logins() {
+async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
     let server = Mysql::start(WITHOUT_TLS).await;
 
-    // The second error stands for any that distlock doesn't know.
+    // The second error represents any error that distlock doesn't recognize.
     let discard = "ALTER TABLE shop.distlock_records DISCARD TABLESPACE";
     let signal = "USE shop; CREATE TABLE intact LIKE distlock_records; DROP TABLE distlock_records; \
         CREATE FUNCTION fails() RETURNS INT DETERMINISTIC BEGIN \
@@ -651,7 +654,7 @@ async fn pay_at_most_once(request: distlock::LockRequest) -> Result<u32, distloc
 }
 
 #[tokio::test]
-async fn one_resend_gets_past_all_connections_that_the_server_has_closed() {
+async fn one_resend_is_enough_after_the_server_closes_all_connections() {
     let server = Mysql::start(WITHOUT_TLS).await;
     let locks = connect(&server.url()).await;
 

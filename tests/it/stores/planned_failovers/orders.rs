@@ -42,7 +42,7 @@ async fn charge(locks: &LockManager, ledger: &Ledger, id: u64) -> Result<u64, Lo
     Ok(id)
 }
 
-/// The numbers of orders that were charged twice, and that were left in doubt.
+/// How many orders were charged twice, and how many were left in doubt.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Harm {
     pub(super) repeats: usize,

@@ -1,4 +1,5 @@
-//! Group commit. In each test, the calls are ready at once, because one task polls them all.
+//! Group commit. In each test, the calls become ready at the same time, because a single task polls
+//! them all.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -35,7 +36,7 @@ async fn others_succeed(locks: &LockManager) {
 }
 
 #[tokio::test]
-async fn calls_share_transactions_and_five_connections() {
+async fn calls_share_transactions_and_use_at_most_five_connections() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let (_held, _waiter) = (
@@ -77,7 +78,7 @@ async fn calls_share_transactions_and_five_connections() {
 }
 
 #[tokio::test]
-async fn a_key_has_one_winner() {
+async fn only_one_acquisition_per_key_succeeds_in_a_batch() {
     let database = Database::create().await;
     let (locks, tokens) = (
         locks(&database.url()).await,
@@ -99,7 +100,8 @@ async fn a_key_has_one_winner() {
     );
 }
 
-/// Asks for a key in each of these modes, in one batch. Returns how many got it.
+/// Requests `key` once for each of these modes, in one batch. Returns how many requests were
+/// granted.
 async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
     let acquire = async |key, mode| {
         let token = fastrand::u64(..).to_string();
@@ -113,7 +115,7 @@ async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
 }
 
 #[tokio::test]
-async fn shares_in_a_batch_keep_to_their_limit_and_mode() {
+async fn shared_locks_in_a_batch_respect_their_limit_and_mode() {
     let database = Database::create().await;
     let store = locks(&database.url()).await.store();
     assert_eq!(winners(&*store, "permits", &[Permits(5); 3]).await, 3);
@@ -159,7 +161,7 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_leaves_the_share_that_a_transaction_holds() {
+async fn a_batch_of_releases_keeps_a_shared_lock_that_a_transaction_holds() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
@@ -181,7 +183,7 @@ async fn a_batch_of_releases_leaves_the_share_that_a_transaction_holds() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_frees_only_what_is_held() {
+async fn a_batch_of_releases_frees_only_the_locks_that_are_still_held() {
     let database = Database::create().await;
     let store = locks(&database.url()).await.store();
     let all = ["first", "ours", "taken", "expired", "waited", "revoked"].map(|key| {
@@ -225,17 +227,17 @@ async fn a_batch_of_releases_frees_only_what_is_held() {
         1,
         "the members of a batch that fails are sent alone"
     );
-    // A release that has looked for waiters clears `has_callers`.
+    // A release that has checked for waiters clears `has_callers`.
     let left = database
         .query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers")
         .await;
     assert_eq!(left, [[Some("taken".to_owned())]]);
 }
 
-/// The batch reads the holders, and then waits for the row. It may give up and be repeated, which
-/// has the same outcome.
+/// The batch reads the holders, and then waits for the row. It may give up and be retried, with the
+/// same outcome.
 #[tokio::test]
-async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
+async fn a_batch_counts_permits_granted_while_it_waits_for_the_row() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),
@@ -266,7 +268,7 @@ async fn a_batch_counts_a_permit_that_is_granted_while_it_waits() {
 }
 
 #[tokio::test]
-async fn more_blocked_members_than_connections_stop_no_others() {
+async fn blocked_requests_do_not_starve_others_of_connections() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let blocked = || try_join_all(["a", "b", "c", "d", "e", "f"].map(|key| cycle(&locks, key)));
@@ -283,7 +285,7 @@ async fn more_blocked_members_than_connections_stop_no_others() {
 }
 
 #[tokio::test]
-async fn a_failing_member_fails_alone() {
+async fn a_failing_request_does_not_fail_the_rest_of_its_batch() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     database
@@ -301,7 +303,7 @@ async fn a_failing_member_fails_alone() {
 }
 
 #[tokio::test]
-async fn cancelled_members_leave_nothing_behind() {
+async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let mut cancelled =
@@ -316,7 +318,7 @@ async fn cancelled_members_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_grant_beside_a_refusal_waits_for_the_disk() {
+async fn a_grant_batched_with_a_refusal_still_commits_synchronously() {
     let database = Database::create().await;
     let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
     database
@@ -404,7 +406,7 @@ async fn a_locked_row_fails_only_its_own_renewal() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_spares_the_other_readers() {
+async fn a_batch_of_releases_does_not_affect_other_readers() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let read = |key| hold(locks.lock(key).mode(Mode::Read).ttl(10 * LONG));

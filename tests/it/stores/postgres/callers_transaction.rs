@@ -1,4 +1,4 @@
-//! A function that leaves its lock to its caller's transaction.
+//! Functions whose lock stays held by their caller's transaction.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ async fn create(transaction: &tokio_postgres::Transaction<'_>, id: u32) -> Resul
     Ok(id)
 }
 
-/// The waiter's clock stands still, so only a wake-up can make it ask again.
+/// The waiter's clock is paused, so only a notification can make it retry.
 #[rstest]
 #[tokio::test]
 async fn the_end_of_a_transaction_wakes_the_waiter(
@@ -47,8 +47,8 @@ async fn the_end_of_a_transaction_wakes_the_waiter(
     let waiter = tokio::task::spawn_blocking(move || wait_without_timers(&store, mode));
     let listeners = "SELECT FROM pg_stat_activity \
                      WHERE datname = current_database() AND query = 'LISTEN distlock'";
-    // The start of the subscription wakes the waiter, too. No event shows that this is over, but
-    // a slow machine can only hide a fault here.
+    // Starting the subscription also wakes the waiter. No event tells us when that is over, so we
+    // sleep. On a slow machine, this can hide a bug, but it can't fail the test.
     eventually("the subscription", async || {
         !database.query(listeners).await.is_empty()
     })
@@ -73,7 +73,7 @@ async fn wait_without_timers(store: &dyn Store, mode: LockMode) -> Acquired {
 }
 
 #[tokio::test]
-async fn a_transaction_without_waiters_notifies_nobody() {
+async fn a_transaction_without_waiters_sends_no_notification() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let mut listener = sqlx::postgres::PgListener::connect(&database.url())
@@ -92,7 +92,7 @@ async fn a_transaction_without_waiters_notifies_nobody() {
 #[case(IsolationLevel::RepeatableRead, "REPEATABLE READ")]
 #[case(IsolationLevel::Serializable, "SERIALIZABLE")]
 #[tokio::test]
-async fn an_old_snapshot_is_named(#[case] level: IsolationLevel, #[case] name: &str) {
+async fn a_stale_snapshot_gives_a_clear_error(#[case] level: IsolationLevel, #[case] name: &str) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let pool = PgPool::connect(&database.url()).await.unwrap();
@@ -104,7 +104,7 @@ async fn an_old_snapshot_is_named(#[case] level: IsolationLevel, #[case] name: &
             "{text}"
         );
     };
-    // The snapshot has an earlier holder of the first key, and no row for the second.
+    // The snapshot contains an earlier holder of the first key, and no row for the second.
     lock_and_release(&locks, "user:1").await;
     let begin = format!("BEGIN ISOLATION LEVEL {name}; SELECT 1");
     let mut transaction = pool.begin_with(begin).await.unwrap();
@@ -115,7 +115,7 @@ async fn an_old_snapshot_is_named(#[case] level: IsolationLevel, #[case] name: &
     check(locks.scope(create(&transaction, 2)).await.unwrap_err());
     transaction.rollback().await.unwrap();
 
-    // The error's advice works.
+    // Following the advice in the error works.
     let start = client.build_transaction().isolation_level(level).start();
     let transaction = start.await.unwrap();
     assert_eq!(locks.scope(create(&transaction, 2)).await.unwrap(), 2);
@@ -125,7 +125,7 @@ async fn an_old_snapshot_is_named(#[case] level: IsolationLevel, #[case] name: &
 
 #[rstest]
 #[tokio::test]
-async fn only_a_snapshot_before_the_inner_lock_is_refused(
+async fn a_snapshot_is_rejected_only_if_it_predates_the_inner_lock(
     #[values(Mode::Exclusive, Mode::Read)] mode: Mode,
     #[values(true, false)] is_old: bool,
 ) {
@@ -159,7 +159,7 @@ async fn only_a_snapshot_before_the_inner_lock_is_refused(
 }
 
 #[tokio::test]
-async fn a_second_call_in_one_transaction_fails() {
+async fn locking_the_same_key_twice_in_one_transaction_fails() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let pool = PgPool::connect(&database.url()).await.unwrap();
@@ -180,14 +180,14 @@ async fn a_second_call_in_one_transaction_fails() {
     ] {
         assert!(matches!(error, LockError::WouldDeadlock { .. }), "{error}");
     }
-    // The transaction goes on.
+    // The transaction is still usable.
     of_sqlx.commit().await.unwrap();
     lock_and_release(&locks, "user:1").await;
 }
 
-/// Each transaction stays open for longer than a call waits before it looks for a deadlock.
+/// Each transaction stays open for longer than a call waits before checking for a deadlock.
 #[tokio::test]
-async fn other_transactions_of_the_same_task_are_waited_for() {
+async fn a_call_waits_for_other_transactions_of_the_same_task() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let pool = PgPool::connect(&database.url()).await.unwrap();

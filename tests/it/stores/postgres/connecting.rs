@@ -1,4 +1,4 @@
-//! What a URL may say, and what is wrong with it.
+//! Which URLs are accepted, and the errors for those that aren't.
 
 use std::process::Command;
 
@@ -22,7 +22,7 @@ use crate::fixture::builder;
 #[case("postgres://localhost/?currentSchema=shop", "`schema=`")]
 #[case("postgre://localhost/", "`postgres://`")]
 #[tokio::test]
-async fn a_url_with_a_mistake_is_refused(#[case] url: &str, #[case] expected: &str) {
+async fn an_invalid_url_is_rejected(#[case] url: &str, #[case] expected: &str) {
     let error = builder(url).build().await.unwrap_err();
     assert!(
         matches!(error, LockError::InvalidOption { option: "url", .. }),
@@ -32,7 +32,7 @@ async fn a_url_with_a_mistake_is_refused(#[case] url: &str, #[case] expected: &s
 }
 
 #[tokio::test]
-async fn settings_of_redis_are_refused() {
+async fn settings_that_do_not_apply_to_the_store_are_rejected() {
     let postgres = || builder("postgres://localhost");
     for (option, builder) in [
         ("prefix", postgres().prefix("orders:")),
@@ -54,7 +54,7 @@ async fn settings_of_redis_are_refused() {
 }
 
 #[tokio::test]
-async fn parameters_of_other_clients_are_known() {
+async fn url_parameters_of_other_clients_are_accepted() {
     let database = Database::create().await;
     let url = database.url().replace("postgres://", "postgresql://");
     let url =
@@ -67,7 +67,7 @@ async fn parameters_of_other_clients_are_known() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to_fix() {
+async fn a_wrong_password_or_a_missing_database_is_a_permanent_error() {
     let server = Postgres::options().password("secret").start().await;
     let url = |password: &str, name: &str| {
         format!("postgres://postgres:{password}@{}/{name}", server.address())
@@ -85,7 +85,7 @@ async fn a_wrong_password_and_a_missing_database_are_errors_that_somebody_has_to
 }
 
 #[tokio::test]
-async fn nobody_listens() {
+async fn a_refused_connection_is_a_transient_error() {
     let error = builder("postgres://127.0.0.1:1").build().await.unwrap_err();
     assert!(
         error.is_transient() && error.to_string().contains("127.0.0.1:1"),
@@ -93,9 +93,9 @@ async fn nobody_listens() {
     );
 }
 
-/// Other connections of a session may have stricter settings.
+/// A database may default to a stricter isolation level for the sake of its other clients.
 #[tokio::test]
-async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
+async fn a_stricter_default_isolation_level_works_except_behind_a_pooler() {
     let database = Database::create().await;
     let name = database.query("SELECT current_database()").await[0][0]
         .clone()
@@ -127,7 +127,7 @@ async fn a_stricter_isolation_level_of_the_database_is_no_trouble() {
 }
 
 #[tokio::test]
-async fn certificates_are_checked_as_far_as_the_url_asks() {
+async fn certificate_verification_follows_sslmode() {
     let files = tempfile::tempdir().unwrap();
     let openssl = |arguments: &str| {
         let done = Command::new("openssl")
@@ -150,8 +150,8 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
     let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
-    // This level is refused behind a pooler. So each connection also shows that the server is
-    // recognised through TLS.
+    // This isolation level is rejected behind a pooler, so each successful connection also shows
+    // that distlock recognizes a direct connection over TLS.
     let server = server
         .setting("default_transaction_isolation", "serializable")
         .start()
@@ -206,7 +206,7 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
             );
         }
     }
-    // A rotated file counts for the next connection.
+    // A rotated file takes effect on the next connection.
     let rotated = files.path().join("rotated.pem");
     std::fs::copy(&known, &rotated).unwrap();
     let manager = locks(&format!(
@@ -219,7 +219,7 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
     server.restart().await;
     let error = manager.lock("k").retry(5).acquire().await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
-    // Whoever sets certificates relies on them, so no connection goes without.
+    // A user who sets certificates relies on them, so distlock must not fall back to plaintext.
     let plain = builder(Database::create().await.url()).root_certificates(read("ca.pem"));
     assert!(plain.build().await.is_err(), "the server has no TLS");
     // The builder takes certificates, too.
@@ -232,7 +232,7 @@ async fn certificates_are_checked_as_far_as_the_url_asks() {
 }
 
 #[tokio::test]
-async fn a_pasted_url_logs_in_and_enforces_tls() {
+async fn a_pasted_url_connects_and_enforces_tls() {
     let server = Postgres::options().password("a?b/c@d").start().await;
     let url = server.url().replace("postgres:/", "PostgreSQL:/");
     locks(&format!(" '{url}?schema=shop&connection_limit=5'\r\n")).await;
@@ -276,7 +276,7 @@ async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
     );
 }
 
-/// A role: connects as its environment says, and reports the outcome.
+/// Runs as a child process: connects using its environment variables, and reports the outcome.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn from_env(_: &[&str]) {
     emit(
@@ -288,7 +288,7 @@ pub(crate) async fn from_env(_: &[&str]) {
 }
 
 #[tokio::test]
-async fn the_environment_is_read() {
+async fn connection_settings_are_read_from_the_environment() {
     let server = Postgres::options().password("secret").start().await;
     let url = format!(
         "postgres://postgres@{}?connect_timeout=60",
@@ -319,7 +319,7 @@ async fn the_environment_is_read() {
     "X.509 version 1"
 )]
 #[tokio::test]
-async fn a_certificate_that_only_openssl_accepts_is_explained(
+async fn the_error_explains_a_certificate_that_only_openssl_accepts(
     #[case] issue: &str,
     #[case] expected: &str,
 ) {
@@ -332,7 +332,8 @@ async fn a_certificate_that_only_openssl_accepts_is_explained(
             .unwrap()
     };
     openssl("ecparam -genkey -name prime256v1 -out key.pem");
-    // From OpenSSL 3.2 on, version 1 needs an option, which older ones don't know.
+    // Since OpenSSL 3.2, a version 1 certificate needs an option that older versions don't
+    // recognize.
     if !expected.contains("version 1")
         || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem")
             .status

@@ -1,4 +1,4 @@
-//! Servers that stand still, crash and are replaced, and links that break.
+//! Servers that freeze, crash or are replaced, and connections that break.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::{fencing_token, locks};
 use crate::calls::{Call, FOREVER, SHORT_TTL, acquire_and_release, hold, lock_and_release};
 use crate::fixture::{builder, connect_fail_fast};
 
-/// The server gets the request only after the caller has given up, and after the release.
+/// The server only receives the request after the caller has given up and sent its release.
 #[tokio::test]
-async fn a_request_that_comes_too_late_locks_nothing() {
+async fn a_request_that_arrives_too_late_leaves_no_lock() {
     let server = Postgres::start().await;
     let locks = connect_fail_fast(&server.url()).await;
     let elsewhere = super::locks(&server.url()).await;
@@ -29,19 +29,19 @@ async fn a_request_that_comes_too_late_locks_nothing() {
     assert!(given_up.is_transient(), "{given_up}");
     server.thaw();
     lock_and_release(&elsewhere, "order:42").await;
-    // It stays free.
+    // Check that the lock stays free.
     tokio::time::sleep(Duration::from_millis(500)).await;
     acquire_and_release(elsewhere.lock("order:42")).await;
 }
 
-/// The answer is lost, at the first request, at a renewal and at the release.
+/// The connection breaks during the acquisition, during a renewal, and during the release.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
 #[case::not_sent(Trip::Reset)]
 #[tokio::test]
-async fn a_call_survives_a_connection_that_is_cut(#[case] trip: Trip) {
+async fn a_call_survives_a_broken_connection(#[case] trip: Trip) {
     let server = Postgres::start().await;
-    // Behind a pooler, no statement is prepared. So each request names its function.
+    // Behind a pooler, no statement is prepared, so each request contains its function's name.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
     let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
@@ -50,11 +50,11 @@ async fn a_call_survives_a_connection_that_is_cut(#[case] trip: Trip) {
         let call = hold(locks.lock("order:42").ttl(SHORT_TTL)).await;
         if function == "distlock_renew" {
             proxy.tripped(times).await;
-            // Another renewal follows.
+            // Wait for the next renewal.
             tokio::time::sleep(SHORT_TTL).await;
             call.lease().ensure_held().unwrap();
         }
-        // An error says only that nobody knows yet.
+        // An error here only means that the outcome isn't known yet.
         let _ = call.release().await;
         proxy.tripped(times).await;
         lock_and_release(&locks, "order:42").await;
@@ -98,9 +98,9 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
     drop(setup);
 }
 
-/// A lease counts by the server's clock, and a function is stopped if that jumps ahead.
+/// Leases are measured by the server's clock, so a function is stopped if that clock jumps ahead.
 #[tokio::test]
-async fn a_clock_that_is_set_ahead_ends_leases_and_none_gets_two_holders() {
+async fn a_forward_clock_jump_expires_leases_and_stops_their_functions() {
     let server = Postgres::options().own_clock().start().await;
     let locks = locks(&server.url()).await;
     let call = Call::holding(&locks, "order:42", SHORT_TTL).await;
@@ -110,7 +110,7 @@ async fn a_clock_that_is_set_ahead_ends_leases_and_none_gets_two_holders() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_rise_though_the_clock_is_set_back() {
+async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     let server = Postgres::options().own_clock().start().await;
     let locks = locks(&server.url()).await;
     let first = fencing_token(&locks).await;
@@ -118,13 +118,13 @@ async fn fencing_tokens_rise_though_the_clock_is_set_back() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// The key is in the request that is carried out, and not in the one that prepares it.
+/// The key appears in the request that executes the statement, not in the one that prepares it.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
 #[case::late(Trip::Late(Duration::from_millis(1_500)))]
 #[case::cut_and_late(Trip::ResetThenLate(Duration::from_millis(500)))]
 #[tokio::test]
-async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leaves_none(
+async fn a_waiting_call_recovers_from_an_unanswered_request_without_leaking_a_lock(
     #[case] trip: Trip,
 ) {
     let server = Postgres::start().await;
@@ -149,7 +149,7 @@ async fn a_waiting_call_whose_first_request_had_no_answer_gets_its_lock_and_leav
         };
         soon("the call to end", call).await.unwrap();
         proxy.tripped(times).await;
-        // Time for the request that is late.
+        // Give the delayed request time to arrive.
         tokio::time::sleep(Duration::from_secs(2)).await;
         lock_and_release(&elsewhere, &key).await;
     }
@@ -183,7 +183,7 @@ async fn the_result_of_a_call_with_several_keys_survives_a_crash() {
 }
 
 #[tokio::test]
-async fn a_clock_that_jumps_there_and_back_makes_no_two_holders() {
+async fn a_clock_that_jumps_ahead_and_back_does_not_cause_two_holders() {
     let server = Postgres::options().own_clock().start().await;
     let (locks, elsewhere) = (locks(&server.url()).await, locks(&server.url()).await);
     let writer = locks.lock("prices").ttl(SHORT_TTL).acquire().await.unwrap();
@@ -218,7 +218,7 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
 }
 
 #[tokio::test]
-async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
+async fn a_reply_lost_behind_a_pooler_leaves_no_lock() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let pooler = Pooler::via(&server, &proxy.address()).await;
@@ -235,7 +235,7 @@ async fn an_answer_that_a_pooler_loses_leaves_no_lock() {
     assert!(!error.is_transient(), "{error}");
 }
 
-/// The sample of `tests/README.md`.
+/// This is the example in `tests/README.md`.
 #[tokio::test]
 async fn a_lost_reply_leaves_no_lock() {
     let server = Postgres::start().await;
@@ -249,7 +249,8 @@ async fn a_lost_reply_leaves_no_lock() {
     let guard = hold(locks.lock("k").ttl(FOREVER)).await;
     proxy.tripped(1).await;
 
-    // The lock can't expire during the test, so `lock_and_release` acquires it only if it was released.
+    // The lock can't expire during the test, so `lock_and_release` acquires it only if it was
+    // released.
     drop(guard);
     lock_and_release(&locks, "k").await;
 }

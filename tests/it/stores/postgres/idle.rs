@@ -1,4 +1,4 @@
-//! An idle lock manager lets its server sleep, and is ready for its next call.
+//! An idle lock manager lets its server sleep, but stays ready for its next call.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn close_all(database: &Database, role: &str) {
 }
 
 #[tokio::test]
-async fn an_idle_manager_stops_listening_and_reopens_nothing() {
+async fn an_idle_manager_stops_listening_and_does_not_reconnect() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let locks = locks(&server.url_at(&proxy.address())).await;
@@ -43,17 +43,17 @@ async fn an_idle_manager_stops_listening_and_reopens_nothing() {
     .await;
 
     let opened = proxy.connections();
-    // A crash could undo the last release.
+    // Without a checkpoint, a crash could undo the last release.
     server.run("CHECKPOINT").await;
     server.restart().await;
-    // A watchdog with a lock would reconnect within this time.
+    // If a lock were held, the watchdog would reconnect within this time.
     sleep(Duration::from_secs(7)).await;
     assert_eq!(proxy.connections(), opened);
     contend().await;
 }
 
 #[tokio::test]
-async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
+async fn the_first_call_after_an_idle_period_keeps_its_lock_on_a_full_server() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;
@@ -82,7 +82,8 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
     let error = refusal.await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
-    // Another replica may need just that connection, also after a ping has reopened it.
+    // Another replica may need that last connection, so it must be closed even after a ping has
+    // reopened it.
     eventually("a ping", async || locks.ping().await.is_ok()).await;
     eventually("the lone connection to close", async || {
         connections(&database, &role).await == 0
@@ -97,12 +98,12 @@ async fn the_first_call_after_idleness_keeps_its_lock_on_a_full_server() {
 }
 
 #[tokio::test]
-async fn a_holder_reconnects_long_before_its_renewal() {
+async fn a_holder_reconnects_long_before_its_next_renewal() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;
     let _guard = hold(locks.lock("k")).await;
-    // The first time, the cleaning may be what reconnects.
+    // Do this twice, because the first reconnect may come from the cleanup.
     for _ in 0..2 {
         close_all(&database, &role).await;
         eventually("a connection", async || {

@@ -1,4 +1,4 @@
-//! No statement and no transaction outlives its request for long.
+//! Statements and transactions must not keep running for long after their request has ended.
 
 use distlock::LockError;
 use futures_util::future::join_all;
@@ -17,13 +17,13 @@ use crate::fixture::{LONG, TIMEOUT, connect_fail_fast};
 )]
 #[case::locked_table("BEGIN; LOCK distlock_locks, distlock_results")]
 #[case::slow_trigger(
-    // The trigger outlasts the test.
+    // The trigger sleeps for longer than the test runs.
     "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(600); RETURN NULL; END $$; \
      CREATE TRIGGER slow BEFORE UPDATE ON distlock_locks EXECUTE FUNCTION slow(); \
      CREATE TRIGGER slow BEFORE DELETE ON distlock_results EXECUTE FUNCTION slow()"
 )]
 #[tokio::test]
-async fn each_statement_ends_on_the_server(
+async fn blocked_statements_time_out_on_the_server(
     #[case] obstacle: &str,
     #[values(false, true)] is_pooled: bool,
 ) {
@@ -91,9 +91,9 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
     .await;
 }
 
-/// The server writes its answers into full buffers, and commits only afterwards.
+/// The server blocks on writing its replies to full buffers, and only commits afterwards.
 #[tokio::test]
-async fn a_client_that_does_not_read_keeps_no_row() {
+async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let (deaf, other) = (
@@ -105,13 +105,13 @@ async fn a_client_that_does_not_read_keeps_no_row() {
             .idempotent(FOREVER)
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
-    // The batch isn't sent at all if its connection has yet to prepare the statement, so this may
-    // take several tries. The fault itself fails the test in any try.
+    // The batch isn't sent at all if its connection hasn't prepared the statement yet, so this may
+    // take several tries. If the bug occurs in any try, the test fails.
     let blocked_writers = "SELECT query FROM pg_stat_activity \
                            WHERE wait_event = 'ClientWrite' AND backend_xid IS NOT NULL";
     let commits = async || {
         join_all((0..16).map(pay)).await;
-        // These are several batches, so that each connection prepares it.
+        // Send several batches, so that each connection prepares the statement.
         let keys: Vec<_> = (0..300).map(|key| format!("short:{key}")).collect();
         join_all(keys.iter().map(|key| lock_and_release(&deaf, key))).await;
         let key = uuid::Uuid::new_v4().to_string();
@@ -134,7 +134,7 @@ async fn a_client_that_does_not_read_keeps_no_row() {
 }
 
 #[tokio::test]
-async fn a_key_with_nul_is_invalid() {
+async fn a_key_that_contains_a_nul_byte_is_invalid() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let errors = [
@@ -153,7 +153,7 @@ async fn a_key_with_nul_is_invalid() {
 
 /// A short `wait` leaves short timeouts on the session, which the next request may exceed.
 #[tokio::test]
-async fn a_request_gets_its_own_time_after_a_short_wait() {
+async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE TABLE seen (timeout interval);
@@ -164,7 +164,7 @@ async fn a_request_gets_its_own_time_after_a_short_wait() {
     database.run(slow).await;
     lock_and_release(&locks, "long").await;
 
-    // The first attempt has half of `wait`, and the server must give up before that.
+    // The first attempt gets half of `wait`, and the server must give up before then.
     eventually("a call with short timeouts", async || {
         let request = locks
             .lock(uuid::Uuid::new_v4().to_string())
@@ -210,7 +210,7 @@ async fn a_slow_release_succeeds_after_a_short_wait() {
 #[case::idempotent(false)]
 #[case::at_most_once(true)]
 #[tokio::test]
-async fn a_save_gets_its_own_time_after_a_short_wait(#[case] is_at_most_once: bool) {
+async fn a_save_does_not_inherit_the_timeout_of_a_short_wait(#[case] is_at_most_once: bool) {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let record = "CREATE TABLE seen (key text, timeout interval);

@@ -1,4 +1,4 @@
-//! The index for `doubts` and `jobs`, and how it gets into a database that is in use.
+//! The index that `doubts` and `jobs` use, and how it is added to a live database.
 
 use distlock::postgres::migration;
 use distlock::{LockError, LockManager};
@@ -14,7 +14,7 @@ use crate::fixture::{LONG, builder};
 const BUILDS: &str = "FROM pg_stat_progress_create_index
     WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
 
-/// Has 1,500 marks among 30,000 results, and no index.
+/// Returns a database with 1,500 marks among 30,000 results, and no index.
 async fn unindexed() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -39,9 +39,10 @@ async fn pages(locks: &LockManager) -> usize {
     pages.len()
 }
 
-/// With this setting, the server cancels a statement whose client has gone.
+/// With `client_connection_check_interval`, the server cancels a statement whose client has
+/// disconnected.
 #[tokio::test]
-async fn the_build_survives_its_process_despite_connection_checks() {
+async fn the_index_build_outlives_its_process_despite_connection_checks() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -61,14 +62,14 @@ async fn the_build_survives_its_process_despite_connection_checks() {
     .await;
     process.shutdown_background();
 
-    // The server would check the connection many times meanwhile.
+    // The server would check the connection many times during this sleep.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     backup.batch_execute("COMMIT").await.unwrap();
     eventually("the index", async || is_indexed(&database).await).await;
 }
 
 #[tokio::test]
-async fn replicas_start_and_save_while_a_backup_delays_the_index() {
+async fn replicas_can_start_and_save_results_while_a_backup_delays_the_index() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -101,7 +102,7 @@ async fn replicas_start_and_save_while_a_backup_delays_the_index() {
     eventually("the index", async || is_indexed(&database).await).await;
     assert_eq!(pages(locks).await, 2);
 
-    // A session counts its scans when it ends.
+    // A session only reports its scan statistics when it ends.
     locks.shutdown(LONG).await;
     let used = "SELECT FROM pg_stat_user_indexes WHERE indexrelname = 'distlock_results_listed' AND idx_scan >= 2";
     eventually("scans of the index", async || {
@@ -111,7 +112,7 @@ async fn replicas_start_and_save_while_a_backup_delays_the_index() {
 }
 
 #[tokio::test]
-async fn a_migration_leaves_the_build_of_an_operator_alone() {
+async fn a_migration_does_not_interfere_with_an_operators_index_build() {
     let database = unindexed().await;
     let (backup, operator) = (client(&database.url()).await, client(&database.url()).await);
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -137,7 +138,7 @@ async fn a_migration_leaves_the_build_of_an_operator_alone() {
 }
 
 #[tokio::test]
-async fn a_migration_that_cannot_build_the_index_succeeds() {
+async fn a_migration_succeeds_even_if_it_cannot_build_the_index() {
     let database = unindexed().await;
     database
         .run(&format!("BEGIN; {} COMMIT", migration("public")))
@@ -160,7 +161,7 @@ async fn a_small_table_is_indexed_behind_a_pooler() {
     let locks = locks(&database.pooled_url()).await;
     let old = "DROP INDEX distlock_results_listed; INSERT INTO distlock_results VALUES ('k', '', 'infinity')";
     database.run(old).await;
-    // The cleaning may be using the table.
+    // The cleanup may be using the table.
     eventually("the index", async || {
         locks.migrate().await.unwrap();
         is_indexed(&database).await

@@ -1,13 +1,13 @@
-//! The plain SQL of a call that is in no batch.
+//! The plain SQL that is used for calls that aren't batched.
 
 use harness::postgres::Database;
 
 use super::{fencing_token, locks};
 
-/// Behind a pooler, the functions do all the work.
+/// Behind a pooler, the stored functions do all the work.
 #[rstest::rstest]
 #[tokio::test]
-async fn only_grants_wait_for_the_disk(#[values(false, true)] is_pooled: bool) {
+async fn only_grants_commit_synchronously(#[values(false, true)] is_pooled: bool) {
     let database = Database::create().await;
     let url = if is_pooled {
         database.pooled_url()
@@ -32,7 +32,7 @@ async fn only_grants_wait_for_the_disk(#[values(false, true)] is_pooled: bool) {
 }
 
 #[tokio::test]
-async fn a_new_key_needs_no_plpgsql() {
+async fn locking_a_new_key_does_not_use_plpgsql() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let disable = "UPDATE pg_proc SET prosrc = 'BEGIN RAISE ''called''; END'

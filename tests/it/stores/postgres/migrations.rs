@@ -1,4 +1,4 @@
-//! How the tables come into a database.
+//! How the tables are created and migrated.
 
 use distlock::postgres;
 use futures_util::future::join_all;
@@ -13,7 +13,7 @@ const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
     CREATE OR REPLACE FUNCTION distlock_fence(last bigint) RETURNS bigint LANGUAGE sql AS 'SELECT last + 16'";
 
 #[tokio::test]
-async fn a_missing_table_is_an_error_that_says_what_to_do() {
+async fn the_error_for_a_missing_table_says_what_to_do() {
     let database = Database::create().await;
     let locks = builder(database.url()).build().await.unwrap();
     let error = locks
@@ -40,11 +40,11 @@ async fn many_processes_may_create_the_tables_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn services_with_schemas_of_their_own_share_no_locks() {
+async fn services_in_different_schemas_do_not_share_locks() {
     let database = Database::create().await;
     let mut guards = Vec::new();
     for schema in ["orders", "Say \"hi\"", "public"] {
-        // Those who keep migrations of their own run the same SQL.
+        // Users who manage their own migrations run this same SQL.
         client(&database.url())
             .await
             .batch_execute(&postgres::migration(schema))
@@ -68,7 +68,7 @@ async fn services_with_schemas_of_their_own_share_no_locks() {
 }
 
 #[tokio::test]
-async fn a_user_without_rights_hears_which_ones_are_needed() {
+async fn permission_errors_list_the_required_privileges() {
     let database = Database::create().await;
     super::locks(&database.url()).await;
     let role = format!("weak_{}", fastrand::u64(..));
@@ -99,7 +99,7 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
             .to_string()
             .contains("is missing a privilege")
     );
-    // A call could now run, and not save its result.
+    // With these privileges, a call could run but couldn't save its result.
     database
         .run(&format!(
             "GRANT ALL ON distlock_locks, distlock_callers TO {role}"
@@ -122,10 +122,10 @@ async fn a_user_without_rights_hears_which_ones_are_needed() {
     acquire_and_release(weak.lock("order:42")).await;
 }
 
-/// Older processes clean with this function. Rows of finished locks don't pile up, and their
-/// fencing tokens are never given again.
+/// Older versions use this function for cleanup. Rows of released locks must not pile up, and their
+/// fencing tokens must never be reissued.
 #[tokio::test]
-async fn old_rows_are_removed_and_fencing_tokens_go_on() {
+async fn old_rows_are_removed_and_fencing_tokens_keep_increasing() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     let first = fencing_token(&locks).await;
@@ -143,9 +143,9 @@ async fn old_rows_are_removed_and_fencing_tokens_go_on() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// Somebody pays in a transaction that takes long.
+/// Another client is making a payment in a long transaction.
 #[tokio::test]
-async fn neither_a_migration_nor_the_cleaning_waits_for_transactions() {
+async fn migrations_and_cleanup_do_not_wait_for_open_transactions() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     let other = client(&database.url()).await;
@@ -156,24 +156,24 @@ async fn neither_a_migration_nor_the_cleaning_waits_for_transactions() {
         .batch_execute("BEGIN; SELECT distlock_save_result('order:42', 'new', 60000)")
         .await
         .unwrap();
-    // As if the tables were those of another version.
+    // Make the tables look like they belong to another version.
     database.run(OLD_FUNCTION).await;
     soon("the migration", locks.migrate()).await.unwrap();
     soon("the cleaning", database.run("SELECT distlock_clean()")).await;
     other.batch_execute("COMMIT").await.unwrap();
 }
 
-/// A session keeps its plans. One that reads a whole table would be slow as soon as the table has
-/// grown.
+/// A session caches its plans, so a plan with a sequential scan would become slow once the table
+/// grows.
 #[tokio::test]
-async fn rows_are_found_by_index_also_while_the_tables_are_small() {
+async fn queries_use_indexes_even_while_the_tables_are_small() {
     let database = Database::create().await;
     database.run(&postgres::migration("public")).await;
     database
         .run("INSERT INTO distlock_locks (key) VALUES ('order:42')")
         .await;
     database.run("VACUUM ANALYZE").await;
-    // What lock managers ask for, in one session.
+    // Send the requests that a lock manager would send, all in one session.
     let rounds = "DO $$ DECLARE k text; BEGIN FOR i IN 1..50 LOOP
         k := i;
         PERFORM distlock_acquire_free(k, 'token', 'owner', 60000, true);
@@ -199,7 +199,7 @@ async fn rows_are_found_by_index_also_while_the_tables_are_small() {
             .await;
         rows[0][0].as_ref().unwrap().parse::<u32>().unwrap()
     };
-    // A session counts its scans when it ends.
+    // A session only reports its scan statistics when it ends.
     eventually("the scans to be counted", async || {
         scans("idx_scan").await >= 500
     })
@@ -260,7 +260,7 @@ async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
 }
 
 #[tokio::test]
-async fn an_added_column_becomes_optional() {
+async fn a_migration_makes_an_extra_required_column_nullable() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     database
@@ -272,7 +272,7 @@ async fn an_added_column_becomes_optional() {
 }
 
 #[tokio::test]
-async fn a_newer_schema_stays() {
+async fn a_newer_schema_is_not_downgraded() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     database
@@ -284,7 +284,7 @@ async fn a_newer_schema_stays() {
 }
 
 #[tokio::test]
-async fn a_failed_migration_names_its_fix() {
+async fn a_failed_migration_suggests_a_fix() {
     let database = Database::create().await;
     let role = format!("weak_{}", fastrand::u64(..));
     database

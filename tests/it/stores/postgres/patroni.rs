@@ -1,4 +1,5 @@
-//! Payments on a real Patroni cluster, with listed hosts and behind a load balancer.
+//! Payments on a real Patroni cluster, both with the hosts listed in the URL and behind a load
+//! balancer.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ enum Route {
 #[rstest]
 #[ignore = "run by `cargo xtask full patroni`"]
 #[tokio::test]
-async fn a_switchover_is_followed(#[values(Route::Listed, Route::Haproxy)] route: Route) {
+async fn clients_follow_a_switchover(#[values(Route::Listed, Route::Haproxy)] route: Route) {
     let cluster = Patroni::start().await;
     let mut shop = Shop::open(&cluster, route).await;
 
@@ -54,7 +55,7 @@ async fn a_crashed_primary_is_replaced(#[values(Route::Listed, Route::Haproxy)] 
 #[rstest]
 #[ignore = "run by `cargo xtask full patroni`"]
 #[tokio::test]
-async fn a_primary_with_a_dead_agent_is_left(
+async fn clients_leave_a_primary_whose_agent_has_died(
     #[values(Route::Listed, Route::Haproxy)] route: Route,
 ) {
     let mut cluster = Patroni::start().await;
@@ -73,13 +74,13 @@ async fn a_primary_with_a_dead_agent_is_left(
 #[rstest]
 #[ignore = "run by `cargo xtask full patroni`"]
 #[tokio::test]
-async fn a_promotion_by_hand_is_not_followed(
+async fn clients_do_not_follow_a_manual_promotion(
     #[values(Route::Listed, Route::Haproxy)] route: Route,
 ) {
     let cluster = Patroni::start().await;
     let mut shop = Shop::open(&cluster, route).await;
 
-    // The agent is paused, so that each replica checks the server before it is demoted again.
+    // Pause the agent, so that each replica checks the server before the agent demotes it again.
     let stray = cluster.node(cluster.find("async").await);
     stray.agent.freeze();
     query_at(&stray.url(), "SELECT pg_promote()").await.unwrap();
@@ -100,7 +101,7 @@ struct Shop {
     charges: Charges,
 }
 
-/// The orders that a provider without idempotency keys has charged.
+/// The orders that have been charged, by a provider that doesn't support idempotency keys.
 type Charges = Arc<Mutex<Vec<u128>>>;
 
 impl Shop {
@@ -145,8 +146,8 @@ impl Shop {
         });
     }
 
-    /// Checks that the running replicas and a new one use Patroni's primary, and that a retry of
-    /// every order so far charges nothing twice.
+    /// Checks that the running replicas and a new one use Patroni's primary, and that retrying
+    /// every order so far doesn't charge any of them twice.
     async fn expect_payments(&mut self, cluster: &Patroni) {
         let primary = cluster.node(cluster.find("primary").await);
         self.add_replica();

@@ -14,8 +14,8 @@ use crate::fixture::builder;
 
 const ORDERS: i64 = 200;
 const KILLS: i64 = 40;
-/// The orders that were paid more than once, or whose receipt or saved result doesn't fit. It is
-/// one statement, since the server may still commit what a killed process has sent.
+/// Finds orders that were paid more than once, or whose receipt or saved result doesn't match. This
+/// must be a single statement, because the server may still commit what a killed process sent.
 const WRONG: &str =
     "SELECT FROM orders WHERE charged > 1 OR charged <> (SELECT count(*) FROM receipts WHERE receipts.id = orders.id)
     OR charged <> (SELECT count(*) FROM distlock_results WHERE key = 'order:' || orders.id)";
@@ -40,7 +40,8 @@ async fn pay(locks: &LockManager, client: &mut Client, id: i64) -> Result<i64, L
     Ok(id)
 }
 
-/// A role: pays one order after the other. Arguments: the URL, and the first order.
+/// Runs as a child process: pays orders one after another. The arguments are the URL and the first
+/// order.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn pay_orders(arguments: &[&str]) {
     let [url, first] = arguments[..] else {
@@ -55,7 +56,7 @@ pub(crate) async fn pay_orders(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn no_order_is_paid_twice_though_processes_are_killed() {
+async fn no_order_is_paid_twice_even_if_processes_are_killed() {
     let database = Database::create().await;
     database
         .run("CREATE TABLE orders (id bigint PRIMARY KEY, charged integer); CREATE TABLE receipts (id bigint)")
@@ -77,7 +78,7 @@ async fn no_order_is_paid_twice_though_processes_are_killed() {
         child.event("starts").await;
         let start = Instant::now();
         child.event("paid").await;
-        // The random moment.
+        // Wait for a random time before killing the process.
         tokio::time::sleep(start.elapsed().mul_f64(random.f64() / 2.0)).await;
     }
     let count = async |sql: &str| database.query(sql).await.len();

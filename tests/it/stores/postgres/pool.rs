@@ -1,4 +1,4 @@
-//! How many connections a lock manager takes, and what it does when it gets no more.
+//! How many connections a lock manager opens, and what it does when it can't open any more.
 
 use std::pin::pin;
 use std::slice::from_ref;
@@ -20,7 +20,7 @@ use super::{client, locks};
 use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// Returns the URL of a new user with a connection limit, and its name.
+/// Creates a user with a connection limit, and returns its URL and name.
 pub(super) async fn limited(database: &Database, limit: i32) -> (String, String) {
     let role = format!("limited_{}", fastrand::u64(..));
     database.run(&distlock::postgres::migration("public")).await;
@@ -55,7 +55,7 @@ async fn burst(locks: &LockManager) {
 }
 
 #[tokio::test]
-async fn the_pool_keeps_its_size_and_shrinks() {
+async fn the_pool_respects_its_size_and_shrinks_when_idle() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = builder(&url).pool_size(3).build().await.unwrap();
@@ -92,7 +92,7 @@ async fn calls_share_the_connections_that_the_server_allows() {
 }
 
 #[tokio::test]
-async fn calls_give_a_connection_up_for_the_watchdog() {
+async fn calls_give_up_a_connection_so_that_the_watchdog_can_reconnect() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = builder(url).pool_size(4).build().await.unwrap();
@@ -139,7 +139,7 @@ async fn blocked_releases_leave_a_connection_for_renewals(#[values(-1, 8)] limit
 }
 
 #[tokio::test]
-async fn a_forwarder_is_no_pooler() {
+async fn a_tcp_proxy_is_not_mistaken_for_a_pooler() {
     let server = Postgres::options()
         .setting("default_transaction_isolation", "serializable")
         .start()
@@ -158,10 +158,10 @@ async fn a_forwarder_is_no_pooler() {
     .await;
 }
 
-/// On a slow link, a new connection takes most of a lease. Here it takes for ever, and the only
-/// open connection is in constant use, as it is during a round of cleaning.
+/// On a slow link, opening a connection takes most of a lease. Here it takes forever, and the only
+/// open connection is constantly in use, as it is during a round of cleanup.
 #[tokio::test]
-async fn a_renewal_takes_a_connection_that_returns_while_it_connects() {
+async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let url = server.url_at(&proxy.address());
@@ -191,9 +191,10 @@ async fn a_renewal_takes_a_connection_that_returns_while_it_connects() {
     proxy.tripped(1).await;
 }
 
-/// The pooler makes a further session wait instead of rejecting it, here for the whole test.
+/// The pooler queues an additional session instead of rejecting it, in this case for the whole
+/// test.
 #[tokio::test]
-async fn calls_use_their_connection_while_a_pooler_queues_another() {
+async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let server = Postgres::start().await;
     drop(locks(&server.url()).await);
     let pooler = Pooler::of_sessions(&server, 2).await;
@@ -214,7 +215,7 @@ async fn calls_use_their_connection_while_a_pooler_queues_another() {
     assert!(!steady_reads.is_finished());
     steady_reads.abort();
 
-    // A lease that isn't renewed ends meanwhile.
+    // A lease that wasn't renewed would expire during this time.
     let begin = Instant::now();
     while begin.elapsed() < SHORT_TTL {
         soon("the calls", burst(&locks)).await;
@@ -222,9 +223,9 @@ async fn calls_use_their_connection_while_a_pooler_queues_another() {
     guard.lease().ensure_held().unwrap();
 }
 
-/// More workers block with a request in flight than the shared pool has connections.
+/// More workers block with a request in flight than there are connections in the shared pool.
 #[tokio::test]
-async fn blocked_runtimes_keep_no_shared_connection() {
+async fn blocked_runtimes_do_not_tie_up_shared_connections() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = builder(url).build().await.unwrap();
@@ -258,10 +259,10 @@ async fn blocked_runtimes_keep_no_shared_connection() {
     try_join_all(workers).await.unwrap();
 }
 
-/// The server has one connection for renewals, and one or two for the calls of all workers.
+/// The server allows one connection for renewals, and one or two for the calls of all workers.
 #[rstest::rstest]
 #[tokio::test]
-async fn workers_share_the_last_connections(#[values(2, 3)] limit: i32) {
+async fn workers_share_the_few_connections_that_are_available(#[values(2, 3)] limit: i32) {
     let database = Database::create().await;
     let locks = locks(&limited(&database, limit).await.0).await;
     let all_done = Arc::new(tokio::sync::Barrier::new(8));
@@ -274,7 +275,7 @@ async fn workers_share_the_last_connections(#[values(2, 3)] limit: i32) {
                 lock.run(async { Ok::<_, LockError>(()) })
             });
             let outcome = try_join_all(calls).await;
-            // A runtime that ended would free its connection.
+            // Keep the runtime alive, because shutting it down would free its connection.
             all_done.wait().await;
             outcome.unwrap();
         };

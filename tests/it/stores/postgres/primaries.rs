@@ -1,4 +1,4 @@
-//! Which server gets the connections when a URL leads to several.
+//! Which server the client connects to when a URL lists several.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
-/// After this long without a request, a lock manager checks the other hosts before its next one.
+/// After being idle for this long, a lock manager checks the other hosts before its next request.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 
 /// Starts a primary with distlock's tables, and an asynchronous standby. The user `app` can't read
@@ -45,7 +45,7 @@ async fn connect(user: &str, first: &Postgres, second: &Postgres) -> LockManager
     builder(url).build().await.unwrap()
 }
 
-/// Returns whether a new lock is granted, and by this server.
+/// Returns whether a new lock is granted by this server.
 async fn locks_on(locks: &LockManager, server: &Postgres) -> bool {
     let key = uuid::Uuid::new_v4().to_string();
     let Ok(_guard) = locks.lock(&key).acquire().await else {
@@ -77,7 +77,7 @@ fn errors_about(one: &str, other: &str) -> Vec<String> {
 
 #[rstest]
 #[tokio::test]
-async fn a_switchover_and_a_failback_are_followed(#[values("postgres", "app")] user: &str) {
+async fn the_client_follows_a_switchover_and_a_failback(#[values("postgres", "app")] user: &str) {
     let (first, second) = pair().await;
     let locks = connect(user, &first, &second).await;
 
@@ -94,7 +94,7 @@ async fn a_switchover_and_a_failback_are_followed(#[values("postgres", "app")] u
 }
 
 #[tokio::test]
-async fn several_poolers_are_one_server() {
+async fn several_poolers_for_one_server_are_treated_as_one_server() {
     capture_logs();
     let server = Postgres::start().await;
     let (first, second) = (Pooler::start(&server).await, Pooler::start(&server).await);
@@ -102,7 +102,7 @@ async fn several_poolers_are_one_server() {
     let locks = locks(&url("postgres", &addresses[0], &addresses[1])).await;
     let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
 
-    // The lock manager checks the other pooler meanwhile.
+    // The lock manager checks the other pooler during this time.
     sleep(IDLE_TIME).await;
     drop(first);
     until_on(&locks, &server).await;
@@ -139,7 +139,7 @@ async fn a_whole_cluster_may_be_restored_to_an_earlier_timeline() {
 
 #[rstest]
 #[tokio::test]
-async fn a_silent_host_is_not_waited_for(#[values(false, true)] is_first: bool) {
+async fn the_client_does_not_wait_for_an_unresponsive_host(#[values(false, true)] is_first: bool) {
     let (primary, standby) = pair().await;
     standby.freeze();
     let mut hosts = [primary.address(), standby.address()];
@@ -151,7 +151,7 @@ async fn a_silent_host_is_not_waited_for(#[values(false, true)] is_first: bool) 
 }
 
 #[tokio::test]
-async fn doctor_names_a_host_that_is_down() {
+async fn doctor_reports_a_host_that_is_down() {
     let (primary, standby) = pair().await;
     let locks = connect("postgres", &primary, &standby).await;
     let names_it = async || {
@@ -184,7 +184,7 @@ async fn a_running_process_leaves_a_primary_that_was_replaced(
     until_on(&locks, &promoted).await;
     assert!(!errors_about(&former.address(), &promoted.address()).is_empty());
 
-    // The former primary is no fallback, either.
+    // The former primary isn't used as a fallback either.
     promoted.kill();
     for _ in 0..3 {
         assert!(!locks_on(&locks, &former).await);
@@ -201,14 +201,14 @@ async fn an_idle_process_sends_nothing_and_then_finds_the_promoted_server() {
     let url = url("postgres", &former.address(), &proxy.address());
     let locks = builder(url).build().await.unwrap();
 
-    // The first sweep for expired rows is over after this.
+    // Wait until the first sweep for expired rows is over.
     sleep(IDLE_TIME).await;
     let connections = proxy.connections();
     promoted.promote().await;
     sleep(IDLE_TIME).await;
     assert_eq!(proxy.connections(), connections);
 
-    // A call gives the other host a second to answer, which a slow machine can exceed.
+    // A call gives the other host one second to respond, which may not be enough on a slow machine.
     let begin = Instant::now();
     let has_moved = locks_on(&locks, &promoted).await;
     assert!(has_moved || begin.elapsed() >= Duration::from_secs(1));
@@ -221,7 +221,7 @@ async fn a_new_process_that_cannot_tell_two_primaries_apart_uses_neither() {
     promoted.promote().await;
     let url = url("app", &former.address(), &promoted.address());
 
-    // On a slow machine, the second login can come too late for the first election.
+    // On a slow machine, the second login can finish too late for the first choice of primary.
     let error = soon("a connection to fail", async {
         loop {
             if let Err(error) = builder(&url).build().await {
@@ -272,7 +272,7 @@ async fn a_stray_standby_on_a_later_timeline_only_causes_a_warning() {
 }
 
 #[tokio::test]
-async fn a_successor_that_restarts_read_only_keeps_its_results() {
+async fn a_new_primary_that_restarts_read_only_keeps_its_results() {
     let (former, promoted) = pair().await;
     promoted.promote().await;
     let locks = connect("postgres", &former, &promoted).await;
@@ -299,7 +299,7 @@ async fn a_successor_that_restarts_read_only_keeps_its_results() {
 }
 
 #[tokio::test]
-async fn a_standby_of_the_successor_keeps_a_new_process_off_the_former_primary() {
+async fn a_standby_of_the_new_primary_keeps_new_processes_off_the_old_primary() {
     let (former, promoted) = pair().await;
     promoted.promote().await;
     let standby = promoted.standby(false).await;
@@ -309,7 +309,7 @@ async fn a_standby_of_the_successor_keeps_a_new_process_off_the_former_primary()
 }
 
 #[tokio::test]
-async fn a_logical_cut_over_is_not_undone() {
+async fn a_logical_cutover_is_not_undone() {
     let (new, old) = (Postgres::start().await, Postgres::start().await);
     let set_read_only = async |value: &str| {
         let setting = "default_transaction_read_only";
@@ -333,14 +333,14 @@ async fn a_logical_cut_over_is_not_undone() {
 }
 
 #[tokio::test]
-async fn a_third_host_that_is_promoted_beside_a_healthy_pair_is_not_used() {
+async fn a_third_host_that_is_promoted_alongside_a_healthy_pair_is_not_used() {
     let (primary, third) = pair().await;
     let standby = primary.standby(true).await;
     third.promote().await;
     let pair = format!("{},{}", primary.address(), standby.address());
     let url = url("postgres", &pair, &third.address());
 
-    // On a slow machine, a login can come too late for the first election.
+    // On a slow machine, a login can finish too late for the first choice of primary.
     eventually("a connection to fail", async || {
         let locks = builder(&url).build().await;
         locks.is_err_and(|error| error.to_string().contains("won't use either"))
@@ -366,7 +366,7 @@ async fn an_idle_process_waits_for_a_distant_standby_only_after_its_promotion(
         (locks_on(&locks, server).await, begin.elapsed())
     };
 
-    // A call that waits gives the other host a second to answer.
+    // If a call does wait, it gives the other host one second to respond.
     let second = Duration::from_secs(1);
     if is_promoted {
         proxy.delay(Way::Replies, Duration::from_millis(80));

@@ -12,7 +12,7 @@ use tokio_postgres::{Client, IsolationLevel};
 use super::{client, locks};
 use crate::calls::SHORT_TTL;
 
-/// Pays in a transaction, and ends that as told.
+/// Pays in a transaction, and ends it with the statement in `end`.
 #[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end), lease = lease, manager = locks)]
 async fn pay(
     locks: &LockManager,
@@ -67,7 +67,7 @@ async fn work_and_result_commit_together() {
 }
 
 #[tokio::test]
-async fn after_a_rollback_the_function_runs_again() {
+async fn the_function_runs_again_after_a_rollback() {
     let (database, locks, mut client) = shop().await;
     assert_eq!(
         pay(&locks, &mut client, 42, "first", "ROLLBACK")
@@ -88,7 +88,7 @@ async fn after_a_rollback_the_function_runs_again() {
 }
 
 #[tokio::test]
-async fn a_failure_after_the_save_is_reported_as_a_doubt() {
+async fn a_failure_after_the_save_leaves_the_key_in_doubt() {
     let (database, _, mut client) = shop().await;
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
     let builder = crate::fixture::builder(database.url()).listener(move |event| {
@@ -125,7 +125,7 @@ async fn pay_in(transaction: &tokio_postgres::Transaction<'_>, locks: &LockManag
 
 const MARKS: &str = "SELECT FROM distlock_results WHERE key LIKE '%.mark'";
 
-/// The lock manager is gone before the commit, as after an exit of its process.
+/// The lock manager is gone before the commit, as if its process had exited.
 #[tokio::test]
 async fn a_commit_after_the_call_leaves_no_mark() {
     let (database, locks, mut client) = shop().await;
@@ -139,7 +139,7 @@ async fn a_commit_after_the_call_leaves_no_mark() {
 }
 
 #[tokio::test]
-async fn a_commit_of_distlock_save_in_plain_sql_leaves_no_mark() {
+async fn committing_a_plain_sql_distlock_save_leaves_no_mark() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     let saves = async {
@@ -182,7 +182,7 @@ async fn serializable_saves_of_different_keys_do_not_conflict() {
 }
 
 #[tokio::test]
-async fn recover_stands_in_for_a_refused_result_of_the_same_request() {
+async fn recover_replaces_a_rejected_result_only_for_the_same_request() {
     let (database, locks, _) = shop().await;
     let refusal = "ALTER TABLE distlock_results ADD CHECK (result NOT LIKE '%refuse me%')";
     database.run(refusal).await;
@@ -206,9 +206,10 @@ async fn recover_stands_in_for_a_refused_result_of_the_same_request() {
     );
 }
 
-/// The task that watches the transaction writes the end as its last step.
+/// As its last step, the task that watches the transaction records in the mark that the attempt has
+/// ended.
 #[tokio::test]
-async fn a_rollback_after_the_call_ends_the_attempt() {
+async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;
@@ -221,9 +222,9 @@ async fn a_rollback_after_the_call_ends_the_attempt() {
     assert!(locks.doubt("k").await.unwrap().is_some());
 }
 
-/// Otherwise the other members of its batch would wait for the transaction.
+/// Otherwise the other requests in its batch would have to wait for the transaction.
 #[tokio::test]
-async fn a_mark_that_an_open_transaction_has_deleted_is_busy() {
+async fn replacing_a_mark_deleted_by_an_open_transaction_fails_without_waiting() {
     let (_database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;
@@ -267,9 +268,9 @@ async fn batches_create_replace_and_delete_marks() {
     }
 }
 
-/// The result comes after the caller has looked for it, and before the caller gets the lock.
+/// The result appears after the caller has checked for it, but before the caller acquires the lock.
 #[tokio::test]
-async fn a_result_that_comes_at_the_last_moment_is_found() {
+async fn a_result_that_appears_at_the_last_moment_is_found() {
     let (database, locks, mut client) = shop().await;
     pay(&locks, &mut client, 42, "first", "COMMIT")
         .await
@@ -300,10 +301,10 @@ async fn a_result_that_comes_at_the_last_moment_is_found() {
     );
 }
 
-/// Another process sees the result as soon as the transaction commits, although the function still
-/// runs.
+/// Another process sees the result as soon as the transaction commits, even though the function is
+/// still running.
 #[tokio::test]
-async fn waiting_callers_get_the_result_of_the_transaction() {
+async fn waiting_callers_see_the_result_once_the_transaction_commits() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", lease = lease, manager = locks)]
     async fn pay_slowly(
         locks: &LockManager,
@@ -314,7 +315,7 @@ async fn waiting_callers_get_the_result_of_the_transaction() {
         let transaction = client.transaction().await.unwrap();
         postgres::save(&transaction, &lease, &"slow").await?;
         started.send(()).await.unwrap();
-        // Time for the other caller to get a place in the queue.
+        // Give the other caller time to join the queue.
         tokio::time::sleep(Duration::from_millis(300)).await;
         transaction.commit().await.unwrap();
         std::future::pending().await
@@ -336,8 +337,8 @@ async fn waiting_callers_get_the_result_of_the_transaction() {
         _ = first => panic!("it never ends"),
         second = soon("the result", second) => second,
     };
-    // Another function has another identity, so it doesn't get the result, but it doesn't run
-    // either.
+    // The second caller is a different function, so it is rejected instead of receiving the result.
+    // It doesn't run either.
     assert!(
         matches!(second, Err(LockError::DifferentRequest { .. })),
         "{second:?}"
@@ -345,7 +346,7 @@ async fn waiting_callers_get_the_result_of_the_transaction() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_not_idempotent_saves_nothing() {
+async fn saving_a_result_fails_if_the_call_is_not_idempotent() {
     let (_database, locks, mut client) = shop().await;
     let guard = locks.lock("order:42").acquire().await.unwrap();
     let transaction = client.transaction().await.unwrap();
@@ -364,7 +365,7 @@ async fn a_call_that_is_not_idempotent_saves_nothing() {
     );
 }
 
-/// A transaction may see the lease as it was at its first statement.
+/// A transaction may see the lease as it was at the time of its first statement.
 #[rstest]
 #[case(IsolationLevel::ReadCommitted)]
 #[case(IsolationLevel::RepeatableRead)]
@@ -385,7 +386,7 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
             .await
             .unwrap();
         postgres::hold(&transaction, &lease).await?;
-        // The work.
+        // Simulate the work.
         tokio::time::sleep(SHORT_TTL).await;
         postgres::save(&transaction, &lease, &"receipt").await?;
         transaction.commit().await.unwrap();

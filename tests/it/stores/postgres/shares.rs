@@ -1,4 +1,4 @@
-//! The fast path of a reader or a permit that is sent alone.
+//! The fast path for a read lock or a permit that isn't batched.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::fixture::LONG;
 
 /// The statement reads the holders, and then waits for the row.
 #[tokio::test]
-async fn a_permit_counts_one_that_is_granted_while_it_waits() {
+async fn a_permit_request_counts_permits_granted_while_it_waits_for_the_row() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let permit = || locks.lock("k").permits(2).ttl(10 * LONG);
@@ -20,7 +20,8 @@ async fn a_permit_counts_one_that_is_granted_while_it_waits() {
         "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 2, 600000, '{}', false, 0)";
     operator.batch_execute(grant).await.unwrap();
     let commit = async {
-        // On a slow machine, the request may come after the commit. The test then proves less.
+        // On a slow machine, the request may arrive after the commit, in which case the test proves
+        // less.
         tokio::time::sleep(Duration::from_millis(50)).await;
         operator.batch_execute("COMMIT").await.unwrap();
     };
@@ -29,7 +30,7 @@ async fn a_permit_counts_one_that_is_granted_while_it_waits() {
 }
 
 #[tokio::test]
-async fn a_grant_waits_for_the_disk_and_a_release_does_not() {
+async fn a_grant_commits_synchronously_and_a_release_does_not() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     database
@@ -43,7 +44,7 @@ async fn a_grant_waits_for_the_disk_and_a_release_does_not() {
                  DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",
         )
         .await;
-    // The second reader finds the key's row.
+    // The second reader finds that the key's row already exists.
     for _ in 0..2 {
         let reader = hold(locks.lock("k").mode(Mode::Read).ttl(10 * LONG)).await;
         reader.release().await.unwrap();

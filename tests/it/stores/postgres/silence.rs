@@ -13,7 +13,7 @@ use super::{client, locks};
 use crate::calls::{hold, lock_and_release};
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// `tests/partitions` shows that these settings end the sessions of a vanished process.
+/// `tests/partitions` shows that these settings close the sessions of a process that has vanished.
 #[rstest]
 #[case::default("", ["15", "5"])]
 #[case::own("?options=-ctcp_keepalives_idle%3D7200%20-ctcp_keepalives_interval%3D9", ["7200", "9"])]
@@ -34,9 +34,10 @@ async fn the_server_sends_keepalives(#[case] query: &str, #[case] expected: [&st
     assert_eq!(database.query(recorded).await, [expected]);
 }
 
-/// A firewall forgets both of the watchdog's connections, and a login takes a seventh of the ttl.
+/// A firewall silently drops both of the watchdog's connections, and a login takes a seventh of the
+/// ttl.
 #[tokio::test]
-async fn forgotten_connections_cost_no_lock_although_logins_are_slow() {
+async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     const TTL: Duration = Duration::from_secs(14);
 
     let server = Postgres::start().await;
@@ -50,11 +51,13 @@ async fn forgotten_connections_cost_no_lock_although_logins_are_slow() {
     let builder = builder.credentials(slow_login).connect_timeout(TTL / 3);
     let locks = builder.build().await.unwrap();
 
-    // No event tells that the first sweep for expired rows has freed the watchdog's connection.
+    // Wait for the first sweep for expired rows to free the watchdog's connection. There is no
+    // event for that.
     sleep(TTL / 5).await;
     let guard = hold(locks.lock("k").ttl(TTL)).await;
 
-    // While a renewal has no reply, the watchdog opens its second connection for a ping.
+    // While a renewal is waiting for its reply, the watchdog opens its second connection for a
+    // ping.
     proxy.hold(Way::Replies);
     eventually("another connection", async || proxy.open_connections() > 2).await;
     proxy.pass();
@@ -70,7 +73,7 @@ async fn forgotten_connections_cost_no_lock_although_logins_are_slow() {
 }
 
 #[tokio::test]
-async fn a_silent_first_connection_does_not_block_a_lazy_migration() {
+async fn an_unresponsive_first_connection_does_not_block_a_lazy_migration() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     proxy.arm("pg_attribute", 0, Trip::Silence);
@@ -88,7 +91,7 @@ async fn a_silent_first_connection_does_not_block_a_lazy_migration() {
 }
 
 #[tokio::test]
-async fn a_slow_catalog_is_read_eventually() {
+async fn a_migration_waits_for_a_slow_catalog_query() {
     let database = Database::create().await;
     database.run(&distlock::postgres::migration("public")).await;
     let builder = builder(database.url()).connect_timeout(3 * TIMEOUT);

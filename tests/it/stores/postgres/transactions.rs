@@ -1,4 +1,4 @@
-//! A transaction of the function holds on to the lock, also after the lease has ended.
+//! A function's transaction keeps the lock held, even after the lease has expired.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::fixture::builder;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// The lease ends in the store, as it does while a process is paused.
+/// The lease expires in the store, as it would while a process is paused.
 #[rstest]
 #[tokio::test]
-async fn an_expired_lock_lasts_until_its_transaction_ends(
+async fn an_expired_lock_stays_held_until_its_transaction_ends(
     #[values("COMMIT", "ROLLBACK")] end: &str,
 ) {
     let database = Database::create().await;
@@ -59,7 +59,7 @@ async fn an_expired_lock_lasts_until_its_transaction_ends(
 #[case(IsolationLevel::RepeatableRead)]
 #[case(IsolationLevel::Serializable)]
 #[tokio::test]
-async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: IsolationLevel) {
+async fn a_transaction_fails_if_another_caller_holds_the_lock(#[case] level: IsolationLevel) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     for mode in [Mode::Exclusive, Mode::Read] {
@@ -76,7 +76,7 @@ async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: Isolat
             .start()
             .await
             .unwrap();
-        // A transaction may see the data as it was at its first statement.
+        // A transaction may see the data as it was at the time of its first statement.
         transaction
             .query("SELECT FROM distlock_locks", &[])
             .await
@@ -102,7 +102,7 @@ async fn a_transaction_fails_if_somebody_else_got_the_lock(#[case] level: Isolat
 
 #[rstest]
 #[tokio::test]
-async fn a_revocation_waits_for_no_transaction_and_ends_none(
+async fn a_revocation_neither_waits_for_nor_aborts_a_transaction(
     #[values(Mode::Exclusive, Mode::Read)] mode: Mode,
 ) {
     let database = Database::create().await;
@@ -158,7 +158,7 @@ async fn a_revocation_waits_for_no_transaction_and_ends_none(
 }
 
 #[tokio::test]
-async fn a_lost_lock_is_noticed_by_the_statement() {
+async fn the_hold_statement_detects_a_lost_lock() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let guard = locks.lock("order:42").ttl(LONG).acquire().await.unwrap();
@@ -180,12 +180,12 @@ async fn a_lost_lock_is_noticed_by_the_statement() {
     assert!(!guard.lease().is_held(), "the lease ends with the loss");
 }
 
-/// A writer also waits for the transaction of a reader, and for one with a permit.
+/// A writer also waits for a transaction that holds a read lock or a permit.
 #[rstest]
 #[case::reader(|locks: &LockManager| locks.lock("prices").mode(Mode::Read))]
 #[case::permit(|locks: &LockManager| locks.lock("prices").permits(3))]
 #[tokio::test]
-async fn a_shared_lock_is_kept_by_a_transaction(
+async fn a_transaction_keeps_a_shared_lock_held(
     #[case] request: fn(&LockManager) -> distlock::LockRequest,
 ) {
     let database = Database::create().await;
@@ -205,8 +205,8 @@ async fn a_shared_lock_is_kept_by_a_transaction(
     );
 }
 
-/// Within a process, a lock goes from one caller to the next without a request. The store would not
-/// know of an open transaction then.
+/// Within a process, a lock is normally handed from one caller to the next without a request to the
+/// store. That would bypass the check for an open transaction.
 #[tokio::test]
 async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     let database = Database::create().await;
@@ -217,7 +217,7 @@ async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     let second = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
     tokio::task::yield_now().await;
     first.release().await.unwrap();
-    // The second one must not get the lock meanwhile.
+    // The second caller must not acquire the lock during this time.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!second.is_finished(), "the transaction is still open");
     transaction.commit().await.unwrap();
@@ -229,9 +229,9 @@ async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     );
 }
 
-/// The next call of this process may have its token.
+/// The next call in this process may reuse the same token.
 #[tokio::test]
-async fn a_task_that_outlives_its_call_holds_nothing() {
+async fn a_task_that_outlives_its_call_cannot_hold_the_lock() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let guard = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
@@ -254,7 +254,7 @@ async fn a_task_that_outlives_its_call_holds_nothing() {
     next.release().await.unwrap();
 }
 
-/// Another service has its tables in `public`, where a connection looks first.
+/// Another service has its tables in `public`, which a connection searches first.
 #[tokio::test]
 async fn a_transaction_finds_the_lock_in_its_schema() {
     let database = Database::create().await;

@@ -1,4 +1,4 @@
-//! Cleaning, and the warnings about the place of the tables.
+//! Cleanup of expired rows, and the warnings about where the tables are stored.
 
 use distlock::postgres::migration;
 use futures_util::future::join_all;
@@ -10,7 +10,7 @@ use super::{client, locks};
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
-/// Each table has 2,500 expired rows beside those that must stay.
+/// Returns a database in which each table has 2,500 expired rows, plus some that must be kept.
 async fn littered() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -46,7 +46,7 @@ async fn limit_deletes(database: &Database, most: u32, code: &str) {
 }
 
 #[tokio::test]
-async fn a_new_process_cleans_in_batches_and_waits_for_nobody() {
+async fn a_new_process_cleans_up_in_batches_and_skips_locked_rows() {
     let database = littered().await;
     limit_deletes(&database, 1_000, "raise_exception").await;
     let other = client(&database.url()).await;
@@ -69,7 +69,7 @@ async fn a_statement_timeout_makes_the_batches_smaller() {
 }
 
 #[tokio::test]
-async fn a_round_ends_under_ascending_keys() {
+async fn a_cleanup_round_finishes_even_while_ascending_keys_are_added() {
     let database = Database::create().await;
     database.run(&migration("public")).await;
     // Each batch appends as many live rows as it has scanned.
@@ -97,7 +97,8 @@ async fn is_swept(database: &Database) -> bool {
     database.query(finished).await.len() == 3
 }
 
-/// The table is analyzed, or the planner would expect few rows, and sort them all for each batch.
+/// Analyzes the table, because otherwise the planner would expect few rows and sort all of them for
+/// each batch.
 async fn with_live_locks() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -107,7 +108,7 @@ async fn with_live_locks() -> Database {
 }
 
 #[tokio::test]
-async fn a_fleet_reads_each_row_once() {
+async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
     let database = with_live_locks().await;
     let start = async |_| builder(database.url()).build().await.unwrap();
     for _ in 0..2 {
@@ -116,7 +117,7 @@ async fn a_fleet_reads_each_row_once() {
         join_all(fleet.iter().map(|locks| locks.shutdown(LONG))).await;
     }
 
-    // A session counts its reads when it ends.
+    // A session only reports its read statistics when it ends.
     let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distlock'";
     eventually("the sessions to end", async || {
         database.query(sessions).await.is_empty()
@@ -138,7 +139,8 @@ async fn a_fleet_reads_each_row_once() {
 #[tokio::test]
 async fn short_lived_processes_continue_a_sweep() {
     let database = with_live_locks().await;
-    // The first sweep, the next period's, and one after the server's clock was set back.
+    // Covers the first sweep, the sweep of the next period, and a sweep after the server's clock
+    // was set back.
     for shift in ["0 s", "-11 min", "1 day"] {
         let change = format!(
             "INSERT INTO distlock_locks (key) VALUES ('old');
@@ -157,7 +159,7 @@ async fn short_lived_processes_continue_a_sweep() {
 }
 
 #[tokio::test]
-async fn a_sweep_goes_on_after_its_sweeper_has_died() {
+async fn a_sweep_continues_after_the_sweeping_process_dies() {
     let database = littered().await;
     database
         .run("INSERT INTO distlock_callers VALUES ('', 'locks', '', 0, 'sweeps', 0, '-infinity')")
@@ -176,7 +178,7 @@ async fn a_sweep_goes_on_after_its_sweeper_has_died() {
 }
 
 #[tokio::test]
-async fn a_failed_cleaning_is_a_warning() {
+async fn a_failed_cleanup_logs_a_warning() {
     capture_logs();
     let database = littered().await;
     limit_deletes(&database, 0, "disk_full").await;
@@ -190,7 +192,7 @@ async fn a_failed_cleaning_is_a_warning() {
 }
 
 #[tokio::test]
-async fn a_search_path_is_reported_and_moves_nothing() {
+async fn a_custom_search_path_logs_a_warning_and_does_not_move_the_tables() {
     capture_logs();
     let database = Database::create().await;
     let url = format!("{}?options=-csearch_path%3Dtenant_one", database.url());

@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// The documentation's line for a single server, word for word.
+/// Returns the documented ACL line for a single server, verbatim.
 pub(crate) fn documented_acl() -> String {
     documented_acl_with("")
 }
 
-/// The documentation's line that has a certain right.
+/// Returns the documented ACL line that contains `right`.
 pub(super) fn documented_acl_with(right: &str) -> String {
     let text = include_str!("../../../../docs/stores/redis.md");
     let mut users = text.lines().filter_map(|line| line.strip_prefix("user "));
@@ -17,7 +17,7 @@ pub(super) fn documented_acl_with(right: &str) -> String {
         .to_owned()
 }
 
-/// The same as [`documented_acl`] without one of its words.
+/// Returns [`documented_acl`] with one rule removed.
 pub(super) fn without(right: &str) -> String {
     let rights = documented_acl();
     assert!(
@@ -35,7 +35,7 @@ pub(super) fn url(server: &Server) -> String {
     format!("redis://locks:password@{}", server.address())
 }
 
-/// Returns the options of a server that is set up as the documentation says, and has this user.
+/// Returns the options for a server that is configured as documented, with this user.
 fn documented_server(user: &str) -> Options {
     Server::options()
         .directive("appendonly", "yes")
@@ -43,7 +43,8 @@ fn documented_server(user: &str) -> Options {
         .user(user)
 }
 
-/// Uses every feature on a key of `server`, and asserts that nothing was refused or warned of.
+/// Uses every feature with a key on `server`, and asserts that nothing was denied and no warning
+/// was logged.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
     events::capture_logs();
     // An earlier test may have had a server at the same address.
@@ -90,7 +91,7 @@ fn set_rule(user: &str, rule: &str) -> redis::Cmd {
 }
 
 #[tokio::test]
-async fn rules_for_one_server() {
+async fn the_documented_rules_work_for_a_single_server() {
     let servers = followed(1, documented_server(&documented_acl())).await;
     does_everything(&servers[0], "k", || {
         builder(url(&servers[0])).replica_acks(1)
@@ -100,7 +101,7 @@ async fn rules_for_one_server() {
 }
 
 #[tokio::test]
-async fn rules_for_sentinels() {
+async fn the_documented_rules_work_with_sentinels() {
     let rights = documented_acl_with("+role");
     let asker = "asker on >password -@all +sentinel|get-master-addr-by-name +sentinel|master";
     let passwords = Passwords {
@@ -132,7 +133,7 @@ async fn rules_for_sentinels() {
 }
 
 #[tokio::test]
-async fn rules_for_a_cluster() {
+async fn the_documented_rules_work_for_a_cluster() {
     let cluster = Cluster::start_with(
         3,
         0,
@@ -159,10 +160,10 @@ async fn rules_for_a_cluster() {
     assert_named(&url, "cluster|nodes").await;
 }
 
-/// Without them it goes on, and says so: see below.
+/// The rules for pub/sub. Without them, distlock still works but logs a warning, as tested below.
 const FOR_CALLS: [&str; 3] = ["+publish", "+subscribe", "&lock:*"];
 
-/// Does what needs the right, and returns the error.
+/// Performs an operation that needs `right`, and returns its error.
 async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockError {
     let lock = || manager.lock("k");
     let held = async || server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
@@ -176,13 +177,13 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
         }
         "+time" => lock().fencing_token(true).acquire().await.unwrap_err(),
         "+scan" => manager.list("").into_vec().await.unwrap_err(),
-        // Those of locks that several may hold.
+        // Needed for shared locks.
         "+exists" => lock()
             .mode(distlock::Mode::Read)
             .acquire()
             .await
             .unwrap_err(),
-        // Those of a caller that has waited.
+        // Needed by a caller that has waited in the queue.
         "+zrem" | "+zcard" => {
             held().await;
             let waiter = tokio::spawn(lock().wait(LONG).acquire());
@@ -202,7 +203,7 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
 }
 
 #[tokio::test]
-async fn each_missing_rule_is_named() {
+async fn the_error_names_each_missing_rule() {
     let rights = documented_acl();
     let begin = rights
         .split(' ')
@@ -259,7 +260,7 @@ async fn a_forbidden_renewal_is_logged() {
     );
 }
 
-/// Nobody is called for its turn then, and yet the turn is found.
+/// Waiters aren't notified when it is their turn, but they still acquire the lock.
 #[tokio::test]
 async fn waiters_poll_without_pub_sub() {
     events::capture_logs();
@@ -290,13 +291,13 @@ async fn waiters_poll_without_pub_sub() {
 }
 
 #[tokio::test]
-async fn a_user_for_some_keys_needs_scripts_too() {
+async fn a_user_restricted_to_some_keys_still_needs_script_permissions() {
     let rights = Options::default().user("locks on >password ~lock:{order* +@all -evalsha");
     assert_named(&url(&rights.start().await), "'evalsha'").await;
 }
 
 #[tokio::test]
-async fn a_missing_key_pattern_is_named() {
+async fn the_error_names_a_missing_key_pattern() {
     let rights = Options::default().user("locks on >password ~other:* &* +@all");
     let server = rights.start().await;
     let manager = connect(&url(&server)).await;
@@ -333,9 +334,9 @@ async fn a_missing_key_pattern_is_named() {
         .unwrap();
 }
 
-/// A script that fails halfway keeps what it has written.
+/// If a script fails halfway, its earlier writes aren't rolled back.
 #[tokio::test]
-async fn no_missing_rule_leaves_a_key_without_expiry() {
+async fn a_missing_rule_never_leaves_a_key_without_an_expiry() {
     for rule in documented_acl()
         .split(' ')
         .filter(|word| word.starts_with('+'))

@@ -1,4 +1,5 @@
-//! `release = background`, with one connection per runtime: a request may overtake a release.
+//! Tests for `release = background`. Each runtime has its own connection, so a request may overtake
+//! a release.
 
 use distlock::{LockEventKind, Release, distributed_lock};
 use std::future::{Ready, ready};
@@ -6,7 +7,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::*;
 
-/// How much later a command or an answer comes than others.
+/// How long a command or a reply is delayed.
 const LATE: Duration = Duration::from_millis(300);
 
 fn request(manager: &LockManager) -> LockRequest {
@@ -17,13 +18,13 @@ fn done() -> Ready<Result<(), Failure>> {
     ready(Ok(()))
 }
 
-/// The release of the next call is the second command that names its lock.
+/// Delays the next call's release, which is the second command that mentions its lock.
 fn delay_release(link: &Proxy) {
     link.arm(&redis_key("k"), 1, Trip::Late(LATE));
 }
 
 #[tokio::test]
-async fn a_call_returns_before_the_answer_to_its_release() {
+async fn a_call_returns_without_waiting_for_the_reply_to_its_release() {
     #[distributed_lock(key = "k", global, release = background)]
     async fn annotated(body: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
         body.await
@@ -57,9 +58,9 @@ async fn a_call_returns_before_the_answer_to_its_release() {
     }
 }
 
-/// Without a single retry.
+/// The calls must succeed without any retries.
 #[tokio::test]
-async fn the_next_call_gets_the_lock() {
+async fn the_next_call_acquires_the_lock_right_away() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for round in 0..200 {
@@ -72,7 +73,7 @@ async fn the_next_call_gets_the_lock() {
     assert_eq!(server.dbsize().await, 0);
 }
 
-/// Makes a call on a runtime of its own. Nobody drives that any more when this returns.
+/// Makes a call on a separate runtime, which is no longer being driven when this returns.
 async fn call_elsewhere(manager: &LockManager) -> Runtime {
     let manager = manager.clone();
     let call = move || {
@@ -88,8 +89,8 @@ async fn call_elsewhere(manager: &LockManager) -> Runtime {
         .unwrap()
 }
 
-/// A lock that a call on another runtime is still releasing. Each runtime has a connection of its
-/// own.
+/// Sets up a lock that a call on another runtime is still releasing. Each runtime has its own
+/// connection.
 async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
@@ -121,7 +122,7 @@ async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
 #[case::waiting(true, Duration::ZERO)]
 #[case::late_refusal(false, 3 * LATE)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_late_release_refuses_no_local_call(#[case] waits: bool, #[case] delay: Duration) {
+async fn a_late_release_does_not_fail_local_calls(#[case] waits: bool, #[case] delay: Duration) {
     let (_server, link, manager, other) = releasing_late().await;
     link.arm(&redis_key("k"), 0, Trip::LateReply(delay));
     let outcome = if waits {
@@ -136,7 +137,7 @@ async fn a_late_release_refuses_no_local_call(#[case] waits: bool, #[case] delay
 }
 
 #[tokio::test]
-async fn another_holder_is_still_refused() {
+async fn a_lock_held_by_another_process_is_still_busy() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     request(&manager).run(done()).await.unwrap();
@@ -155,7 +156,7 @@ async fn another_holder_is_still_refused() {
 }
 
 #[tokio::test]
-async fn a_loss_at_the_release_is_reported() {
+async fn a_loss_discovered_during_the_release_is_reported() {
     let server = Server::start().await;
     let lost = Arc::new(Mutex::new(Vec::new()));
     let heard = lost.clone();
@@ -192,7 +193,7 @@ async fn a_shutdown_waits_for_the_release() {
 }
 
 #[tokio::test]
-async fn an_ended_runtime_leaves_no_lock() {
+async fn a_runtime_shutdown_leaves_no_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     call_elsewhere(&manager).await.shutdown_background();
@@ -206,7 +207,7 @@ async fn an_ended_runtime_leaves_no_lock() {
         .unwrap();
 }
 
-/// As in a synchronous program that has a `block_on` for each call.
+/// This happens in a synchronous program that uses `block_on` for each call.
 #[tokio::test]
 async fn an_idle_runtime_leaves_no_lock() {
     let server = Server::start().await;
@@ -216,7 +217,7 @@ async fn an_idle_runtime_leaves_no_lock() {
     runtime.shutdown_background();
 }
 
-/// If it did not, a crash could still have the work done again that its caller takes for done.
+/// Otherwise a crash could cause work to be repeated after its caller was told that it was done.
 #[tokio::test]
 async fn an_idempotent_call_waits_for_its_save() {
     let server = Server::start().await;

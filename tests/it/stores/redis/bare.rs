@@ -1,4 +1,5 @@
-//! `keys=bare`: locks that other programs share, beside the application's own data.
+//! Tests for `keys=bare`, where locks are shared with other programs and live next to the
+//! application's own data.
 
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
@@ -7,8 +8,8 @@ use distlock::{Config, KeyLayout, Schedule, Severity};
 
 use super::*;
 
-/// Keys whose slots Redis computes in different ways: by a hash tag, by the whole name, and by a
-/// whole name that no hash tag can contain.
+/// Keys whose slots Redis computes in different ways: from a hash tag, from the whole name, and
+/// from a whole name that can't be wrapped in a hash tag.
 const KEYS: [&str; 7] = [
     "order:42",
     "order:{42}",
@@ -58,7 +59,7 @@ impl Topology {
         .await
     }
 
-    /// Sends a command to each server that may have its key, and returns their replies.
+    /// Sends a command to each server that may own its key, and returns their replies.
     async fn send(&self, words: &[&str]) -> Vec<redis::Value> {
         let command = cmd(words[0]).arg(&words[1..]).clone();
         let replies = join_all(self.servers().iter().map(|server| server.query(&command))).await;
@@ -72,7 +73,8 @@ impl Topology {
             .collect()
     }
 
-    /// Takes a lock as hand-written code does. Returns whether most servers have granted it.
+    /// Acquires a lock the way hand-written code would. Returns whether a majority of the servers
+    /// granted it.
     async fn set_nx(&self, name: &str) -> bool {
         let replies = self.send(&["SET", name, "theirs", "NX", "EX", "600"]).await;
         2 * replies
@@ -82,7 +84,7 @@ impl Topology {
             > replies.len()
     }
 
-    /// Frees that lock, also where it was granted only by a minority.
+    /// Releases that lock, even if only a minority granted it.
     async fn free(&self, name: &str) {
         let script =
             "if redis.call('GET', KEYS[1]) == 'theirs' then redis.call('DEL', KEYS[1]) end";
@@ -127,7 +129,7 @@ async fn set_nx_and_distlock_exclude_each_other(
 
 #[rstest]
 #[tokio::test]
-async fn results_and_doubts_work_beside_set_nx(
+async fn results_and_in_doubt_keys_work_alongside_set_nx(
     #[values("single", "sentinel", "cluster")] name: &str,
 ) {
     let topology = Topology::start(name).await;
@@ -163,7 +165,7 @@ async fn results_and_doubts_work_beside_set_nx(
 
 #[rstest]
 #[tokio::test]
-async fn data_of_the_application_is_left_alone(
+async fn application_data_is_always_left_untouched(
     #[values("single", "cluster", "redlock")] name: &str,
 ) {
     const UUID: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
@@ -176,7 +178,7 @@ async fn data_of_the_application_is_left_alone(
         // In the tagged layout, these would be an expired reader, and a counter without permits.
         &["ZADD", "scores:{1}", "1", &share],
         &["ZADD", "scores:{2}", "1e16", "#5"],
-        // With an empty prefix, the tagged layout has the result of `k` here.
+        // With an empty prefix, this is where the tagged layout stores the result for `k`.
         &["SET", "{k}:result", "s3cr3t"],
     ];
     let topology = Topology::start(name).await;
@@ -214,7 +216,7 @@ async fn data_of_the_application_is_left_alone(
 /// Redisson's lock is a hash with an expiry.
 #[rstest]
 #[tokio::test]
-async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")] name: &str) {
+async fn a_lock_stored_as_a_hash_is_busy(#[values("single", "cluster", "redlock")] name: &str) {
     let topology = Topology::start(name).await;
     let locks = topology.connect("").await;
     topology.send(&["HSET", "{k}", "s3cr3t", "1"]).await;
@@ -222,7 +224,7 @@ async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")
     let before = topology.send(&["DUMP", "{k}"]).await;
 
     let mut refusals = Vec::new();
-    // Redlock saves no results.
+    // Redlock doesn't save results.
     if name != "redlock" {
         refusals.push(pay(locks.lock("{k}"), 1).await.unwrap_err());
     }
@@ -248,8 +250,8 @@ async fn a_lock_of_another_type_is_busy(#[values("single", "cluster", "redlock")
     assert_eq!(soon("the leader", leader).await.unwrap().unwrap(), Some(7));
 }
 
-/// Waits briefly for `{k}`. On a slow machine, the wait may end before the first reply, and is
-/// repeated.
+/// Waits briefly for `{k}`. On a slow machine, the wait may time out before the first reply, so we
+/// retry.
 async fn refusal_after_a_wait(locks: &LockManager) -> LockError {
     loop {
         let request = locks.lock("{k}").wait(Duration::from_millis(100));
@@ -261,7 +263,7 @@ async fn refusal_after_a_wait(locks: &LockManager) -> LockError {
 }
 
 #[tokio::test]
-async fn the_first_key_that_escaping_changes_gets_a_warning() {
+async fn a_warning_is_logged_the_first_time_that_escaping_changes_a_key() {
     #[distlock::distributed_lock(key = "queue:<name>:lock", lease = lease)]
     async fn by_a_bare_template(name: &str) -> Result<String, LockError> {
         Ok(lease.key().to_owned())
@@ -297,13 +299,13 @@ async fn the_first_key_that_escaping_changes_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn a_wrapper_keeps_the_warning_of_an_escaped_key() {
+async fn the_escaped_key_warning_works_through_a_wrapper() {
     #[distlock::distributed_lock(key = "queue:<name>:lock")]
     async fn behind_a_wrapper(name: &str) -> Result<(), LockError> {
         Ok(())
     }
 
-    /// Forwards only documented methods, as an application's wrapper does.
+    /// Forwards only the documented methods, as an application's wrapper would.
     #[derive(Debug)]
     struct Wrapper {
         inner: Arc<dyn Store>,
@@ -370,7 +372,7 @@ async fn helper_keys_have_their_own_namespace() {
 }
 
 #[tokio::test]
-async fn waiters_leave_the_key_free_for_other_programs() {
+async fn waiters_do_not_starve_other_programs() {
     let topology = Topology::start("single").await;
     let managers = join_all((0..2).map(|_| topology.connect(""))).await;
     let contend = async |locks: &LockManager| {
@@ -394,7 +396,7 @@ async fn waiters_leave_the_key_free_for_other_programs() {
 }
 
 #[tokio::test]
-async fn a_job_shares_its_lock_and_is_listed() {
+async fn a_jobs_lock_excludes_other_programs_and_the_job_is_listed() {
     let topology = Topology::start("cluster").await;
     let locks = topology.connect("").await;
     let body = Body::default();
@@ -409,7 +411,7 @@ async fn a_job_shares_its_lock_and_is_listed() {
 }
 
 #[tokio::test]
-async fn layouts_share_neither_locks_nor_results() {
+async fn the_two_key_layouts_share_neither_locks_nor_results() {
     let server = Server::start().await;
     let tagged = connect(&server.url()).await;
     let config: Config = serde_json::from_str(r#"{"keys": "bare"}"#).unwrap();
@@ -433,7 +435,7 @@ async fn layouts_share_neither_locks_nor_results() {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_refused_by_name() {
+async fn unsupported_options_are_rejected_with_an_explanation() {
     let option_of = |error| match error {
         LockError::InvalidOption { option, reason, .. } if reason.contains("bare") => option,
         LockError::InvalidKey { reason, .. } if reason.contains("bare") => "key",
@@ -461,14 +463,14 @@ async fn what_cannot_work_is_refused_by_name() {
         error.to_string().contains("layout in the URL differs"),
         "{error}"
     );
-    // Without bare keys, an empty prefix is still taken for an unset variable.
+    // Without bare keys, an empty prefix is still treated as an unset variable.
     builder("redis://localhost?keys=tagged&prefix=")
         .build_lazy()
         .unwrap_err();
 }
 
 #[tokio::test]
-async fn a_user_without_the_helper_keys_is_refused() {
+async fn a_user_without_access_to_the_helper_keys_is_rejected() {
     let server = Server::start().await;
     let allow = async |patterns: &[&str]| {
         let mut rules = cmd("ACL");
@@ -489,7 +491,7 @@ async fn a_user_without_the_helper_keys_is_refused() {
 }
 
 #[test]
-fn the_setting_in_the_singular_is_refused_by_name() {
+fn a_misspelled_keys_parameter_is_rejected_with_a_hint() {
     let error = builder("redis://127.0.0.1?key=bare")
         .build_lazy()
         .unwrap_err();
@@ -500,7 +502,7 @@ fn the_setting_in_the_singular_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn an_empty_prefix_of_a_file_counts_only_with_bare_keys() {
+async fn an_empty_prefix_in_a_config_file_applies_only_to_bare_keys() {
     let server = Server::start().await;
     for (keys, name) in [("bare", "k"), ("tagged", "lock:{k}")] {
         let config = serde_json::json!({ "keys": keys, "prefix": "" });

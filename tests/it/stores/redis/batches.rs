@@ -1,4 +1,5 @@
-//! Group commit. In each test, the calls are ready at once, because one task polls them all.
+//! Group commit. In each test, the calls become ready at the same time, because a single task polls
+//! them all.
 
 use futures_util::future::try_join_all;
 
@@ -38,7 +39,7 @@ async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn calls_share_scripts_also_after_the_server_has_forgotten_them() {
+async fn calls_are_batched_even_after_the_script_cache_is_flushed() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     assert!(pay_all(&server, &manager, "first").await < 50);
@@ -62,7 +63,7 @@ async fn permits_are_counted_within_a_batch() {
 #[case::in_the_script("lock:*", "not a string")]
 #[case::for_the_whole_batch("lock:{o*", "permission")]
 #[tokio::test]
-async fn a_failing_member_fails_alone(#[case] pattern: &str, #[case] said: &str) {
+async fn a_failing_request_does_not_fail_its_batch(#[case] pattern: &str, #[case] said: &str) {
     let server = Server::options()
         .user(&format!("locks on >password ~{pattern} &* +@all"))
         .start()
@@ -80,9 +81,9 @@ async fn a_failing_member_fails_alone(#[case] pattern: &str, #[case] said: &str)
     assert!(error.to_string().contains(said), "{error}");
 }
 
-/// That is how users connect through a proxy.
+/// Users connect with `protocol=resp2` when they go through a proxy.
 #[tokio::test]
-async fn a_server_that_is_not_known_to_be_standalone_gets_no_batches() {
+async fn requests_are_not_batched_unless_the_server_is_known_to_be_standalone() {
     let server = Server::start().await;
     assert!(
         pay_all(
@@ -96,7 +97,7 @@ async fn a_server_that_is_not_known_to_be_standalone_gets_no_batches() {
 }
 
 #[tokio::test]
-async fn a_member_takes_no_lock_of_another() {
+async fn a_batched_request_does_not_take_another_holders_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set_for(&redis_key("held"), ANOTHER, FOREVER).await;
@@ -115,7 +116,7 @@ async fn a_member_takes_no_lock_of_another() {
 }
 
 #[tokio::test]
-async fn a_member_frees_no_lock_of_another() {
+async fn a_batched_release_does_not_free_another_holders_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guard = hold(manager.lock_all(["a", "lost", "z"]).ttl(10 * LONG)).await;
@@ -129,7 +130,7 @@ async fn a_member_frees_no_lock_of_another() {
 
 /// Each caller learns whether its own lock was still held, and a waiter gets its turn.
 #[tokio::test]
-async fn plain_releases_share_scripts() {
+async fn plain_releases_are_batched() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all((0..100).map(|id| hold(manager.lock(id.to_string()).ttl(10 * LONG))));
@@ -157,7 +158,7 @@ async fn plain_releases_share_scripts() {
     assert_eq!(left, [redis_key("40"), redis_key("50")]);
 }
 
-/// The batch fails as a whole, because its user has lost the right to one of the keys.
+/// The whole batch fails, because its user has lost access to one of the keys.
 #[tokio::test]
 async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
     let server = Server::options()
@@ -183,7 +184,7 @@ async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
 
 /// A missing lock doesn't prove a loss, because the failed batch may have released it.
 #[tokio::test]
-async fn a_failed_batch_reports_no_loss() {
+async fn a_failed_batch_does_not_report_a_lost_lock() {
     let server = Server::options()
         .user("locks on >password ~* &* +@all")
         .start()

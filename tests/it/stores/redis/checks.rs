@@ -4,12 +4,12 @@ use distlock::ServerCheck;
 
 use super::*;
 
-/// One that nothing is to be said about.
+/// Returns the options for a server that triggers no warnings.
 fn sound() -> Options {
     Server::options().directive("appendonly", "yes")
 }
 
-/// What was said about a server when somebody connected.
+/// Returns the configuration warnings that have been logged about a server.
 fn warnings(server: &Server) -> Vec<String> {
     events::logs_containing(Level::WARN, &server.address())
         .into_iter()
@@ -30,7 +30,7 @@ pub(crate) fn once(server: &Server, check: ServerCheck, part: &str) {
 }
 
 #[tokio::test]
-async fn a_sound_server_has_no_warning() {
+async fn a_well_configured_server_triggers_no_warning() {
     events::capture_logs();
     let server = sound().start().await;
     connect(&server.url()).await;
@@ -98,7 +98,7 @@ async fn skipped_checks_log_nothing() {
             .fold(builder(), LockManagerBuilder::skip_check),
     )
     .await;
-    // Our own look at the calls is one, too.
+    // Reading the command statistics is an `INFO` call too.
     assert_eq!(
         server.calls().await["info"],
         before + 1,
@@ -129,7 +129,7 @@ async fn a_reconnect_logs_only_new_risks() {
             .unwrap();
     }
     once(&server, ServerCheck::Persistence, "appendonly");
-    // What is new is told: so it is looked at each time.
+    // A new risk is reported, which shows that the checks run on every reconnect.
     server.config("maxmemory-policy", "volatile-lru").await;
     server.kill_clients("normal").await;
     manager
@@ -146,7 +146,7 @@ async fn a_reconnect_logs_only_new_risks() {
 }
 
 #[tokio::test]
-async fn a_forbidden_info_is_only_a_warning() {
+async fn a_forbidden_info_command_only_logs_a_warning() {
     events::capture_logs();
     let server = all_at_once().user(&acl::without("+info")).start().await;
     let builder = builder(format!("redis://locks:password@{}", server.address()));

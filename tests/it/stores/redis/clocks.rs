@@ -5,7 +5,8 @@ use harness::faketime::FakeClock;
 
 use super::*;
 
-/// A role: holds a lock of each mode, and reports its wall clock for each line of input.
+/// Runs as a child process: holds a lock in each mode, and reports its wall clock for each line of
+/// input.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_all_modes(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
@@ -24,7 +25,7 @@ pub(crate) async fn hold_all_modes(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_client_clock_changes_no_lease() {
+async fn a_client_clock_jump_does_not_affect_leases() {
     let (server, clock) = (Server::start().await, FakeClock::new());
     let environment = clock.environment();
     let environment: Vec<_> = environment
@@ -54,7 +55,7 @@ async fn a_client_clock_changes_no_lease() {
 }
 
 #[tokio::test]
-async fn a_renewal_follows_a_server_clock_that_was_set_back() {
+async fn a_renewal_uses_the_new_time_after_the_server_clock_is_set_back() {
     let clock = FakeClock::new();
     let server = Server::options().clock(&clock).start().await;
     let manager = owned(&server, "one").await;
@@ -72,14 +73,15 @@ async fn a_renewal_follows_a_server_clock_that_was_set_back() {
                 assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}");
             })
             .await;
-        // By the old clock, it would last for an hour.
+        // If the expiry were still based on the old clock, the lock would last for an hour.
         lock_and_release(&manager, "k").await;
     }
 }
 
-/// A script sets expiries by the running clock, and judges them by the time at which it began.
+/// A script sets expiries using the live clock, but checks them against the time at which it
+/// started.
 #[tokio::test]
-async fn a_clock_that_is_set_back_during_a_script_leaves_no_endless_key() {
+async fn keys_still_expire_if_the_clock_is_set_back_during_a_script() {
     const SHARES: &str = include_str!(
         "../../../../distlock-runtime/src/builtin/redis/protocol/scripts/parts/shares.lua"
     );

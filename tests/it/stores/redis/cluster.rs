@@ -8,7 +8,7 @@ use futures_util::StreamExt;
 
 use super::*;
 
-/// A cluster whose other nodes go on while one is down.
+/// Starts a cluster whose remaining nodes keep working while one is down.
 async fn partial(replicas: usize) -> Cluster {
     Cluster::start_with(
         3,
@@ -18,13 +18,13 @@ async fn partial(replicas: usize) -> Cluster {
     .await
 }
 
-/// One key on each primary.
+/// Returns one key for each primary.
 async fn spread(cluster: &Cluster) -> Vec<String> {
     join_all((0..3).map(|home| cluster.key_at(home))).await
 }
 
 #[tokio::test]
-async fn any_node_leads_to_the_others() {
+async fn any_seed_node_is_enough_to_discover_the_cluster() {
     let cluster = Cluster::start(3, 1).await;
     for (seed, query) in [(0, ""), (3, "?protocol=resp2")] {
         let manager = connect(&format!(
@@ -42,7 +42,7 @@ async fn any_node_leads_to_the_others() {
 }
 
 #[tokio::test]
-async fn a_dead_or_plain_seed_is_named() {
+async fn a_dead_or_non_cluster_seed_returns_a_clear_error() {
     let server = Server::start().await;
     let error = async || {
         builder(format!("redis-cluster://{}", server.address()))
@@ -73,9 +73,9 @@ async fn a_dead_or_plain_seed_is_named() {
     );
 }
 
-/// A manager subscribes on one node, and the lock may be on any.
+/// A manager subscribes on one node, but the lock may be on any node.
 #[tokio::test]
-async fn notifications_cross_nodes() {
+async fn notifications_reach_waiters_across_nodes() {
     let cluster = Cluster::start(3, 0).await;
     let (holder, waiter) = (connect(&cluster.url()).await, connect(&cluster.url()).await);
     for home in 0..3 {
@@ -83,7 +83,7 @@ async fn notifications_cross_nodes() {
         let guard = holder.lock(&key).acquire().await.unwrap();
         let waiting = tokio::spawn(waiter.lock(&key).wait(FOREVER).acquire());
         until_waiters(&cluster.nodes[home], &key, 1).await;
-        // What the manager hears, this connection hears, too.
+        // Subscribe to the same channel, so that we receive the same messages as the manager.
         let (node, channel) = subscription(&cluster, &[]).await;
         let client = redis::Client::open(cluster.nodes[node].url()).unwrap();
         let mut heard = client.get_async_pubsub().await.unwrap();
@@ -105,7 +105,7 @@ async fn notifications_cross_nodes() {
 
 #[rstest]
 #[tokio::test]
-async fn the_subscription_leaves_a_node_that_is(
+async fn the_subscription_moves_away_from_an_unusable_node(
     #[values("dead", "frozen", "without slots")] fault: &str,
 ) {
     let cluster = partial(0).await;
@@ -121,8 +121,8 @@ async fn the_subscription_leaves_a_node_that_is(
     assert_eq!(subscription(&cluster, &[node]).await.1, channel);
 }
 
-/// Waits until the only manager that waits has subscribed on one of the nodes, and returns which
-/// and to what.
+/// Waits until the only waiting manager has subscribed on one of the nodes, and returns that node
+/// and the channel.
 async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
     let found = async {
         loop {
@@ -136,13 +136,13 @@ async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
                     return (at, channel.clone());
                 }
             }
-            sleep(Duration::from_millis(50)).await; // The pause between two looks.
+            sleep(Duration::from_millis(50)).await; // Pause between polls.
         }
     };
     soon("the manager to subscribe", found).await
 }
 
-/// Behind a translation of addresses, say, where the address that a node has cannot be reached.
+/// This matters behind NAT, for example, where a node's own IP address is unreachable.
 #[tokio::test]
 async fn announced_host_names_are_used() {
     let options = Server::options()
@@ -178,7 +178,7 @@ async fn announced_host_names_are_used() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_down_stops_no_other() {
+async fn a_node_that_is_down_does_not_affect_the_others() {
     let cluster = partial(0).await;
     let (keys, locks) = (spread(&cluster).await, connect(&cluster.url()).await);
     cluster.nodes[0].kill();

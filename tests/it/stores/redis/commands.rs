@@ -20,8 +20,8 @@ async fn each_retry_is_one_request() {
         says_who_holds(&error, &key, retry + 1);
         assert_eq!(body.starts(), 0, "the body ran without its lock");
         let mut tries = commands_for(&monitor, &key).await;
-        // Ours, which made the key, and the questions of a refused caller, who has it and for how
-        // long.
+        // Ignore our own command that created the key, and the reads with which a refused caller
+        // looks up the holder and the remaining time.
         let asks = |line: &str| {
             ["\"get\"", "\"getrange\"", "\"pttl\""]
                 .iter()
@@ -143,7 +143,7 @@ async fn a_refused_multi_key_call_writes_nothing() {
     );
 }
 
-/// Keys that would be one lock, or another lock's helper, if they stood on the server as they are.
+/// Keys that, without escaping, would collide with each other or with another lock's helper keys.
 const ODD: &[&str] = &[
     "a", "a}", "a%7D", "a%", "a%25", "{a}", "{a", "}", "{}", "a}:queue", "a:b", "a\r\nb", "a\0b",
     "ä", " ",
@@ -187,7 +187,7 @@ async fn keys_are_escaped_into_one_hash_tag() {
     }
 }
 
-/// In a thread of a runtime, Tokio would run the task that writes right after each caller.
+/// On a runtime's worker thread, Tokio would otherwise run the writer task right after each caller.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn concurrent_commands_share_a_write() {
     const CALLS: u64 = 100;

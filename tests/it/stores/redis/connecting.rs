@@ -1,4 +1,4 @@
-//! URLs, and the errors of a connection that can't be made.
+//! URLs, and the errors for failed connections.
 
 use super::*;
 
@@ -15,7 +15,7 @@ async fn a_unix_socket_works() {
 }
 
 #[tokio::test]
-async fn invalid_urls_are_refused_without_their_password() {
+async fn invalid_urls_are_rejected_without_leaking_the_password() {
     let urls = [
         "",
         "127.0.0.1:6379",
@@ -47,9 +47,9 @@ async fn invalid_urls_are_refused_without_their_password() {
     }
 }
 
-/// The text says why a server can't be reached.
+/// The error message says why the server can't be reached.
 #[tokio::test]
-async fn a_bad_address_names_its_cause() {
+async fn the_error_for_a_bad_address_includes_its_cause() {
     let error = builder("redis+unix:///no/such/socket")
         .build()
         .await
@@ -68,7 +68,7 @@ async fn a_bad_address_names_its_cause() {
 }
 
 #[tokio::test]
-async fn maxclients_is_named() {
+async fn the_error_for_a_full_server_mentions_maxclients() {
     let server = Server::start().await;
     let mut only = redis::Client::open(server.url())
         .unwrap()
@@ -91,7 +91,7 @@ async fn maxclients_is_named() {
 
 #[cfg(feature = "tls")]
 #[tokio::test]
-async fn tls_to_a_plain_server_is_named() {
+async fn using_tls_with_a_plaintext_server_returns_a_clear_error() {
     let server = Server::start().await;
     let builder = builder(server.url().replace("redis://", "rediss://"));
     let error = builder
@@ -107,7 +107,7 @@ async fn tls_to_a_plain_server_is_named() {
 }
 
 #[tokio::test]
-async fn a_frozen_or_dead_server_is_named() {
+async fn the_error_for_a_frozen_or_dead_server_includes_its_address() {
     let server = Server::start().await;
     server.freeze();
     let frozen = soon("the connect timeout", LockManager::connect(server.url()))
@@ -125,7 +125,7 @@ async fn a_frozen_or_dead_server_is_named() {
 }
 
 #[tokio::test]
-async fn a_wrong_password_is_permanent() {
+async fn a_wrong_password_is_a_permanent_error() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let mut admin = redis::Client::open(server.url())
@@ -155,8 +155,8 @@ async fn a_wrong_password_is_permanent() {
     }
 }
 
-/// The request that meets a closed connection is in doubt, which keeps the watchdog alive for ten
-/// seconds.
+/// A request that hits a closed connection has an unknown outcome, which keeps the watchdog alive
+/// for ten seconds.
 #[tokio::test]
 async fn a_dropped_manager_closes_its_connections() {
     let server = Server::start().await;
@@ -172,7 +172,7 @@ async fn a_dropped_manager_closes_its_connections() {
 }
 
 #[tokio::test]
-async fn a_pasted_url_logs_in() {
+async fn a_pasted_url_connects() {
     let server = Server::options()
         .user("app on >a/b?c#d@e ~* +@all")
         .start()

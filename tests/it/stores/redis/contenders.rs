@@ -1,4 +1,4 @@
-//! Callers that compete for one lock, and notice if two hold it at once.
+//! Callers that compete for one lock, and detect if two of them hold it at the same time.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -48,7 +48,7 @@ async fn contend(manager: LockManager, key: String, waits: bool, turns: Arc<Atom
         };
         let call = request.run(async {
             let turn = turns.fetch_add(1, Ordering::SeqCst) + 1;
-            // The other caller asks meanwhile.
+            // The other caller tries to acquire the lock during this time.
             sleep(Duration::from_millis(50)).await;
             assert_eq!(turns.load(Ordering::SeqCst), turn, "two holders at once");
             Ok::<_, LockError>(())

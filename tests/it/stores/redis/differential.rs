@@ -1,4 +1,4 @@
-//! Redis and the memory store give the same answers to random requests.
+//! Redis and the memory store must give the same responses to random requests.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store};
 
@@ -6,7 +6,7 @@ use super::*;
 
 const STEPS: usize = 50;
 
-/// One request for one lock or for two.
+/// A request for one or two locks.
 #[derive(Clone, Copy, Debug)]
 struct Step {
     ask: Ask,
@@ -41,7 +41,7 @@ impl Step {
     async fn answer(self, store: &dyn Store, keys: &[String]) -> String {
         let token = format!("{:08}-0000-4000-8000-000000000000", self.caller);
         let locks = keys[self.keys.0..self.keys.1].iter().map(|key| {
-            // No lease ends within a walk.
+            // No lease expires during a walk.
             let mut lock = Lock::new(key, &token, Duration::from_secs(600));
             (lock.mode, lock.asked_before, lock.timeout) =
                 (mode(self.caller), self.asked_before, LONG);
@@ -77,7 +77,7 @@ impl Step {
     }
 }
 
-/// Each caller asks in one mode.
+/// Each caller always uses the same mode.
 fn mode(caller: usize) -> LockMode {
     match caller {
         0 | 1 => LockMode::Exclusive,
@@ -87,7 +87,7 @@ fn mode(caller: usize) -> LockMode {
     }
 }
 
-/// The answers for several locks, in whatever order they came.
+/// The responses for several locks, in whatever order they arrived.
 #[derive(Default)]
 struct Answers(Mutex<Vec<(usize, bool)>>);
 
@@ -125,7 +125,7 @@ async fn walk(server: &dyn Store, memory: &dyn Store, seed: u64) {
 }
 
 #[tokio::test]
-async fn answers_agree() {
+async fn redis_and_the_memory_store_agree_on_random_requests() {
     let server = Server::start().await;
     let (redis, memory) = (connect(&server.url()).await.store(), MemoryStore::new());
     for seed in 0..150 {

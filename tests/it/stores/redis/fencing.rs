@@ -7,7 +7,7 @@ use super::*;
 const COUNTER: &str = "lock:{k}:fence";
 
 #[tokio::test]
-async fn tokens_rise_after_data_loss() {
+async fn tokens_keep_increasing_after_data_loss() {
     let server = Server::start().await;
     let next = async || token_of(connect(&server.url()).await.lock("k")).await;
     let first = next().await;
@@ -18,7 +18,7 @@ async fn tokens_rise_after_data_loss() {
 }
 
 #[tokio::test]
-async fn a_corrupt_counter_is_named_and_kept() {
+async fn a_corrupt_counter_is_reported_and_left_untouched() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let fence = format!("{}:fence", redis_key("k"));
@@ -61,9 +61,10 @@ async fn a_corrupt_counter_is_named_and_kept() {
     until_free(&server, "k").await;
 }
 
-/// It was written by somebody else, or the server's clock was wrong for a while.
+/// This can happen if another program wrote the counter, or if the server's clock was wrong for a
+/// while.
 #[tokio::test]
-async fn a_corrupt_counter_affects_no_other_key() {
+async fn a_corrupt_counter_does_not_affect_other_keys() {
     let server = Server::start().await;
     let (manager, another) = (connect(&server.url()).await, connect(&server.url()).await);
 
@@ -95,7 +96,7 @@ async fn a_corrupt_counter_affects_no_other_key() {
 }
 
 #[tokio::test]
-async fn a_fenced_write_refuses_older_tokens() {
+async fn a_fenced_write_rejects_older_tokens() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (first, second) = (
@@ -119,7 +120,7 @@ async fn a_fenced_write_refuses_older_tokens() {
 }
 
 #[tokio::test]
-async fn a_process_remembers_the_tokens_of_local_hand_overs() {
+async fn tokens_used_in_local_hand_overs_are_not_reissued_after_data_loss() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set(COUNTER, &future_token().to_string()).await;

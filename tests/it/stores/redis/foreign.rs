@@ -1,4 +1,4 @@
-//! Data of other programs under the names of a lock.
+//! Data that other programs have stored under a lock's Redis keys.
 
 use redis::Cmd;
 
@@ -8,8 +8,7 @@ async fn dump(server: &Server, name: &str) -> Vec<u8> {
     server.query(cmd("DUMP").arg(name)).await.unwrap()
 }
 
-/// Fails unless all kinds of locks are refused as in use for something else, which is left as it
-/// is.
+/// Asserts that every kind of lock fails with `ForeignValue`, and that the value is left untouched.
 async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
     let manager = connect(&server.url()).await;
     let name = redis_key("k");
@@ -32,7 +31,7 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
         for way in 0..3 {
             let request = match way {
                 0 => mode.lock(&manager, "k"),
-                // Lasting, so it ends the call however much patience is left.
+                // The error is permanent, so it ends the call no matter how many retries are left.
                 1 => mode
                     .lock(&manager, "k")
                     .retry(u32::MAX)
@@ -85,7 +84,7 @@ fn expire() -> Cmd {
 }
 
 #[tokio::test]
-async fn other_types_are_named_and_kept() {
+async fn values_of_other_types_are_reported_and_left_untouched() {
     let server = Server::start().await;
     let name = redis_key("k");
     let data = [
@@ -118,7 +117,7 @@ async fn other_types_are_named_and_kept() {
 }
 
 #[tokio::test]
-async fn other_sorted_sets_are_kept() {
+async fn foreign_sorted_sets_are_left_untouched() {
     let server = Server::start().await;
     let soon_to_be = time(&server).await + 300_000;
     let set = |member: &str, score: i64| {
@@ -135,7 +134,8 @@ async fn other_sorted_sets_are_kept() {
         ("a huge score", 2_000_000_000_000_000),
     ] {
         let members = ["alice", "red", "r", "p", "parrot", "#", "#tag", &share];
-        // A share that expires some time is one of ours.
+        // A share with a plausible expiry would look like one of ours, so only use it with the huge
+        // score.
         for member in &members[..if score > soon_to_be { 8 } else { 7 }] {
             let what = format!("a sorted set with `{member}` and {what}");
             is_left_alone(&server, &what, &[set(member, score)]).await;
@@ -149,7 +149,8 @@ async fn other_sorted_sets_are_kept() {
     }
 }
 
-/// Whose clients use `SET NX` by hand, and plain locks of this library, are one.
+/// A lock that another client takes with a hand-written `SET NX` is the same lock as one of
+/// distlock's plain locks.
 #[tokio::test]
 async fn hand_written_locks_exclude_all_modes() {
     let server = Server::start().await;
@@ -199,7 +200,7 @@ async fn hand_written_locks_exclude_all_modes() {
 }
 
 #[tokio::test]
-async fn a_foreign_queue_or_reservation_blocks_no_release() {
+async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let data: [&[&str]; 5] = [
@@ -224,7 +225,8 @@ async fn a_foreign_queue_or_reservation_blocks_no_release() {
                 !server.exists(&redis_key("k")).await,
                 "{mode:?} with something else under {name}"
             );
-            // Whether the next one gets in or not: it is told at once, and leaves that alone.
+            // Whether or not the next caller acquires the lock, it finds out immediately and leaves
+            // the foreign value untouched.
             match soon("the next one", mode.lock(&manager, "k").acquire()).await {
                 Ok(guard) => soon("its release", guard.release()).await.unwrap(),
                 Err(error) => assert!(!error.is_busy() && !error.is_lost(), "{mode:?}: {error:?}"),
@@ -235,10 +237,10 @@ async fn a_foreign_queue_or_reservation_blocks_no_release() {
     }
 }
 
-/// A writer that came back finds something else in place of its reservation: before it has the
-/// lock, or when it has.
+/// A retrying writer finds that its reservation was replaced by another value, either before or
+/// after it acquires the lock.
 #[tokio::test]
-async fn a_replaced_reservation_blocks_no_writer() {
+async fn a_replaced_reservation_does_not_block_the_writer() {
     let server = Server::start().await;
     let (reader, writer) = (
         owned(&server, "reader").await,
@@ -281,9 +283,9 @@ async fn a_replaced_reservation_blocks_no_writer() {
     }
 }
 
-/// What others have set may be megabytes long, and each try is told of it.
+/// A foreign value may be megabytes long, and each attempt gets a reply that describes it.
 #[tokio::test]
-async fn long_values_are_not_transferred() {
+async fn long_foreign_values_are_not_downloaded() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let (name, long) = (redis_key("k"), "x".repeat(5_000_000));
@@ -334,9 +336,9 @@ async fn long_values_are_not_transferred() {
     }
 }
 
-/// It is none of ours, and its end is nothing to wait for.
+/// A share that never expires isn't one of ours, so there is no point in waiting for its expiry.
 #[tokio::test]
-async fn an_endless_share_causes_no_busy_polling() {
+async fn a_share_that_never_expires_does_not_cause_busy_polling() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     for (mode, share) in [(Read, "r"), (Permits(1), "p1")] {
@@ -364,9 +366,9 @@ async fn an_endless_share_causes_no_busy_polling() {
     }
 }
 
-/// Whoever has the lock by now keeps it, though the lease said that it was still ours.
+/// The current holder keeps the lock, even though our lease said that it was still ours.
 #[tokio::test]
-async fn a_release_keeps_a_foreign_value() {
+async fn a_release_does_not_delete_a_foreign_value() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for theirs in [
@@ -393,7 +395,7 @@ async fn a_release_keeps_a_foreign_value() {
     }
 }
 
-/// The first of them asks for both.
+/// The first waiter queries the store on behalf of the others.
 #[tokio::test]
 async fn a_foreign_value_fails_all_local_waiters() {
     let server = Server::start().await;
@@ -407,7 +409,7 @@ async fn a_foreign_value_fails_all_local_waiters() {
 }
 
 #[tokio::test]
-async fn the_lock_of_another_program_is_shown_and_not_revoked() {
+async fn another_programs_lock_is_shown_but_cannot_be_revoked() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server

@@ -1,4 +1,5 @@
-//! A server at `maxmemory` refuses new locks. It still renews, releases and hands over.
+//! A server at `maxmemory` rejects new locks, but still renews, releases and hands over existing
+//! ones.
 
 use harness::dns::MovingName;
 
@@ -32,9 +33,10 @@ async fn locks_are_renewed_and_handed_over(
     until_empty(server).await;
 }
 
-/// Out of memory, a share is granted as a whole or not at all, and those there are are freed.
+/// When the server is out of memory, a shared lock is granted either completely or not at all.
+/// Existing holders can still release theirs.
 #[tokio::test]
-async fn a_shared_lock_is_granted_whole_or_not_at_all() {
+async fn a_shared_lock_is_granted_completely_or_not_at_all() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for mode in [Read, Permits(4)] {
@@ -71,7 +73,7 @@ async fn a_shared_lock_is_granted_whole_or_not_at_all() {
     }
 }
 
-/// A role: holds a lock until its input ends.
+/// Runs as a child process: holds a lock until its stdin is closed.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn hold_until_input(arguments: &[&str]) {
     let manager = connect(arguments[0]).await;
@@ -84,7 +86,7 @@ pub(crate) async fn hold_until_input(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_lock_follows_its_name_to_a_full_server() {
+async fn a_lock_is_renewed_after_a_dns_change_to_a_full_server() {
     let (old, new) = (Server::start().await, Server::start().await);
     let name = MovingName::new(old.address(), new.address()).await;
     let environment = name.environment();
@@ -93,7 +95,7 @@ async fn a_lock_follows_its_name_to_a_full_server() {
     let child = Child::spawn_with("redis: hold until input", &[&url], &environment).await;
     child.event("holds").await;
 
-    // The new primary has the lock. It has no expiry there, so that a renewal shows.
+    // Copy the lock to the new primary without an expiry, so that we can see when it is renewed.
     let lock = redis_key("k");
     new.set(&lock, &old.get(&lock).await.unwrap()).await;
     new.config("maxmemory", "1").await;

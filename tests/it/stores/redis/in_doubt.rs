@@ -1,8 +1,8 @@
-//! Requests without an answer, which may have set a lock or may set it later.
+//! Unanswered requests, which may have acquired a lock or may still acquire it later.
 
 use super::*;
 
-/// With one permit, a caller that didn't recognise its token would wait for itself.
+/// With only one permit, a caller that didn't recognize its own token would wait for itself.
 #[tokio::test]
 async fn a_retry_recognises_its_own_lock() {
     let (server, link, manager) = proxied().await;
@@ -34,7 +34,7 @@ async fn a_retry_recognises_its_own_lock() {
 #[case::late_request(Trip::Late(3 * TIMEOUT))]
 #[case::late_after_reset(Trip::ResetThenLate(TIMEOUT))]
 #[tokio::test]
-async fn no_lock_is_left(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) {
+async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) {
     let (server, link, manager) = proxied().await;
     release(hold(mode.lock(&manager, "loads the script")).await).await;
     let monitor = server.monitor().await;
@@ -50,9 +50,9 @@ async fn no_lock_is_left(#[case] trip: Trip, #[values(Plain, Read)] mode: Mode) 
     until_empty(&server).await;
 }
 
-/// What the first request has set is released, and then the second sets it again.
+/// The lock that the first request set is released, and then the second request sets it again.
 #[tokio::test]
-async fn two_requests_in_doubt_are_both_undone() {
+async fn two_unanswered_requests_are_both_undone() {
     let (server, link, manager) = proxied().await;
     link.arm("{k}", 0, Trip::LoseReply(TIMEOUT / 2));
     let call = tokio::spawn(hold(manager.lock("k")));
@@ -63,8 +63,8 @@ async fn two_requests_in_doubt_are_both_undone() {
     until_empty(&server).await;
 }
 
-/// The waiter's release overtakes its heartbeat, and finds a position in the queue or a lock that
-/// was handed over.
+/// The waiter's release overtakes its heartbeat, and finds either its place in the queue or a lock
+/// that was handed over.
 #[rstest]
 #[tokio::test]
 async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool) {
@@ -102,9 +102,10 @@ async fn a_late_request_does_not_shorten_the_next_lease() {
     assert!(server.pttl(&redis_key("k")).await > 10_000);
 }
 
-/// The reply to the save is late, so the watchdog saves again, and finds the lock released.
+/// The reply to the save is delayed, so the watchdog saves again and finds the lock already
+/// released.
 #[tokio::test]
-async fn a_result_with_a_late_reply_is_returned() {
+async fn a_result_is_returned_even_if_the_reply_to_its_save_is_late() {
     let (_server, link, manager) = proxied().await;
     let pay = |key, trip| {
         let link = &link;

@@ -1,4 +1,4 @@
-//! What the tests read from a server.
+//! Helpers for inspecting a server's state.
 
 use harness::monitor::Monitor;
 
@@ -21,7 +21,7 @@ pub(super) fn result_of(key: &str) -> String {
     format!("{}:result", redis_key(key))
 }
 
-/// A fencing token of a server whose clock is some hours ahead.
+/// Returns the fencing token that a server would issue if its clock were several hours ahead.
 pub(crate) fn future_token() -> u64 {
     let now = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -45,7 +45,7 @@ pub(crate) async fn until_free(server: &Server, key: &str) {
     .await;
 }
 
-/// Waits until a lock's expiry moves. Fails if the lock is gone.
+/// Waits until a lock's expiry is extended. Panics if the lock is gone.
 pub(super) async fn until_renewed(server: &Server, key: &str) {
     let expiry = async || {
         let expiry = server.expiry(&redis_key(key)).await;
@@ -76,7 +76,8 @@ pub(super) async fn until_empty(server: &Server) {
     .await;
 }
 
-/// The unexpired holders of a shared lock. Scores from 1e15 count permits.
+/// Returns the unexpired holders of a shared lock. Members with scores of 1e15 or more are permit
+/// counters.
 pub(super) async fn shares(server: &Server, key: &str) -> Vec<String> {
     server
         .query(
@@ -95,7 +96,7 @@ pub(super) async fn time(server: &Server) -> i64 {
     seconds * 1_000 + micros / 1_000
 }
 
-/// A number from `INFO`.
+/// Returns a number from `INFO`.
 pub(super) async fn statistic(server: &Server, name: &str) -> u64 {
     let info = server.info("default").await.unwrap();
     info.lines()

@@ -1,4 +1,4 @@
-//! Listings that begin together share a scan.
+//! Listings that start at the same time share a scan.
 
 use distlock::KeyLayout;
 use futures_util::{FutureExt, TryStreamExt};
@@ -8,7 +8,7 @@ use super::*;
 const MARK: &str = "%distlock.mark";
 const JOB: &str = "%distlock.job";
 
-/// Saves 20,000 results whose keys end with `suffix`, which is encoded.
+/// Saves 20,000 results whose keys end with `suffix`, which must already be encoded.
 async fn fill(server: &Server, suffix: &str) {
     let script = "for i = 1, 20000 do redis.call('SET', 'lock:{'..i..ARGV[1]..'}:result', 1) end";
     server
@@ -46,7 +46,7 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
     let bytes = || statistic(&server, "total_net_output_bytes");
     let one = scans().await;
 
-    // A listing scans by itself after a stall of the machine, so there are several tries.
+    // If the machine stalls, a listing does its own scan, so we allow several tries.
     eventually("a shared scan", async || {
         let before = (scans().await, bytes().await);
         tokio::try_join!(
@@ -62,7 +62,7 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
 
 #[rstest]
 #[tokio::test]
-async fn each_listing_gets_its_own_keys(
+async fn each_listing_returns_only_its_own_keys(
     #[values(KeyLayout::Tagged, KeyLayout::Bare)] layout: KeyLayout,
 ) {
     let server = Server::start().await;
@@ -89,7 +89,7 @@ async fn each_listing_gets_its_own_keys(
 
 #[rstest]
 #[tokio::test]
-async fn a_stalled_or_dropped_listing_harms_no_other(#[values(false, true)] is_dropped: bool) {
+async fn listings_survive_a_stalled_or_dropped_listing(#[values(false, true)] is_dropped: bool) {
     let server = Server::start().await;
     fill(&server, "%25distlock.job").await;
     let manager = connect(&server.url()).await;
@@ -108,12 +108,12 @@ async fn a_stalled_or_dropped_listing_harms_no_other(#[values(false, true)] is_d
 }
 
 #[tokio::test]
-async fn the_list_of_jobs_waits_for_the_command_timeout() {
+async fn listing_jobs_respects_a_long_command_timeout() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let manager = connect(&proxy.url()).await;
 
-    // This is longer than the shortest timeout of a listing.
+    // This is longer than a listing's minimum timeout.
     proxy.arm("SCAN", 0, Trip::LateReply(Duration::from_secs(6)));
 
     assert!(manager.jobs("").await.unwrap().is_empty());

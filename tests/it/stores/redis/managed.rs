@@ -1,8 +1,9 @@
-//! What managed services do differently.
+//! The ways in which managed Redis services behave differently.
 
 use super::*;
 
-/// A cluster of one node refuses keys of several slots, as a proxy before shards does.
+/// A single-node cluster rejects commands that span several slots, just like a proxy in front of
+/// shards.
 #[tokio::test]
 async fn several_keys_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;
@@ -28,7 +29,7 @@ async fn several_keys_work_behind_a_sharded_endpoint() {
 }
 
 #[tokio::test]
-async fn a_command_that_scripts_lack_is_named() {
+async fn the_error_names_a_command_that_scripts_cannot_use() {
     let server = Server::options()
         .directive("rename-command TIME", "CLOCK")
         .start()
@@ -47,7 +48,7 @@ async fn a_command_that_scripts_lack_is_named() {
 }
 
 #[tokio::test]
-async fn no_work_starts_without_scripts() {
+async fn no_lock_is_acquired_if_scripts_are_disabled() {
     let server = Server::options()
         .directive("rename-command EVAL", "HIDDEN")
         .directive("rename-command EVALSHA", "HIDDEN_SHA")
@@ -68,7 +69,7 @@ async fn no_work_starts_without_scripts() {
 }
 
 #[tokio::test]
-async fn the_scheme_of_one_server_is_refused_at_a_cluster_and_a_sentinel() {
+async fn a_standalone_url_is_rejected_for_a_cluster_node_or_a_sentinel() {
     let cluster = Cluster::start(3, 0).await;
     let guarded = Guarded::start_with(0, Server::options(), Passwords::default()).await;
     let nodes = cluster

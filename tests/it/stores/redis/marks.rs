@@ -1,4 +1,4 @@
-//! The marks of `at_most_once` under the faults that only Redis has.
+//! The marks of `at_most_once` under faults that are specific to Redis.
 
 use distlock::store::Lock;
 use distlock::{AtMostOnceRequest, LockError};
@@ -9,7 +9,7 @@ fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
     request.wait(LONG).idempotent(10 * LONG).at_most_once()
 }
 
-/// Starts a call, and returns when its body runs.
+/// Starts a call, and returns once its body has started.
 async fn charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError>>) {
     let body = Body::default();
     let call = tokio::spawn(once(request.ttl(SHORT_TTL)).run(body.clone().future(Ok(7))));
@@ -24,7 +24,7 @@ async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
-/// Rewrites the mark of `k`, as a long call does.
+/// Rewrites the mark for `k`, as a long-running call would.
 async fn rewrite_mark(locks: &LockManager) {
     let (store, lock) = (locks.store(), Lock::new("k%distlock.mark", "", LONG));
     let text = store.result(lock).await.unwrap().unwrap();
@@ -33,13 +33,13 @@ async fn rewrite_mark(locks: &LockManager) {
 }
 
 #[tokio::test]
-async fn a_full_server_stops_no_running_call() {
+async fn a_full_server_does_not_stop_a_running_call() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     leave_in_doubt(locks.lock("doubt")).await;
     let (body, call) = charge(locks.lock("k")).await;
     server.config("maxmemory", "1").await;
-    sleep(SHORT_TTL).await; // The call has to outlast its first lease.
+    sleep(SHORT_TTL).await; // The call must run for longer than its first lease.
     rewrite_mark(&locks).await;
     body.finish();
     assert_eq!(call.await.unwrap().unwrap(), 7);
@@ -54,7 +54,7 @@ async fn a_full_server_stops_no_running_call() {
 }
 
 #[tokio::test]
-async fn a_missing_replica_stops_no_running_call() {
+async fn a_missing_replica_does_not_stop_a_running_call() {
     let servers = followed(1, Server::options()).await;
     let locks = builder(servers[0].url())
         .replica_acks(1)
@@ -66,7 +66,7 @@ async fn a_missing_replica_stops_no_running_call() {
     let call = tokio::spawn(once(locks.lock("k").ttl(SHORT_TTL)).run(failing));
     body.until_running().await;
     servers[1].kill();
-    sleep(SHORT_TTL).await; // The call has to outlast its first lease.
+    sleep(SHORT_TTL).await; // The call must run for longer than its first lease.
     body.finish();
     assert!(matches!(call.await.unwrap(), Err(LockError::NotInstalled)));
     let reader = connect(&servers[0].url()).await;
@@ -81,7 +81,7 @@ async fn a_missing_replica_stops_no_running_call() {
 }
 
 #[tokio::test]
-async fn a_lock_that_no_replica_confirms_leaves_no_doubt() {
+async fn a_lock_that_no_replica_confirms_does_not_leave_the_key_in_doubt() {
     let servers = followed(1, Server::options()).await;
     let builder = builder(servers[0].url()).replica_acks(1);
     let locks = builder.build().await.unwrap();
@@ -102,7 +102,7 @@ async fn a_lock_that_no_replica_confirms_leaves_no_doubt() {
 }
 
 #[tokio::test]
-async fn a_dead_node_with_the_mark_stops_no_running_call() {
+async fn losing_the_node_that_stores_the_mark_does_not_stop_a_running_call() {
     let options = Server::options().directive("cluster-require-full-coverage", "no");
     let cluster = Cluster::start_with(3, 0, options).await;
     let locks = connect(&cluster.url()).await;
@@ -113,7 +113,7 @@ async fn a_dead_node_with_the_mark_stops_no_running_call() {
         }
         let (body, call) = charge(locks.lock(&key)).await;
         cluster.nodes[home].kill();
-        sleep(SHORT_TTL).await; // The call has to outlast its first lease.
+        sleep(SHORT_TTL).await; // The call must run for longer than its first lease.
         body.finish();
         assert_eq!(call.await.unwrap().unwrap(), 7);
         return;
@@ -121,9 +121,10 @@ async fn a_dead_node_with_the_mark_stops_no_running_call() {
     panic!("all marks are on the node of their locks");
 }
 
-/// A proxy may send a plain command to a replica, or to another shard than a script.
+/// A proxy may send a plain command to a replica, or to a different shard than it would send a
+/// script to.
 #[tokio::test]
-async fn marks_and_results_are_read_where_scripts_write_them() {
+async fn marks_and_results_are_only_accessed_through_scripts() {
     let server = Server::start().await;
     let locks = connect(&format!("{}?protocol=resp2", server.url())).await;
     leave_in_doubt(locks.lock("k")).await;
@@ -140,7 +141,7 @@ async fn marks_and_results_are_read_where_scripts_write_them() {
     assert!(!lines.is_empty());
     for line in lines {
         assert!(line.contains(" lua] ") || line.contains("\"EVAL"), "{line}");
-        // A script goes to the shard of its first key, so it may name only that key's result.
+        // A script is routed to the shard of its first key, so it may only touch that key's result.
         assert!(
             !(line.contains("lock:{k}") && line.contains("distlock.mark}")),
             "{line}"
@@ -148,7 +149,8 @@ async fn marks_and_results_are_read_where_scripts_write_them() {
     }
 }
 
-/// A cluster of one node refuses keys of several slots, as a proxy before shards does.
+/// A single-node cluster rejects commands that span several slots, just like a proxy in front of
+/// shards.
 #[tokio::test]
 async fn marks_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;
@@ -159,13 +161,13 @@ async fn marks_work_behind_a_sharded_endpoint() {
     assert_mark_is_harmless(&locks, "k").await;
 }
 
-/// Like [`assert_mark_expires_first`], and also requires that no key is listed as in doubt.
+/// Like [`assert_mark_expires_first`], but also asserts that no key is listed as in doubt.
 async fn assert_mark_is_harmless(locks: &LockManager, key: &str) {
     assert_mark_expires_first(locks, key).await;
     assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
-/// Requires that the mark of a success is still there, and won't outlast the result.
+/// Asserts that the mark of a successful call still exists, and expires before the result.
 pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     let expiry = async |key: String| {
         let status = locks.store().status(Lock::new(&key, "", LONG)).await;
@@ -179,9 +181,10 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     );
 }
 
-/// A failover of the result's shard may lose the save, while the mark's shard keeps a deletion.
+/// A failover of the result's shard may lose the save, while the deletion on the mark's shard
+/// survives.
 #[tokio::test]
-async fn a_mark_on_another_shard_outlasts_a_lost_result() {
+async fn a_mark_on_another_shard_keeps_the_key_in_doubt_if_the_result_is_lost() {
     let cluster = Cluster::start(3, 0).await;
     let locks = connect(&cluster.url()).await;
     let mut apart = 0;
@@ -218,9 +221,9 @@ async fn a_mark_on_another_shard_outlasts_a_lost_result() {
     assert!(apart > 0, "all marks are on the node of their locks");
 }
 
-/// An earlier version has read the mark under its lock, and is about to write it.
+/// Simulates an earlier version that has read the mark under its lock, and is about to write it.
 #[tokio::test]
-async fn no_mark_is_created_while_its_key_is_held() {
+async fn a_mark_is_not_created_while_its_own_key_is_locked() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
@@ -251,7 +254,7 @@ async fn no_mark_is_created_while_its_key_is_held() {
             .at_most_once();
         request.run(async { Ok::<_, LockError>(1) })
     };
-    // One call alone, and then a batch.
+    // First a single call, then a batch.
     let mut outcomes = vec![call(&keys[0]).await];
     outcomes.extend(join_all(keys[1..].iter().map(call)).await);
     for outcome in outcomes {
@@ -293,9 +296,10 @@ async fn batches_create_and_delete_marks() {
     assert_eq!(marks, ["lock:{order:3%25distlock.mark}:result"]);
 }
 
-/// Another program may have written the key of a result, and each call fails until that is gone.
+/// Another program may have written to a result's key, and every call fails until that value is
+/// deleted.
 #[tokio::test]
-async fn a_full_server_forgets_any_value() {
+async fn forget_deletes_any_value_even_on_a_full_server() {
     const KEY: &str = "lock:{k}:result";
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
@@ -316,7 +320,7 @@ async fn a_full_server_forgets_any_value() {
     }
 }
 
-/// The mark is only cleared if the store has recorded it as sent before the reply.
+/// The mark is only cleared if the store records it as sent before the reply arrives.
 #[tokio::test]
 async fn a_call_cancelled_before_its_grant_leaves_no_mark() {
     let server = Server::start().await;

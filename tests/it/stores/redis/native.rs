@@ -1,8 +1,9 @@
-//! Valkey 9 and Redis 8, which compare and delete, or compare and set, in one command.
+//! Valkey 9 and Redis 8, which have native compare-and-delete and compare-and-set commands.
 
 use super::*;
 
-/// How often clients have called a command, and how often the server has refused it.
+/// Returns how many times clients have called a command, and how many times the server has rejected
+/// it.
 async fn calls(server: &Server, command: &str) -> (u64, u64) {
     let stats = server.info("commandstats").await.unwrap();
     let line = stats
@@ -46,7 +47,7 @@ async fn take_and_free(server: &Server, url: &str) {
 #[case::valkey(Options::default().valkey())]
 #[case::redis_8(Options::default().redis_8())]
 #[tokio::test]
-async fn a_missing_key_pattern_is_named(#[case] options: Options) {
+async fn the_error_names_a_missing_key_pattern(#[case] options: Options) {
     let server = options
         .user("locks on >password ~other:* &* +@all")
         .start()
@@ -60,7 +61,7 @@ async fn a_missing_key_pattern_is_named(#[case] options: Options) {
 #[case::valkey(Options::default().valkey(), "delifeq")]
 #[case::redis_8(Options::default().redis_8(), "delex")]
 #[tokio::test]
-async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: &str) {
+async fn an_uncontended_lock_needs_no_script(#[case] options: Options, #[case] command: &str) {
     let server = options.start().await;
     take_and_free(&server, &server.url()).await;
     assert_eq!(calls(&server, command).await, (6, 0));
@@ -71,7 +72,7 @@ async fn a_free_lock_needs_no_script(#[case] options: Options, #[case] command: 
     );
 }
 
-/// A proxy may close a connection over which it gets a command that it doesn't know.
+/// A proxy may close a connection if it receives a command that it doesn't recognize.
 #[tokio::test]
 async fn resp2_sends_no_hello() {
     let server = Server::options().valkey().start().await;
@@ -129,7 +130,7 @@ async fn plain_locks_work_without_lua() {
     let locks = connect(&server.url()).await;
     let call = Call::holding(&locks, "k", SHORT_TTL).await;
     until_renewed(&server, "k").await;
-    // The second try has to know what the first one has left.
+    // The second attempt has to check what the first one left behind.
     let retries = tokio::spawn(
         locks
             .lock("k")
@@ -166,7 +167,7 @@ async fn a_late_request_is_undone_without_lua() {
 }
 
 #[tokio::test]
-async fn a_reset_release_is_retried_without_lua() {
+async fn a_release_is_retried_after_a_connection_reset_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;
     let locks = connect(&link.url()).await;
@@ -177,7 +178,7 @@ async fn a_reset_release_is_retried_without_lua() {
 }
 
 #[tokio::test]
-async fn a_renewal_without_lua_spares_the_successor() {
+async fn a_renewal_without_lua_does_not_touch_the_next_holders_lock() {
     let server = without_lua().await;
     let locks = connect(&server.url()).await;
     let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;

@@ -55,7 +55,7 @@ async fn malformed_entries_are_skipped() {
         let guard = holder.lock("k").acquire().await.unwrap();
         let (seconds, _): (i64, i64) = server.query(&cmd("TIME")).await.unwrap();
         for place in places {
-            // As if it were alive.
+            // Use a score that makes the entry look alive.
             let score = if place.starts_with('s') {
                 -1_000 * seconds - 900
             } else {
@@ -86,7 +86,7 @@ async fn malformed_entries_are_skipped() {
 
 #[rstest]
 #[tokio::test]
-async fn waiters_survive(#[values("closed connections", "a restart without data")] fault: &str) {
+async fn waiters_reconnect(#[values("closed connections", "a restart without data")] fault: &str) {
     let server = Server::start().await;
     let guard = hold(connect(&server.url()).await.lock("k")).await;
     let waiters = [
@@ -112,7 +112,7 @@ async fn waiters_survive(#[values("closed connections", "a restart without data"
 }
 
 #[tokio::test]
-async fn the_subscription_ends_after_the_last_waiter() {
+async fn the_manager_unsubscribes_after_the_last_waiter_leaves() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let is_subscribed = async || {

@@ -1,11 +1,11 @@
-//! Connections that break, hang, or lead to a demoted server.
+//! Connections that break, hang, or point to a demoted server.
 
 use super::*;
 
-/// Over RESP3 the client hears of the close. Over RESP2 the next command finds out.
+/// With RESP3, the client is notified of the close. With RESP2, it finds out on the next command.
 #[rstest]
 #[tokio::test]
-async fn a_closed_idle_connection_costs_no_request(
+async fn a_closed_idle_connection_does_not_fail_any_request(
     #[values("", "?protocol=resp2")] query: &str,
     #[values(0, 1)] acks: u32,
 ) {
@@ -24,9 +24,10 @@ async fn a_closed_idle_connection_costs_no_request(
     }
 }
 
-/// Only a call with a short timeout has met the silence, and then nobody has used the connection.
+/// Only a call with a short timeout has noticed the silence, and the connection has been unused
+/// since then.
 #[tokio::test]
-async fn a_connection_that_has_stayed_silent_fails_no_further_call() {
+async fn a_connection_that_went_silent_does_not_fail_later_calls() {
     const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
@@ -48,7 +49,7 @@ async fn a_connection_that_has_stayed_silent_fails_no_further_call() {
 }
 
 #[tokio::test]
-async fn a_stuck_handshake_costs_no_lease() {
+async fn a_lease_survives_a_stuck_handshake() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = builder(link.url())
@@ -112,7 +113,7 @@ async fn a_release_does_not_wait_for_the_connect_timeout() {
 }
 
 #[tokio::test]
-async fn a_resent_script_gets_no_second_timeout() {
+async fn resending_a_script_does_not_restart_its_timeout() {
     let (server, link, manager) = proxied().await;
     let guard = hold(manager.lock("k")).await;
     server.flush_scripts().await;
@@ -120,9 +121,10 @@ async fn a_resent_script_gets_no_second_timeout() {
     assert!(guard.release().await.unwrap_err().is_transient());
 }
 
-/// A server that is no master (READONLY) is met by few connections, as one that refuses them is.
+/// Reconnects to a server that returns `READONLY` are rate-limited, just as they are for a server
+/// that refuses connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_demoted_server_gets_no_connection_storm() {
+async fn a_demoted_server_does_not_cause_a_connection_storm() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.readonly().await;
@@ -144,7 +146,7 @@ async fn a_demoted_server_gets_no_connection_storm() {
     let calls: u64 = callers.join_all().await.into_iter().sum();
     let made = server.connections_received().await - before;
     let seconds = begin.elapsed().as_secs() + 1;
-    // A server that refuses is asked at most every 25 ms.
+    // A server that rejects requests is retried at most once every 25 ms.
     assert!(
         made < 40 * seconds,
         "{made} connections in {seconds} s, for {calls} calls of 4 attempts"
@@ -152,7 +154,7 @@ async fn a_demoted_server_gets_no_connection_storm() {
 }
 
 #[tokio::test]
-async fn restarts_keep_the_login_and_the_database() {
+async fn the_login_and_database_are_restored_after_a_restart() {
     let server = Server::options()
         .user(&format!("{} +select", acl::documented_acl()))
         .start()
@@ -175,10 +177,10 @@ async fn restarts_keep_the_login_and_the_database() {
     }
 }
 
-/// A failover as a managed Redis makes it: the primary becomes a replica with its connections open,
-/// and the name leads to the replica that was promoted, which has the lock.
+/// This is how a managed Redis fails over. The primary becomes a replica with its connections still
+/// open, and the DNS name moves to the promoted replica, which has the lock.
 #[tokio::test]
-async fn a_lease_follows_a_dns_failover() {
+async fn a_lease_survives_a_dns_failover() {
     let (old, new) = (Server::start().await, Server::start().await);
     let name = Proxy::start(&old).await;
     let manager = connect(&name.url()).await;

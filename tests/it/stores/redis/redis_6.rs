@@ -1,5 +1,5 @@
-//! The error paths of Redis 6.2, which wraps the errors of scripts and redirects differently during a
-//! slot migration. `cargo xtask full versions` runs the behavior suite on that version.
+//! The error paths of Redis 6.2, which wraps the errors of scripts and redirects differently during
+//! a slot migration. `cargo xtask full versions` runs the behavior suite on that version.
 
 use super::acl::{documented_acl_with, url, without};
 use super::*;
@@ -8,14 +8,14 @@ fn redis_6() -> Options {
     Server::options().redis_6()
 }
 
-/// Makes the request of `#[once]`.
+/// Makes the same request as `#[once]`.
 async fn charge(locks: &LockManager, key: &str) -> Result<u32, LockError> {
     let request = locks.lock(key).idempotent(FOREVER).at_most_once();
     request.run(async { Ok(7) }).await
 }
 
 #[tokio::test]
-async fn a_switchover_behind_one_address_is_followed() {
+async fn the_client_follows_a_switchover_behind_a_single_address() {
     let (old, new) = tokio::join!(redis_6().start(), redis_6().start());
     let link = Proxy::start(&old).await;
     let locks = connect(&link.url()).await;
@@ -36,7 +36,7 @@ async fn a_switchover_behind_one_address_is_followed() {
 
 #[rstest]
 #[tokio::test]
-async fn a_passing_state_is_transient(#[values("OOM", "MISCONF", "READONLY")] code: &str) {
+async fn temporary_errors_are_marked_transient(#[values("OOM", "MISCONF", "READONLY")] code: &str) {
     let server = redis_6().start().await;
     let locks = connect(&server.url()).await;
     match code {
@@ -54,7 +54,7 @@ async fn a_passing_state_is_transient(#[values("OOM", "MISCONF", "READONLY")] co
 }
 
 #[tokio::test]
-async fn a_writer_whose_lock_went_to_a_reader_has_lost_it() {
+async fn a_writer_reports_a_loss_if_a_reader_has_taken_its_lock() {
     let server = redis_6().start().await;
     let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
     let writer = Call::holding(&locks, "k", FOREVER).await;
@@ -125,7 +125,7 @@ async fn the_documented_acl_works(#[values("", "+role", "+asking")] right: &str)
 }
 
 #[tokio::test]
-async fn a_missing_permission_of_a_script_is_named() {
+async fn the_error_names_a_permission_that_a_script_is_missing() {
     let server = redis_6().user(&without("+time")).start().await;
     let locks = connect(&url(&server)).await;
 
@@ -138,7 +138,7 @@ async fn a_missing_permission_of_a_script_is_named() {
 }
 
 #[tokio::test]
-async fn an_error_of_our_own_script_is_explained() {
+async fn an_error_raised_by_our_own_script_is_explained() {
     let server = redis_6().start().await;
     let locks = connect(&server.url()).await;
     let counter = format!("{}:fence", redis_key("k"));

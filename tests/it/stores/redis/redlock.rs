@@ -56,7 +56,7 @@ async fn over(links: &[Proxy]) -> LockManager {
         .unwrap()
 }
 
-/// Which servers have a lock.
+/// Returns, for each server, whether it has the lock.
 async fn places(servers: &[Server], key: &str) -> Vec<bool> {
     join_all(
         servers
@@ -80,10 +80,10 @@ async fn is_free(servers: &[Server], key: &str) {
     .await;
 }
 
-/// The timeouts outlast the test, so nobody waits for the minority.
+/// The timeouts are longer than the test, so it only passes if nothing waits for the minority.
 #[rstest]
 #[tokio::test]
-async fn a_failed_minority_costs_only_its_votes(
+async fn locks_keep_working_while_a_minority_has_failed(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
@@ -99,7 +99,7 @@ async fn a_failed_minority_costs_only_its_votes(
     five.fail(fault, 2);
     soon("a call", lock_and_release(&manager, "k")).await;
     soon("a new lock manager", builder().build()).await.unwrap();
-    // Only renewals by the majority keep the lock for so long.
+    // The lock can only last this long if the majority renews it.
     sleep(SHORT_TTL).await;
     five.recover(fault, 2).await;
     until_on_all(&five.servers, "held").await;
@@ -109,7 +109,7 @@ async fn a_failed_minority_costs_only_its_votes(
 
 #[rstest]
 #[tokio::test]
-async fn a_failed_majority_grants_and_keeps_nothing(
+async fn no_lock_is_granted_or_kept_while_a_majority_has_failed(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
@@ -138,7 +138,7 @@ async fn a_failed_majority_grants_and_keeps_nothing(
 }
 
 #[tokio::test]
-async fn a_lost_answer_fails_only_one_attempt() {
+async fn a_lost_reply_fails_only_one_attempt() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     five.fail(Fault::Dead, 2);
@@ -151,7 +151,7 @@ async fn a_lost_answer_fails_only_one_attempt() {
 }
 
 #[tokio::test]
-async fn four_servers_need_three_votes_and_warn() {
+async fn four_servers_require_three_votes_and_log_a_warning() {
     events::capture_logs();
     let five = Five::start().await;
     let manager = over(&five.links[..4]).await;
@@ -171,7 +171,7 @@ async fn four_servers_need_three_votes_and_warn() {
 }
 
 #[tokio::test]
-async fn a_lost_lock_is_released_on_the_minority() {
+async fn a_lost_lock_is_released_on_the_servers_that_still_have_it() {
     let five = Five::start().await;
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
     until_on_all(&five.servers, "k").await;
@@ -190,7 +190,7 @@ async fn a_lost_lock_is_released_on_the_minority() {
 }
 
 #[tokio::test]
-async fn too_few_or_duplicate_servers_are_refused() {
+async fn too_few_or_duplicate_servers_are_rejected() {
     let refused = async |urls: &[&str]| {
         let error = base_builder()
             .redlock(urls.iter().copied())

@@ -2,13 +2,13 @@
 
 use super::*;
 
-/// Enough locks for some to share a batch.
+/// Acquires enough locks that some of them share a batch.
 async fn take(manager: &LockManager, prefix: &str, ttl: Duration) -> Vec<LockGuard> {
     join_all((0..50).map(|number| hold(manager.lock(format!("{prefix}{number}")).ttl(ttl)))).await
 }
 
 async fn assert_renewed(guards: &[LockGuard]) {
-    // Only renewals keep the leases for so long.
+    // The leases can only last this long if they are renewed.
     sleep(SHORT_TTL).await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
 }
@@ -27,7 +27,7 @@ async fn a_failed_renewal_is_retried(#[case] trip: Trip) {
 }
 
 #[tokio::test]
-async fn a_batch_is_one_script_with_a_ttl_and_an_answer_per_lock() {
+async fn a_batch_renews_each_lock_with_its_own_ttl_and_outcome() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (mut guards, longer) = tokio::join!(
@@ -87,7 +87,7 @@ async fn a_forbidden_key_does_not_fail_its_batch() {
 }
 
 #[tokio::test]
-async fn a_forbidden_command_is_no_loss() {
+async fn a_forbidden_command_is_not_treated_as_a_lost_lock() {
     let server = Server::start().await;
     let guards = take(&connect(&server.url()).await, "k", SHORT_TTL).await;
     server
@@ -110,7 +110,7 @@ async fn a_forbidden_command_is_no_loss() {
 }
 
 #[tokio::test]
-async fn crossslot_splits_the_batch() {
+async fn a_crossslot_error_splits_the_batch() {
     let cluster = Cluster::start(1, 0).await;
     let guards = take(&connect(&cluster.nodes[0].url()).await, "k", SHORT_TTL).await;
     assert_renewed(&guards).await;

@@ -1,4 +1,4 @@
-//! `replica_acks`: locks and results count once enough replicas have them.
+//! With `replica_acks`, locks and results only take effect once enough replicas have them.
 
 use super::*;
 
@@ -15,12 +15,12 @@ fn acks(url: &str, replicas: u32) -> LockManagerBuilder {
     builder(url).replica_acks(replicas)
 }
 
-/// How often the server was told to wait for replicas.
+/// Returns how many `WAIT` commands the server has received.
 async fn waits(server: &Server) -> u64 {
     server.calls().await.get("wait").copied().unwrap_or(0)
 }
 
-/// Requires an error that passes and that says these things.
+/// Asserts that an error is transient and contains all of `parts`.
 fn passes_and_says(error: &LockError, parts: &[&str]) {
     let text = error.to_string();
     assert!(error.is_transient(), "it passes: {text}");
@@ -30,7 +30,7 @@ fn passes_and_says(error: &LockError, parts: &[&str]) {
     );
 }
 
-/// Returns when the primary waits for its replica, as it goes on doing.
+/// Starts a call, and returns once the primary is blocked waiting for its replica.
 async fn stuck(
     primary: &Server,
     manager: &LockManager,
@@ -50,7 +50,7 @@ async fn stuck(
 }
 
 #[tokio::test]
-async fn locks_and_results_are_on_the_replica() {
+async fn locks_and_results_reach_the_replica_before_the_call_returns() {
     let (primary, replica) = with_a_replica().await;
     lock_and_release(&connect(&primary.url()).await, "k").await;
     assert_eq!(waits(&primary).await, 0, "nobody asked for it");
@@ -85,7 +85,7 @@ async fn an_unconfirmed_lock_is_released(
         .await
         .unwrap();
     fault(&replica);
-    // A slow primary doesn't say in time how many replicas have answered.
+    // A slow primary may not report in time how many replicas have acknowledged the write.
     eventually(text, async || {
         manager
             .lock("k")
@@ -109,7 +109,7 @@ async fn an_unconfirmed_lock_is_released(
 }
 
 #[tokio::test]
-async fn a_pending_wait_blocks_no_other_request() {
+async fn a_pending_wait_does_not_block_other_requests() {
     let (primary, replica) = with_a_replica().await;
     let manager = acks(&primary.url(), 1)
         .command_timeout(LONG)
@@ -200,7 +200,7 @@ async fn a_handed_over_lock_is_confirmed() {
     until_free(&primary, "k").await;
 }
 
-/// Each would take a round trip to the replica, one after another.
+/// Otherwise each lock would need its own round trip to the replica, one after another.
 #[tokio::test]
 async fn concurrent_locks_share_a_confirmation() {
     let (primary, replica) = with_a_replica().await;
@@ -222,7 +222,7 @@ async fn concurrent_locks_share_a_confirmation() {
         primary.dbsize().await == 101
     })
     .await;
-    // One of them is given up, and nobody waits for it.
+    // Cancel one of the calls, so that nobody is waiting for its confirmation.
     many[50].abort();
     replica.thaw();
     soon("the first", first).await.unwrap().unwrap();
@@ -265,7 +265,7 @@ async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
     until_free(&primary, "k").await;
 }
 
-/// The second replica confirms what the new primary answers.
+/// The second replica is there to confirm the new primary's writes.
 #[tokio::test]
 async fn confirmed_locks_and_results_survive_a_failover() {
     let guarded = Guarded::start(2).await;
@@ -283,13 +283,13 @@ async fn confirmed_locks_and_results_survive_a_failover() {
 }
 
 #[tokio::test]
-async fn conformance() {
+async fn the_store_passes_the_conformance_suite_with_replica_acks() {
     let (primary, _replica) = with_a_replica().await;
     distlock::conformance::check(acks(&primary.url(), 1).build().await.unwrap().store()).await;
 }
 
 #[tokio::test]
-async fn other_stores_refuse_the_setting() {
+async fn other_stores_reject_replica_acks() {
     let builders = [
         acks("memory://", 1),
         LockManager::builder()
@@ -313,7 +313,7 @@ async fn other_stores_refuse_the_setting() {
 }
 
 #[tokio::test]
-async fn a_mark_and_the_result_of_several_keys_are_confirmed() {
+async fn the_mark_and_result_of_a_multi_key_call_are_confirmed() {
     let (primary, _replica) = with_a_replica().await;
     let locks = acks(&primary.url(), 1)
         .command_timeout(LONG)

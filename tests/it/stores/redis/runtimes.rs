@@ -1,11 +1,11 @@
-//! Each runtime has one connection, which ends with it.
+//! Each runtime has one connection, which closes when the runtime shuts down.
 
 use futures_util::FutureExt;
 use tokio::runtime::Builder;
 
 use super::*;
 
-/// Unlike `spawn_blocking`, a thread that hangs doesn't keep the test from failing.
+/// Uses a thread, because a hung `spawn_blocking` task would prevent the test from failing.
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(work);
     eventually("the thread", async || thread.is_finished()).await;
@@ -13,7 +13,7 @@ async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static)
 }
 
 #[tokio::test]
-async fn a_call_on_an_ended_runtime_blocks_nobody() {
+async fn a_call_on_a_stopped_runtime_does_not_block_other_calls() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let request = manager.lock("k");
@@ -31,14 +31,14 @@ async fn a_call_on_an_ended_runtime_blocks_nobody() {
     lock_and_release(&manager, "k").await;
 }
 
-/// Two lock managers share a store, and one ends while its watchdog is connecting.
+/// Two lock managers share a store, and one shuts down while its watchdog is connecting.
 #[tokio::test]
-async fn the_end_of_another_watchdog_fails_no_call() {
+async fn stopping_another_managers_watchdog_does_not_fail_a_call() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     lock_and_release(&manager, "k").await;
 
-    // Nobody drives this runtime, so its attempt to connect lasts until the runtime ends.
+    // Nothing drives this runtime, so its connection attempt stays pending until it shuts down.
     let store = manager.store();
     let thread = std::thread::Builder::new().name("distlock-watchdog".to_owned());
     let thread = thread.spawn(move || {
@@ -104,7 +104,7 @@ async fn concurrent_first_calls_share_a_connection() {
 }
 
 #[tokio::test]
-async fn ended_runtimes_leave_no_connection_or_lock() {
+async fn runtime_shutdowns_leave_no_connections_or_locks() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for round in 0..200 {
@@ -119,7 +119,8 @@ async fn ended_runtimes_leave_no_connection_or_lock() {
                 let request = theirs.lock(format!("{round}/{number}"));
                 runtime.spawn(async move { drop(request.acquire().await) });
             }
-            std::thread::sleep(Duration::from_micros(round * 10)); // runtimes that end at every point of connecting
+            // Vary the delay, so that runtimes shut down at every stage of connecting.
+            std::thread::sleep(Duration::from_micros(round * 10));
         })
         .await;
     }

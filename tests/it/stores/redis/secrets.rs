@@ -1,4 +1,4 @@
-//! No error, cause, `Debug` text or log event shows a password.
+//! Passwords must never appear in errors, their causes, `Debug` output or log events.
 
 use crate::events::SECRET;
 use std::error::Error;
@@ -8,12 +8,12 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// As a server knows it, and as it stands in a URL.
+/// The password as the server knows it. `ENCODED` is the form that appears in a URL.
 const PASSWORD: &str = "p@s3cr3t/%:#?";
 
 const ENCODED: &str = "p%40s3cr3t%2F%25%3A%23%3F";
 
-/// All that an error can be made to say.
+/// Returns every way of formatting an error and its causes.
 fn all_of(error: &LockError) -> String {
     let mut text = format!("{error} {error:?} {error:#?}");
     let mut cause = error.source();
@@ -36,7 +36,7 @@ fn brief(url: &str) -> LockManagerBuilder {
     builder(url).connect_timeout(3 * TIMEOUT)
 }
 
-/// That this fails, and what it says.
+/// Asserts that connecting fails without leaking the password, and returns the error text.
 async fn fails(what: &str, url: &str) -> String {
     let builder = brief(url);
     shows_nothing(what, &builder);
@@ -51,7 +51,7 @@ async fn fails(what: &str, url: &str) -> String {
     text
 }
 
-/// One with a user who has that password and all rights.
+/// Starts a server with a user who has `PASSWORD` and all permissions.
 async fn server() -> Server {
     Server::options()
         .user(&format!("holder on >{PASSWORD} ~* &* +@all"))
@@ -59,7 +59,7 @@ async fn server() -> Server {
         .await
 }
 
-/// Something that answers in no protocol of Redis.
+/// Starts a server that doesn't speak the Redis protocol.
 async fn stranger() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -73,7 +73,8 @@ async fn stranger() -> String {
     address
 }
 
-/// Everything that is told is listened to, so this also shows that the ear can hear.
+/// The other tests rely on all log events being checked for secrets. This shows that the check
+/// works.
 #[tokio::test]
 async fn a_leak_would_be_noticed() {
     events::capture_logs();
@@ -95,7 +96,7 @@ fn nothing_was_told() {
 }
 
 #[tokio::test]
-async fn in_connection_errors() {
+async fn connection_errors_do_not_leak_passwords() {
     events::capture_logs();
     let server = server().await;
     let (at, closed) = (server.address(), free_port());
@@ -158,9 +159,9 @@ async fn in_connection_errors() {
     nothing_was_told();
 }
 
-/// Such a server quotes what it was sent: `HELLO 3 AUTH <user> <password>`.
+/// A server without `HELLO` echoes the command in its error: `HELLO 3 AUTH <user> <password>`.
 #[tokio::test]
-async fn in_an_echoed_hello() {
+async fn an_echoed_hello_does_not_leak_the_password() {
     events::capture_logs();
     let old = Server::options().user(&format!("holder on >{PASSWORD} ~* &* +@all"));
     let old = old.directive("rename-command", "HELLO ").start().await;
@@ -182,7 +183,7 @@ async fn in_an_echoed_hello() {
 }
 
 #[tokio::test]
-async fn in_invalid_urls() {
+async fn invalid_urls_do_not_leak_passwords() {
     events::capture_logs();
     for password in [
         PASSWORD, ENCODED, "s3cr3t", "s3cr3t@", "@s3cr3t", "s3cr3t%", "[s3cr3t]",
@@ -207,7 +208,7 @@ async fn in_invalid_urls() {
         ] {
             let builder = brief(&url);
             shows_nothing(&url, &builder);
-            // Some passwords make of a wrong URL one that only leads nowhere.
+            // With some passwords, the invalid URL becomes a valid one that merely points nowhere.
             if let Err(error) = builder.build().await {
                 is_kept(&url, &all_of(&error));
             }
@@ -217,7 +218,7 @@ async fn in_invalid_urls() {
 }
 
 #[tokio::test]
-async fn in_later_errors() {
+async fn errors_after_connecting_do_not_leak_passwords() {
     events::capture_logs();
     let server = server().await;
     let manager = connect(&format!("redis://holder:{ENCODED}@{}", server.address())).await;
@@ -289,9 +290,9 @@ async fn in_later_errors() {
 }
 
 #[tokio::test]
-async fn behind_sentinels() {
+async fn sentinel_setups_do_not_leak_passwords() {
     events::capture_logs();
-    // In a configuration of Redis a number sign would begin a comment.
+    // Avoid `#` here, because it would start a comment in a Redis config file.
     let passwords = Passwords {
         servers: Some("server-s3cr3t"),
         sentinels: Some("sentinel-s3cr3t"),
@@ -333,7 +334,7 @@ async fn behind_sentinels() {
 }
 
 #[tokio::test]
-async fn with_redlock() {
+async fn redlock_setups_do_not_leak_passwords() {
     let options = Server::options().user("locker on >geheim resetkeys ~lock:* +@all");
     let mut servers = Vec::new();
     for _ in 0..3 {

@@ -16,8 +16,8 @@ async fn locks_on(server: &Server, url: &str) {
     release(guard).await;
 }
 
-/// A primary with a replica. The sentinels can't demote it, so it still takes writes after a
-/// failover.
+/// Starts a primary with a replica. The sentinels can't demote the primary, so it still accepts
+/// writes after a failover.
 async fn with_stubborn_primary() -> Guarded {
     let guarded = Guarded::start(1).await;
     guarded
@@ -78,7 +78,7 @@ async fn a_known_primary_works_without_sentinels() {
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }
-    // Longer than the lease and than all that the manager waits for.
+    // Wait for longer than the lease and all of the manager's timeouts.
     sleep(SHORT_TTL).await;
     guard.lease().ensure_held().unwrap();
     manager
@@ -115,7 +115,7 @@ async fn a_wrong_sentinel_is_outvoted() {
     }
     guarded.sentinels[0].kill();
     locks_on(guarded.primary(), &url).await;
-    // Now it is one against one: the wrong one's server is gone, then a replica.
+    // Now the vote is tied. The wrong sentinel's server is first down, and then a replica.
     guarded.sentinels[1].kill();
     other.kill();
     locks_on(guarded.primary(), &url).await;
@@ -124,7 +124,8 @@ async fn a_wrong_sentinel_is_outvoted() {
     locks_on(guarded.primary(), &url).await;
 }
 
-/// It names the old primary, which is back and takes itself for one for some seconds.
+/// The stale sentinel still reports the old primary, which is back and considers itself the primary
+/// for a few seconds.
 #[tokio::test]
 async fn a_stale_sentinel_is_ignored() {
     let guarded = with_stubborn_primary().await;
@@ -136,7 +137,7 @@ async fn a_stale_sentinel_is_ignored() {
     until_moved(&manager, successor).await;
     guarded.primary().thaw();
     locks_on(successor, &url).await;
-    // One against one: the epoch decides.
+    // The vote is tied, so the epoch decides.
     guarded.sentinels[0].kill();
     guarded.sentinels[1].kill();
     locks_on(successor, &url).await;
@@ -144,7 +145,8 @@ async fn a_stale_sentinel_is_ignored() {
         guarded.primary().is_primary().await,
         "it was made a replica: then this test can't fail"
     );
-    // Only the one that is behind is left. The manager knows better than that; a new one could not.
+    // Only the stale sentinel is left. This manager knows that it is outdated, although a new
+    // manager wouldn't.
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }
@@ -161,7 +163,7 @@ async fn a_stale_sentinel_is_ignored() {
 }
 
 #[tokio::test]
-async fn an_unknown_service_is_permanent() {
+async fn an_unknown_service_is_a_permanent_error() {
     let guarded = Guarded::start(0).await;
     let url = format!("redis-sentinel://{}#other", guarded.hosts());
     let error = builder(&url).build().await.unwrap_err();
@@ -174,7 +176,7 @@ async fn an_unknown_service_is_permanent() {
         text.contains("`other`") && text.contains("does not monitor"),
         "{text}"
     );
-    // Servers are no sentinels.
+    // A regular server can't be used as a sentinel.
     let error = builder(format!(
         "redis-sentinel://{}#other",
         guarded.primary().address()

@@ -1,5 +1,5 @@
-//! A proxy that shards keys and never answers `CROSSSLOT`, as Envoy does. The proxy is a stand-in
-//! before two real servers.
+//! A proxy that shards keys and never returns `CROSSSLOT`, like Envoy. The tests use a stand-in
+//! proxy in front of two real servers.
 
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
@@ -10,7 +10,7 @@ use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
 use super::marks::assert_mark_expires_first;
 use super::*;
 
-/// A part of `heartbeat.lua`. A shard gets the script's text with its first heartbeat.
+/// A snippet of `heartbeat.lua`. A shard receives the script's source with its first heartbeat.
 const HEARTBEAT_SCRIPT: &str = "function keep(lock, queue, reservation";
 
 struct Sharded {
@@ -20,7 +20,7 @@ struct Sharded {
 }
 
 impl Sharded {
-    /// The proxy ends with the test's runtime.
+    /// The proxy stops when the test's runtime shuts down.
     async fn start(protocol: &str) -> Sharded {
         let shards = [Server::start().await, Server::start().await];
         let misrouted = Misrouted::default();
@@ -54,7 +54,7 @@ fn orders(count: u32) -> Vec<String> {
 
 #[rstest]
 #[tokio::test]
-async fn each_of_several_keys_is_held(#[values("resp2", "resp3")] protocol: &str) {
+async fn every_key_of_a_multi_key_lock_is_held(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
     // The last two keys have the same slot, and are on different shards.
@@ -86,7 +86,7 @@ async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
 
 #[rstest]
 #[tokio::test]
-async fn many_waiters_get_their_heartbeats(#[values("resp2", "resp3")] protocol: &str) {
+async fn waiter_heartbeats_reach_the_right_shards(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
     let keys = orders(40);
@@ -130,7 +130,7 @@ async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
 }
 
 #[tokio::test]
-async fn a_rejected_hello_names_the_parameter() {
+async fn a_rejected_hello_suggests_the_protocol_parameter() {
     let proxy = Sharded::start("resp2").await;
     let url = proxy.url.replace("?protocol=resp2", "");
 
@@ -162,7 +162,7 @@ async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: M
     until_free(&server, "k").await;
 }
 
-/// The server never gets the acquisition, so any command for the lock is its release.
+/// The acquisition never reaches the server, so any command for the lock must be its release.
 #[tokio::test]
 async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
     let server = Server::start().await;
@@ -204,7 +204,7 @@ async fn redlock_also_releases_after_an_unknown_err() {
 }
 
 #[tokio::test]
-async fn a_listing_names_the_proxy_and_no_keys() {
+async fn a_listing_error_mentions_the_proxy_and_leaks_no_keys() {
     let proxy = Sharded::start("resp2").await;
     let locks = connect(&proxy.url).await;
     let _guard = hold(locks.lock("customer:ada")).await;
@@ -217,7 +217,7 @@ async fn a_listing_names_the_proxy_and_no_keys() {
     );
 }
 
-/// Forwards only documented methods, as an application's wrapper does.
+/// Forwards only the documented methods, as an application's wrapper would.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -228,7 +228,7 @@ impl Store for Wrapper {
     harness::forward_store!(inner: check, connect, shard, ping, forget, replace_result, status);
 }
 
-/// Charges `k` through a wrapper, and returns a lock manager without one.
+/// Charges `k` through a wrapper, and returns an unwrapped lock manager.
 async fn charge_through_a_wrapper(url: &str) -> LockManager {
     let locks = connect(url).await;
     let inner = locks.store();
@@ -238,10 +238,11 @@ async fn charge_through_a_wrapper(url: &str) -> LockManager {
     locks
 }
 
-/// A failover of the result's shard may lose the save, while the mark's shard keeps a deletion.
+/// A failover of the result's shard may lose the save, while the deletion on the mark's shard
+/// survives.
 #[rstest]
 #[tokio::test]
-async fn a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
+async fn behind_a_proxy_a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = charge_through_a_wrapper(&proxy.url).await;
     assert_mark_expires_first(&locks, "k").await;

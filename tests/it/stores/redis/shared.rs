@@ -17,10 +17,10 @@ async fn the_key_lives_as_long_as_its_longest_lease() {
     assert!((1..601_000).contains(&server.pttl(&redis_key("k")).await));
 }
 
-/// As after a pause of the holder's process.
+/// Simulates a holder whose process was paused.
 #[rstest]
 #[tokio::test]
-async fn a_renewal_revives_no_expired_holder(#[values(Read, Permits(2))] mode: Mode) {
+async fn a_renewal_does_not_revive_an_expired_holder(#[values(Read, Permits(2))] mode: Mode) {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let (kept, expired) = (
@@ -47,13 +47,14 @@ async fn a_renewal_revives_no_expired_holder(#[values(Read, Permits(2))] mode: M
     assert_eq!(server.dbsize().await, 0);
 }
 
-/// What all of them leave has to be cleared away by the next one that comes.
+/// The next caller has to remove everything that the expired holders left behind.
 #[tokio::test]
 async fn expired_permits_are_removed() {
     let server = Server::start().await;
     let manager = owned(&server, "one").await;
     let now = time(&server).await;
-    // As a process leaves them that was killed, with one that goes on, so that the set stays.
+    // Add the permits that a killed process would leave, plus one live holder so that the set
+    // doesn't expire.
     let (living, ghost) = (now + 600_000, now - 1);
     let script = "for n = 1, 9999 do redis.call('ZADD', KEYS[1], ARGV[1], 'p10000:00000000-0000-4000-8000-' .. \
                   string.format('%012d', n) .. '/ghost') end \
@@ -79,7 +80,7 @@ async fn expired_permits_are_removed() {
 }
 
 #[tokio::test]
-async fn a_refusal_names_a_smaller_limit() {
+async fn a_busy_error_mentions_the_holders_smaller_limit() {
     let server = Server::start().await;
     let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
     let guard = Permits(1).lock(&one, "k").acquire().await.unwrap();
@@ -99,7 +100,7 @@ async fn a_refusal_names_a_smaller_limit() {
     assert_eq!(server.keys().await, [""; 0]);
 }
 
-/// A label may have anything in it that separates the parts of a share.
+/// An owner may contain any of the characters that separate the parts of a share.
 #[tokio::test]
 async fn owners_may_contain_separators() {
     let server = Server::start().await;

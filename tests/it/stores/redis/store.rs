@@ -1,4 +1,4 @@
-//! Answers of the trait `Store` that a lock manager doesn't show.
+//! Responses of the `Store` trait that aren't visible through a lock manager.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, StoreError, WaitEvent};
 use futures_util::FutureExt;
@@ -12,7 +12,7 @@ fn lock<'a>(key: &'a str, token: &'a str) -> Lock<'a> {
     Lock::new(key, token, FOREVER)
 }
 
-/// Our lock on `k`, for a request that is meant to time out.
+/// Returns our lock on `k` with a short timeout, for a request that is meant to time out.
 fn hasty() -> Lock<'static> {
     let mut lock = lock("k", OURS);
     lock.timeout = TIMEOUT;
@@ -30,7 +30,7 @@ async fn granted(store: &dyn Store, lock: Lock<'_>) {
     assert!(matches!(answer, Ok(Acquired::Granted(_))), "{answer:?}");
 }
 
-/// Returns the answers in the order of the locks.
+/// Returns the responses in the same order as the locks.
 async fn released(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Released> {
     let answers = Mutex::new(Vec::new());
     store
@@ -62,7 +62,7 @@ fn in_order<T>(answers: Mutex<Vec<(usize, T)>>, count: usize) -> Vec<T> {
 }
 
 #[tokio::test]
-async fn an_uncontended_lock_costs_two_requests() {
+async fn an_uncontended_lock_takes_two_requests() {
     let (server, _link, manager) = proxied().await;
     let before = server.calls().await;
     granted(&manager.store(), lock("k", OURS)).await;
@@ -83,7 +83,7 @@ async fn an_uncontended_lock_costs_two_requests() {
 }
 
 #[tokio::test]
-async fn a_batch_of_mixed_modes_has_an_answer_per_lock() {
+async fn a_batch_of_mixed_modes_returns_one_response_per_lock() {
     let (server, _link, manager) = proxied().await;
     let store = manager.store();
     let keys: Vec<_> = (0..20).map(|number| format!("k{number}")).collect();
@@ -117,9 +117,9 @@ async fn a_batch_of_mixed_modes_has_an_answer_per_lock() {
     assert_eq!(server.dbsize().await, 7);
 }
 
-/// No connection can be made for the second request. But the first one has set the lock.
+/// The second request can't connect, but the first one has already set the lock.
 #[tokio::test]
-async fn a_lost_answer_is_not_forgotten_over_another_failure() {
+async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
     let (server, link, manager) = proxied().await;
     let gone = Server::start().await;
     gone.kill();
@@ -135,7 +135,7 @@ async fn a_lost_answer_is_not_forgotten_over_another_failure() {
 }
 
 #[tokio::test]
-async fn a_release_behind_a_dropped_request_is_settled() {
+async fn a_release_queued_behind_a_dropped_request_is_settled() {
     let (server, link, manager) = proxied().await;
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
@@ -168,13 +168,13 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
     );
 }
 
-/// The server still gets what goes over the old connection. A release that went there first would
-/// take the lock from the other one.
+/// The server still receives whatever is sent over the old connection. If a release went there
+/// first, the release over the new connection would find the lock already gone.
 #[tokio::test]
-async fn a_connection_without_answers_costs_no_lock() {
+async fn a_release_reports_no_loss_after_a_connection_stops_replying() {
     let (server, link, manager) = proxied().await;
     let (store, other) = (manager.store(), connect(&server.url()).await);
-    // From now on, the server knows the script of a release.
+    // This loads the release script into the server.
     assert!(!released(&other.store(), &[waiting(OURS)]).await[0].held);
     link.arm("{k}", 0, Trip::LateReply(LONG));
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
@@ -237,7 +237,7 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     warm_up(&manager).await;
     join_all(servers.iter().map(until_empty)).await;
     links[0].refuse().await;
-    // The server sets the value. Its answer and its connection are lost, and so is the rollback.
+    // The server sets the value, but its reply and its connection are lost, and so is the rollback.
     links[1].hold(Way::Replies);
     links[1].arm(&redis_key("k"), 1, Trip::Reset);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
@@ -256,7 +256,7 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
 
 /// The batch script can't handle a lock that has readers, so the request needs the full script.
 #[tokio::test]
-async fn a_cancelled_member_is_not_resent() {
+async fn a_cancelled_request_in_a_batch_is_not_resent() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let readers = ["cancelled", "awaited"].map(|key| hold(Read.lock(&manager, key).ttl(FOREVER)));
@@ -280,9 +280,9 @@ async fn a_cancelled_member_is_not_resent() {
 }
 
 #[tokio::test]
-async fn a_script_that_is_polled_late_still_gets_its_answer() {
+async fn a_script_that_is_polled_late_still_receives_its_reply() {
     for is_batched in [true, false] {
-        // A slow machine may really time out, so it is given longer timeouts.
+        // A slow machine may really time out, so retry with longer timeouts.
         let mut timeout = TIMEOUT;
         while let Err(error) = acquire_and_poll_late(is_batched, timeout).await {
             assert!(timeout < LONG, "{error}");
@@ -291,8 +291,9 @@ async fn a_script_that_is_polled_late_still_gets_its_answer() {
     }
 }
 
-/// Sends an acquisition that has to be resent, and doesn't poll it again until `timeout` has passed.
-/// A batch can't handle the shared lock, and a lone request finds that its script isn't loaded.
+/// Sends an acquisition that has to be resent, and doesn't poll it again until `timeout` has
+/// passed. In a batch, the resend is needed because batches can't handle the shared lock. For a
+/// single request, it is needed because the script isn't loaded.
 async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<(), StoreError> {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -6,7 +6,7 @@ use redis::{Client, TlsCertificates};
 
 use super::*;
 
-/// A server that also listens for TLS, and what it takes to trust it.
+/// A server that also accepts TLS, along with the certificates needed to trust it.
 struct Secure {
     server: Server,
     url: String,
@@ -19,7 +19,7 @@ async fn secure() -> Secure {
     secure_for("no").await
 }
 
-/// `clients` says whether clients need a certificate: `yes`, `no`.
+/// `clients` is `yes` or `no`, depending on whether clients need a certificate.
 async fn secure_for(clients: &str) -> Secure {
     secure_with(clients, Server::options()).await
 }
@@ -50,12 +50,12 @@ impl Secure {
         self.files.pem(name)
     }
 
-    /// Trusts the server.
+    /// Returns a builder that trusts the server.
     fn builder(&self) -> LockManagerBuilder {
         builder(self.url.as_str()).root_certificates(self.authority.clone())
     }
 
-    /// A sentinel that names the server, and its URL.
+    /// Starts a sentinel that monitors the server, and returns it with its URL.
     async fn sentinel(&self, clients: &str) -> (Ended, String) {
         let (port, folder) = (free_port(), self.files.folder.path());
         let file = folder.join("sentinel.conf");
@@ -83,7 +83,7 @@ impl Secure {
 }
 
 #[tokio::test]
-async fn a_redis_client_brings_its_own_authority() {
+async fn a_custom_redis_client_uses_its_own_root_certificate() {
     let secure = secure().await;
     let certificates = TlsCertificates {
         client_tls: None,
@@ -96,7 +96,8 @@ async fn a_redis_client_brings_its_own_authority() {
     guard.release().await.unwrap();
 }
 
-/// A role: takes a lock and frees it, trusting whom the environment says.
+/// Runs as a child process: acquires and releases a lock, trusting the certificates that its
+/// environment specifies.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_once(arguments: &[&str]) {
     connect(arguments[0])
@@ -111,9 +112,9 @@ pub(crate) async fn lock_once(arguments: &[&str]) {
     emit("done", "");
 }
 
-/// In a process of its own, since whom to trust is said by an environment variable.
+/// Runs in its own process, because the trusted certificates are set by an environment variable.
 #[tokio::test]
-async fn the_system_authorities_are_trusted() {
+async fn the_system_root_certificates_are_trusted() {
     let secure = secure().await;
     let (sentinel, url) = secure.sentinel("no").await;
     let authority = secure.files.folder.path().join("ca.pem");
@@ -129,7 +130,7 @@ async fn the_system_authorities_are_trusted() {
     drop(sentinel);
 }
 
-/// Connects, and takes and frees a lock.
+/// Connects, then acquires and releases a lock.
 async fn locks(builder: LockManagerBuilder) -> Result<(), LockError> {
     builder
         .build()
@@ -141,7 +142,7 @@ async fn locks(builder: LockManagerBuilder) -> Result<(), LockError> {
         .await
 }
 
-/// Requires an error that does not pass, about certificates and with the address.
+/// Asserts that an error is permanent, is about certificates, and includes the address.
 fn is_not_trusted(error: &LockError, says: &str) {
     let text = error.to_string();
     assert!(!error.is_transient(), "somebody has to mend it: {text}");
@@ -151,8 +152,8 @@ fn is_not_trusted(error: &LockError, says: &str) {
     );
 }
 
-/// Requires that a server which does not accept us is told as that. Where the library misses what
-/// the server says of it, which is a race, the error is a passing one.
+/// Asserts that an error explains that the server rejected our certificate. The error may be
+/// transient, because a race can make the library miss the server's reason.
 fn is_not_accepted(error: &LockError) {
     let text = error.to_string();
     assert!(
@@ -162,7 +163,7 @@ fn is_not_accepted(error: &LockError) {
 }
 
 #[tokio::test]
-async fn only_the_given_authorities_are_trusted() {
+async fn only_the_given_root_certificates_are_trusted() {
     let secure = secure().await;
     locks(secure.builder()).await.unwrap();
     let error = locks(
@@ -233,7 +234,7 @@ async fn a_client_certificate_is_sent() {
 }
 
 #[tokio::test]
-async fn sentinels() {
+async fn tls_works_with_sentinels() {
     let secure = secure_for("yes").await;
     let (_sentinel, url) = secure.sentinel("yes").await;
     let builder = || secure.builder().url(url.as_str());
@@ -248,9 +249,9 @@ async fn sentinels() {
     locks(known()).await.unwrap();
 }
 
-/// Nodes tell a client that comes over TLS the ports for that.
+/// Nodes report their TLS ports to a client that connects over TLS.
 #[tokio::test]
-async fn cluster() {
+async fn tls_works_with_a_cluster() {
     let options = Server::options()
         .directive("cluster-enabled", "yes")
         .directive("tls-cluster", "yes");
@@ -289,7 +290,7 @@ async fn cluster() {
 }
 
 #[tokio::test]
-async fn redlock() {
+async fn tls_works_with_redlock() {
     let (first, mut urls) = (secure().await, Vec::new());
     urls.push(first.url.clone());
     let mut others = Vec::new();
@@ -318,7 +319,7 @@ async fn redlock() {
 }
 
 #[tokio::test]
-async fn invalid_certificates_are_refused() {
+async fn invalid_certificates_are_rejected() {
     let secure = secure().await;
     let (certificate, key) = (secure.pem("client.pem"), secure.pem("client.key"));
     let half = key[..key.len() / 2].to_vec();
@@ -413,7 +414,7 @@ async fn invalid_certificates_are_refused() {
     }
 }
 
-/// Ends a process when it is dropped.
+/// Kills a process when dropped.
 struct Ended(std::process::Child);
 
 impl Drop for Ended {
@@ -423,7 +424,7 @@ impl Drop for Ended {
 }
 
 #[tokio::test]
-async fn the_files_of_a_url_may_have_a_bom_and_are_rotated() {
+async fn certificate_files_in_a_url_may_have_a_bom_and_can_be_rotated() {
     let secure = secure().await;
     let file = secure.files.path("rotated.pem");
     let bom = "\u{feff}".as_bytes();

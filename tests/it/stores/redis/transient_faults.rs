@@ -1,10 +1,10 @@
-//! States in which a server refuses requests for a while.
+//! States in which a server temporarily rejects requests.
 
 use super::*;
 
 #[rstest]
 #[tokio::test]
-async fn calls_and_leases_outlast(#[values("BUSY", "LOADING", "MISCONF", "READONLY")] code: &str) {
+async fn calls_survive_an_outage(#[values("BUSY", "LOADING", "MISCONF", "READONLY")] code: &str) {
     events::capture_logs();
     let server = Server::start().await;
     let manager = connect(&server.url()).await;

@@ -1,4 +1,4 @@
-//! The flag in a lock's value, which tells its holder that others wait.
+//! The flag in a lock's value that tells its holder that others are waiting.
 
 use super::*;
 
@@ -13,7 +13,7 @@ pub(super) async fn until_flagged(server: &Server, key: &str) {
     .await;
 }
 
-/// One key is renewed alone, and two in a batch.
+/// A single key is renewed on its own, and two keys are renewed in a batch.
 #[rstest]
 #[tokio::test]
 async fn flagged_locks_are_renewed_and_handed_over(
@@ -21,7 +21,7 @@ async fn flagged_locks_are_renewed_and_handed_over(
 ) {
     let server = Server::start().await;
     let (holder, waiter) = (owned(&server, "holder").await, connect(&server.url()).await);
-    // A release skips a waiter that a slow machine has kept silent.
+    // On a slow machine, a waiter can miss its heartbeat, and the release then skips it.
     eventually("a hand-over", async || {
         let guard = hold(holder.lock_all(keys.to_vec()).ttl(SHORT_TTL)).await;
         assert!(value(&server, "k").await.ends_with('/'));
@@ -59,10 +59,10 @@ async fn a_retry_recognises_its_flagged_lock() {
     waits.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A program in another language sets `<token>/<owner>`, and compares with that when it gives the
-/// lock back.
+/// A program in another language sets the value to `<token>/<owner>`, and compares against exactly
+/// that value when it releases the lock.
 #[tokio::test]
-async fn a_hand_written_lock_gets_no_flag() {
+async fn a_hand_written_lock_is_not_flagged() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let theirs = "0f8fad5b-d9cb-469f-a165-70867728950e/python/31";
@@ -86,8 +86,8 @@ async fn a_hand_written_lock_gets_no_flag() {
     waits.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// One that takes a lock between the end of a lease and the next sign of life of who waits does not
-/// keep it from that.
+/// A newcomer may grab the lock between the end of a lease and the waiter's next heartbeat, but
+/// that must not lock the waiter out for good.
 #[tokio::test]
 async fn newcomers_do_not_starve_a_waiter() {
     let server = Server::start().await;

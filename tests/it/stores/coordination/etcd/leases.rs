@@ -1,4 +1,4 @@
-//! The long leases of marks are revoked once they are empty, and never with a key.
+//! The long leases that marks use are revoked once they are empty, but never while they have a key.
 
 use serde_json::Value;
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ async fn pay_once(locks: &LockManager, key: &str, outcome: Result<u8, LockError>
     assert!(is_ok == returned.is_ok(), "{returned:?}");
 }
 
-/// Returns the length of a lease in seconds, or 0 if it is gone.
+/// Returns the granted TTL of a lease in seconds, or 0 if the lease is gone.
 async fn length(etcd: &Etcd, id: &Value) -> u64 {
     let found = etcd.post("lease/timetolive", &json!({ "ID": id })).await;
     let seconds = found["grantedTTL"].as_str();
@@ -44,7 +44,7 @@ async fn a_process_revokes_its_own_empty_leases() {
     pay_once(&locks, "second", Ok(1)).await;
     assert_eq!(long_leases(&etcd).await.len(), 1);
     locks.shutdown(LONG).await;
-    // This ends the timer that would revoke the lease later.
+    // This cancels the timer that would otherwise revoke the lease later.
     drop(locks);
     eventually("the revocation", async || {
         long_leases(&etcd).await.is_empty()
@@ -54,7 +54,7 @@ async fn a_process_revokes_its_own_empty_leases() {
 }
 
 #[tokio::test]
-async fn a_new_process_revokes_the_empty_leases_of_others() {
+async fn a_new_process_revokes_empty_leases_left_by_other_processes() {
     let (etcd, locks) = single().await;
     pay_once(&locks, "doubt", Err(LockError::NotInstalled)).await;
     locks.shutdown(LONG).await;
@@ -63,7 +63,7 @@ async fn a_new_process_revokes_the_empty_leases_of_others() {
     }
     eventually("the revocations", async || {
         let _starting = connect(etcd.url()).await;
-        sleep(SHORT_TTL / 4).await; // The process gets this time for its pass.
+        sleep(SHORT_TTL / 4).await; // Give the process time for its sweep.
         long_leases(&etcd).await.len() == 1
     })
     .await;
@@ -73,7 +73,7 @@ async fn a_new_process_revokes_the_empty_leases_of_others() {
 
 /// Another process has closed the lease, and is about to revoke it.
 #[tokio::test]
-async fn a_closed_lease_gets_no_key() {
+async fn no_key_is_attached_to_a_closed_lease() {
     let (etcd, locks) = single().await;
     pay_once(&locks, "first", Ok(1)).await;
     let closed = long_leases(&etcd).await;

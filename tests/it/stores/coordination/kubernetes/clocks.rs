@@ -7,9 +7,10 @@ use distlock::store::Lock;
 
 use super::*;
 
-/// To the client, a server in the year 2100 is the same as its own clock being behind.
+/// From the client's point of view, a server in the year 2100 is the same as its own clock being
+/// behind.
 #[tokio::test]
-async fn a_clock_that_is_behind_does_not_shorten_a_result() {
+async fn a_client_clock_that_is_behind_does_not_expire_a_result_early() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let (sender, mut expiries) = mpsc::unbounded_channel();
@@ -33,7 +34,7 @@ async fn a_clock_that_is_behind_does_not_shorten_a_result() {
     assert!(date.starts_with("2100-01-02T"), "{date}");
 }
 
-/// Accepts each request of a connection, and passes on the expiry of each result.
+/// Accepts every request on a connection, and reports the expiry time of each result.
 fn serve(mut stream: &TcpStream, expiries: &mpsc::UnboundedSender<String>) -> Option<()> {
     const LEASE: &str = r#"{"metadata":{"resourceVersion":"1"}}"#;
     let mut reader = BufReader::new(stream);

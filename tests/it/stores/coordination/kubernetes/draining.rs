@@ -1,4 +1,4 @@
-//! A server that accepts connections but processes no request, as a draining proxy does.
+//! A server that accepts connections but doesn't process any requests, like a draining proxy.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use crate::fixture::builder;
 
 #[tokio::test]
-async fn unprocessed_requests_are_resent_with_pauses() {
+async fn unprocessed_requests_are_resent_with_backoff() {
     let files = Certificates::new();
     let config = http2_config(&files);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -63,7 +63,7 @@ fn http2_config(files: &Certificates) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Replies to the first request with a GOAWAY that names no stream as processed.
+/// Replies to the first request with a GOAWAY that says that no stream was processed.
 fn go_away(tls: ServerConnection, socket: TcpStream) -> io::Result<u64> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];

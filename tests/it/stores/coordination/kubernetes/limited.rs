@@ -1,4 +1,5 @@
-//! A namespace at its quota, and users who may only read, or can't list their rights.
+//! A namespace that has reached its quota, and users who are read-only or can't list their
+//! permissions.
 
 use distlock::Severity;
 
@@ -52,9 +53,9 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
     );
 }
 
-/// Other tests need the review of rights, so this one has a server of its own.
+/// This test needs its own server, because it disables the permission review that other tests need.
 #[tokio::test]
-async fn rights_that_cannot_be_listed_are_tried() {
+async fn permissions_are_probed_if_they_cannot_be_listed() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("all").await;
     cluster
@@ -74,7 +75,7 @@ async fn rights_that_cannot_be_listed_are_tried() {
     };
     eventually("an unknown finding", async || is_unknown("few").await).await;
     assert!(!is_unknown("all").await);
-    // The user could create the Lease, but not renew it.
+    // This user would be able to create the Lease, but not to renew it.
     let locks = connect(cluster.url("few")).await;
     let error = locks.lock("k").acquire().await.unwrap_err();
     assert!(

@@ -1,5 +1,5 @@
-//! The load on the API server. Its metrics count the requests of each `FlowSchema`, and each
-//! namespace gets one.
+//! The load on the API server. Its metrics count requests per `FlowSchema`, so each namespace gets
+//! its own.
 
 use futures_util::future::join_all;
 use harness::proxy::Way;
@@ -27,7 +27,7 @@ async fn requests(cluster: &Kubernetes, namespace: &str, outcome: &str) -> u64 {
         .await
 }
 
-/// Returns a lock manager in a new namespace, as soon as its requests are counted.
+/// Returns a lock manager in a new namespace, once the server has started counting its requests.
 async fn counted_manager(cluster: &Kubernetes, namespace: &str) -> LockManager {
     cluster.create_namespace(namespace).await;
     add_flow_schema(cluster, namespace, "global-default").await;
@@ -45,11 +45,11 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     const CALLS: u64 = 8;
     let locks = counted_manager(cluster, "calls").await;
     let sent = async || requests(cluster, "calls", "dispatched").await;
-    // The first token creates the Lease of the counter.
+    // The first token creates the Lease that holds the counter.
     token(&locks).await;
 
     let call = async |kind: &str, number: u64| {
-        // The ttl outlasts the test, so there are no renewals.
+        // The ttl is longer than the test, so there are no renewals.
         let lock = |name: &str| locks.lock(format!("{name}-{number}")).ttl(FOREVER);
         let work = async { Ok::<_, LockError>(1) };
         match kind {
@@ -79,7 +79,7 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
             Box::pin(call(kind, number)).await.unwrap();
         }
 
-        // Rounding down leaves out the few requests of a sweep.
+        // Rounding down ignores the few requests that a sweep sends.
         let per_call = (sent().await - before) / CALLS;
         if !(1..=limit).contains(&per_call) {
             excess.push((kind, per_call));
@@ -88,10 +88,10 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     assert_eq!(excess, [], "requests for each call");
 }
 
-/// How a call ends before it has the reply to its acquisition.
+/// How a call ends before it receives the reply to its acquisition.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Impatience {
-    /// A third of its ttl is shorter than the round trip.
+    /// The call times out, because a third of its ttl is shorter than the round trip.
     TimesOut,
     IsDropped,
     IsDroppedAtAHeldKey,
@@ -117,7 +117,7 @@ pub(super) async fn an_unanswered_call_takes_few_requests(cluster: &Kubernetes) 
     assert!(measured.iter().all(is_polite), "{measured:?}");
 }
 
-/// Returns the requests for each call while replies take 2 s.
+/// Returns the number of requests per call when replies take 2 s.
 async fn requests_of_unanswered_calls(
     cluster: &Kubernetes,
     namespace: &str,
@@ -159,16 +159,17 @@ async fn requests_of_unanswered_calls(
         }
     }
 
-    // The repeats of a release would fall into this time, and so would the sweep after the ttl.
+    // Wait long enough to count any release retries, and the sweep after the ttl.
     tokio::time::sleep(3 * TTL).await;
     let sent = requests(cluster, namespace, "dispatched").await - before;
     eventually("the releases", async || leases().await == holders.len()).await;
 
-    // Rounding down leaves out the few pings of the circuit breaker.
+    // Rounding down ignores the few pings that the circuit breaker sends.
     sent / CALLS
 }
 
-/// The ttl outlasts the test, so only a watch or a poll can tell the standby of the release.
+/// The ttl is longer than the test, so the standby can only learn of the release by watching or
+/// polling.
 pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     let standby = async |namespace: &str, verbs: &[&str], seconds_per_request: u64| {
         cluster.create_namespace(namespace).await;
@@ -189,10 +190,10 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
             requests(cluster, namespace, "dispatched").await,
         );
         let waiter = tokio::spawn(hold(standby.lock("job").ttl(FOREVER).wait(FOREVER)));
-        // The requests of this time are counted.
+        // Count the requests that are sent during this time.
         tokio::time::sleep(12 * TIMEOUT).await;
         let sent = requests(cluster, namespace, "dispatched").await - before;
-        // The first attempt, the watch and the reads around its beginning.
+        // Allow for the first attempt, the watch, and the reads around the start of the watch.
         assert!(
             sent <= 7 + begin.elapsed().as_secs() / seconds_per_request,
             "{namespace}: {sent} requests"
@@ -210,7 +211,7 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     );
 }
 
-/// A request for each Lease would overload the server, because each saved result keeps a Lease.
+/// One request per Lease would overload the server, because every saved result has a Lease.
 pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     const LEASES: u64 = 8;
     let locks = counted_manager(cluster, "listed").await;
@@ -227,14 +228,14 @@ pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     let before = sent().await;
     let listed = locks.list("").into_vec().await.unwrap();
     let sent = sent().await - before;
-    // The lock manager's first sweep may still come in between.
+    // The lock manager's first sweep may still add a request.
     assert!(sent <= 2, "{sent} requests");
     assert_eq!(listed.len(), guards.len());
     assert!(listed.iter().all(|lock| lock.result.is_some()));
 }
 
-/// A priority level without seats serves one request at a time. It rejects the others, and asks for
-/// a pause of at least a second.
+/// A priority level without seats serves one request at a time. It rejects the others with a
+/// `Retry-After` of at least one second.
 pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     const CALLS: u64 = 16;
     cluster.create_namespace("throttled").await;
@@ -264,7 +265,8 @@ pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     let begin = Instant::now();
     eventually("a 429", async || rejected().await > 0).await;
     for _ in 0..10 {
-        // A round may meet each pause once with its acquisitions, and once with its releases.
+        // Each call may be rejected twice per pause: once for its acquisition, and once for its
+        // release.
         let sent = rejected().await;
         assert!(
             sent <= 2 * CALLS * (1 + begin.elapsed().as_secs()),

@@ -1,5 +1,5 @@
-//! Group commit. The calls are ready at once, because one task polls them all, and the answer to
-//! the first one is late.
+//! Group commit. The calls become ready at the same time, because a single task polls them all and
+//! the reply to the first one is delayed.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +10,8 @@ use harness::proxy::Way;
 
 use super::*;
 
-/// A batch collects members only for some milliseconds. If a slow machine splits it, the test
-/// begins again with other keys.
+/// A batch only collects members for a few milliseconds. If a slow machine splits it, the test
+/// starts over with new keys.
 const MAX_ROUNDS: usize = 100;
 
 async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
@@ -25,7 +25,7 @@ async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
     (server, proxy, locks)
 }
 
-/// The zxids that have created the nodes of the locks whose keys begin with `prefix`.
+/// Returns the creation zxids of the lock nodes whose keys start with `prefix`.
 async fn creations(server: &ZooKeeper, prefix: &str) -> Vec<i64> {
     let is_wanted =
         |path: &str| path.contains("-lock-") && path.starts_with(&format!("/distlock/{prefix}"));
@@ -38,7 +38,7 @@ async fn creations(server: &ZooKeeper, prefix: &str) -> Vec<i64> {
 }
 
 #[tokio::test]
-async fn calls_share_transactions_and_keep_their_own_outcomes() {
+async fn calls_share_transactions_but_each_gets_its_own_outcome() {
     let (server, proxy, locks) = proxied().await;
     proxy.delay(Way::Replies, Duration::from_millis(50));
     let lock = |key: String| locks.lock(key).ttl(2 * LONG).acquire();
@@ -57,8 +57,8 @@ async fn calls_share_transactions_and_keep_their_own_outcomes() {
         .unwrap();
     assert!(creations(&server, "").await.is_empty());
 
-    // One key is held, one is wanted by nine, and the folders of the results don't exist yet. Each
-    // fails a whole batch.
+    // One key is already held, nine calls compete for another, and the result folders don't exist
+    // yet. Each of these makes a whole batch fail.
     let _held = lock("held".to_owned()).await.unwrap();
     let keys = ["a", "held", "b"].into_iter().chain(["wanted"; 9]);
     let outcomes = join_all(keys.map(|key| lock(key.to_owned()))).await;
@@ -94,7 +94,7 @@ fn enqueue(locks: &LockManager, key: &str) -> Acquiring {
     call
 }
 
-/// Returns when the server has carried out a call's write, and so all earlier requests of the
+/// Returns once the server has applied a call's write, and therefore all earlier requests of the
 /// session.
 async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquiring {
     let call = enqueue(locks, key);
@@ -103,7 +103,7 @@ async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquirin
 }
 
 #[tokio::test]
-async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
+async fn a_rolled_back_release_is_retried_without_being_polled() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     for round in 0..MAX_ROUNDS {
@@ -117,7 +117,7 @@ async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
         let mut releases = try_join_all(guards.into_iter().map(LockGuard::release)).boxed_local();
         assert!((&mut releases).now_or_never().is_none());
         let _refused = enqueue(&locks, "held");
-        // The trip shows that the batch has left, so the next write isn't one of its members.
+        // Once the proxy trips, the batch has been sent, so the next write can't be part of it.
         proxy.tripped(u32::try_from(round).unwrap() + 1).await;
         let _last = written(&server, &locks, &format!("last-{round}")).await;
         let is_rolled_back = creations(&server, &prefix).await.len() == 2;
@@ -134,7 +134,7 @@ async fn a_release_that_is_rolled_back_needs_no_poll_to_be_repeated() {
 }
 
 #[tokio::test]
-async fn cancelled_members_leave_nothing_behind() {
+async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
     let (server, proxy, locks) = proxied().await;
     for round in 0..MAX_ROUNDS {
         proxy.hold(Way::Replies);
@@ -178,7 +178,7 @@ async fn a_held_key_does_not_break_up_its_batch() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     proxy.delay(Way::Replies, Duration::from_millis(50));
-    // The first batch is rolled back and sent again. The second one looks before it writes.
+    // The first batch is rolled back and resent. The second one reads before it writes.
     for prefix in ["first-", "second-"] {
         let key = |number| {
             if number % 20 == 0 {

@@ -1,12 +1,12 @@
-//! The deletion of expired results and nodes, where some of it fails.
+//! Deleting expired results and nodes, when some of the deletions fail.
 
 use distlock::store::Lock;
 use futures_util::future::join_all;
 
 use super::*;
 
-/// Creates all folders of results with an expired result in each. `prepare` gets the
-/// path of each folder.
+/// Creates every result folder, with one expired result in each. Calls `prepare` with each folder's
+/// path.
 async fn litter(client: &Client, prepare: impl AsyncFn(&str)) {
     let folders = (0..=u8::MAX).map(async |number| {
         let folder = format!("/distlock/%results/{number:02x}");
@@ -18,7 +18,7 @@ async fn litter(client: &Client, prepare: impl AsyncFn(&str)) {
     join_all(folders).await;
 }
 
-/// Waits until a process has finished a folder, and deleted its expired result.
+/// Waits until a process has finished sweeping a folder and has deleted its expired result.
 async fn until_one_is_swept(server: &ZooKeeper) {
     let client = server.client().await;
     let is_swept = async |number: u8| {
@@ -64,7 +64,7 @@ async fn an_unreadable_result_is_skipped() {
     let acl = [Acl::new(Permission::ADMIN, AuthId::anyone())];
     let secret = CreateMode::Persistent.with_acls(Acls::new(&acl));
     litter(&client, async |folder| {
-        // The server lists children by their hashes, so these come first.
+        // The server lists children in hash order, so these come first.
         for name in '@'..='C' {
             let path = format!("{folder}/{name}");
             client.create(&path, b"0\n", &secret).await.unwrap();
@@ -77,10 +77,10 @@ async fn an_unreadable_result_is_skipped() {
 }
 
 #[tokio::test]
-async fn only_a_finished_sweep_counts_for_an_hour() {
+async fn an_unfinished_sweep_does_not_block_the_next_one_for_an_hour() {
     let server = Options::single("").start().await;
     let client = server.client().await;
-    // This is what a process leaves that ends right after its claim.
+    // This is the state left by a process that exits right after claiming a folder.
     litter(&client, async |folder| {
         client.set_data(folder, b"sweeping", None).await.unwrap();
     })
@@ -91,10 +91,10 @@ async fn only_a_finished_sweep_counts_for_an_hour() {
 }
 
 #[tokio::test]
-async fn an_undeletable_node_stops_no_cleanup() {
+async fn an_undeletable_node_does_not_stop_the_cleanup() {
     let (server, locks) = single().await;
     let (client, store) = (server.client().await, locks.store());
-    // Nobody renews or releases a lock that is acquired from the store itself.
+    // A lock that is acquired directly from the store is never renewed or released.
     let abandon = async |key: &str| {
         let mut lock = Lock::new(key, "token", TIMEOUT);
         lock.timeout = LONG;

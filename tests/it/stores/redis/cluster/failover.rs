@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Longer than a failover.
+/// Longer than a failover takes.
 const LEASE: Duration = Duration::from_secs(30);
 
 async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
@@ -20,7 +20,7 @@ async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
 
 #[rstest]
 #[tokio::test]
-async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] how: Fall) {
+async fn leases_survive_failover(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] how: Fall) {
     let cluster = partial(1).await;
     let (keys, manager) = (
         cluster.keys_at(0, 2).await,
@@ -37,7 +37,7 @@ async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)]
     call.finished().await.unwrap();
     contenders.take_turns(5).await;
     if how == Fall::Frozen {
-        // No lock manager trusts an older view of the cluster.
+        // Wait this long, because no lock manager trusts a view of the cluster that is any older.
         sleep(Duration::from_secs(3)).await;
         cluster.nodes[0].thaw();
     }
@@ -49,12 +49,12 @@ async fn a_lease_survives(#[values(Fall::Killed, Fall::Frozen, Fall::Commanded)]
 }
 
 #[tokio::test]
-async fn the_first_call_after_an_idle_time_finds_the_successor() {
+async fn the_first_call_after_an_idle_period_finds_the_new_primary() {
     let cluster = partial(1).await;
     let (key, manager) = (cluster.key_at(0).await, connect(&cluster.url()).await);
     lock_and_release(&manager, &key).await;
     cluster.replicated(0).await;
-    // Until the lock manager has stopped refreshing its view, and no longer trusts it.
+    // Wait until the lock manager has stopped refreshing its view, and no longer trusts it.
     sleep(Duration::from_secs(16)).await;
 
     let successor = fall(&cluster, Fall::Frozen).await;
@@ -63,7 +63,7 @@ async fn the_first_call_after_an_idle_time_finds_the_successor() {
 }
 
 #[tokio::test]
-async fn a_frozen_node_costs_only_its_own_locks() {
+async fn a_frozen_node_affects_only_its_own_locks() {
     let cluster = partial(0).await;
     let (keys, manager) = (
         spread(&cluster).await,
@@ -88,9 +88,9 @@ async fn a_frozen_node_costs_only_its_own_locks() {
     lock_and_release(&manager, &keys[0]).await;
 }
 
-/// Where a node is missing, and the others are told to do nothing without it.
+/// One node is down, and the others are configured to require full slot coverage.
 #[tokio::test]
-async fn clusterdown_is_transient() {
+async fn clusterdown_is_a_transient_error() {
     let cluster = Cluster::start(3, 0).await;
     let manager = connect_fail_fast(&cluster.url()).await;
     let key = cluster.key_at(1).await;
@@ -108,8 +108,8 @@ async fn clusterdown_is_transient() {
     lock_and_release(&manager, &key).await;
 }
 
-/// Two locks are held already and the third comes. The request for all of them meets a node that is
-/// silent for a moment.
+/// The caller already holds two locks when the third becomes free. Its request for all three then
+/// hits a node that is briefly unresponsive.
 #[tokio::test]
 async fn a_multi_key_wait_survives_a_frozen_node() {
     let cluster = Cluster::start(3, 0).await;
@@ -119,7 +119,7 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
         connect_fail_fast(&cluster.url()).await,
     );
     let mut keys = Vec::new();
-    // One on each node, in the order in which they are taken.
+    // Pick one key on each node, in the order in which they are acquired.
     for (home, name) in ["a", "b", "c"].into_iter().enumerate() {
         let mut names = (0..).map(|n| format!("{name}{n}"));
         loop {
@@ -137,17 +137,17 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
             .exists(&format!("{}:line", redis_key(&keys[node])))
             .await
     };
-    // The first attempt gives the first two locks back. Once the caller queues for the third one,
+    // The first attempt releases the first two locks again. Once the caller queues for the third,
     // it keeps them.
     eventually("the caller to queue for the third lock", || has_queue(2)).await;
     let rival = tokio::spawn(rival.lock(&keys[0]).wait(LONG).acquire());
     eventually("the rival to queue for the first lock", || has_queue(0)).await;
     cluster.nodes[1].freeze();
     release(held).await;
-    // Longer than a command may take.
+    // Wait for longer than the command timeout.
     sleep(Duration::from_millis(1500)).await;
     cluster.nodes[1].thaw();
-    // Either may be the first now.
+    // Either call may now finish first.
     let release = async |call: JoinHandle<Result<LockGuard, LockError>>| {
         drop(call.await.unwrap().unwrap());
     };
@@ -169,7 +169,7 @@ async fn failed_requests_share_one_discovery() {
     let discoveries = async || node.calls().await[command];
     let (before, begin) = (discoveries().await, Instant::now());
     cluster.nodes.iter().for_each(Server::freeze);
-    // Until the view of the cluster is out of date.
+    // Wait until the view of the cluster is out of date.
     sleep(Duration::from_secs(4)).await;
     let released = soon(
         "the timeouts",

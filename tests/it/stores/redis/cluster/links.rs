@@ -13,7 +13,7 @@ async fn linked() -> (Cluster, Vec<String>, LockManager) {
 }
 
 #[tokio::test]
-async fn one_lost_answer_releases_all_keys() {
+async fn one_lost_reply_releases_all_keys() {
     let (cluster, keys, manager) = linked().await;
     cluster.nodes[1]
         .link()
@@ -31,7 +31,7 @@ async fn one_lost_answer_releases_all_keys() {
 }
 
 #[tokio::test]
-async fn a_late_rollback_spares_the_next_attempt() {
+async fn a_delayed_rollback_does_not_affect_the_next_attempt() {
     let (cluster, keys, manager) = linked().await;
     let (held, link) = (
         hold(manager.lock(&keys[1])).await,

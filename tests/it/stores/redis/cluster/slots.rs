@@ -5,10 +5,10 @@ use proptest::test_runner::TestRunner;
 
 use super::*;
 
-/// All that belongs to a lock is in one slot, other keys have other names, and the library knows
-/// the slots as the server does: nobody was sent elsewhere.
+/// All Redis keys of a lock are in one slot, and different locks never share a Redis key. The
+/// library also computes the same slots as the server, so no request is redirected.
 #[tokio::test]
-async fn all_names_of_a_lock_share_its_slot() {
+async fn all_redis_keys_of_a_lock_share_one_slot() {
     let cluster = Cluster::start(3, 0).await;
     let manager = connect(&cluster.url()).await;
     let (mut runner, keys) = (TestRunner::deterministic(), "[{}:a%]{1,12}");
@@ -86,8 +86,8 @@ impl Halfway {
             .await;
     }
 
-    /// Whether the lock is there. On the way, a node says of what it doesn't have where else to
-    /// ask.
+    /// Returns whether the lock is on this node. During a migration, a node that doesn't have the
+    /// key replies with a redirect.
     async fn stands(&self, node: usize) -> bool {
         let exists = cmd("EXISTS").arg(redis_key(&self.key)).clone();
         self.cluster.nodes[node]
@@ -96,8 +96,8 @@ impl Halfway {
             .unwrap_or(false)
     }
 
-    /// What the other node says, which has to be asked in a special way for what is not quite its
-    /// own yet.
+    /// Returns the lock's `PTTL` on the target node, which requires `ASKING` because it doesn't own
+    /// the slot yet.
     async fn asking_pttl(&self) -> i64 {
         let mut questions = redis::pipe();
         questions
@@ -121,7 +121,7 @@ impl Halfway {
 
 #[rstest]
 #[tokio::test]
-async fn a_lock_is_renewed_and_released_on_either_side(
+async fn a_lock_is_renewed_and_released_on_either_side_of_a_migration(
     #[values(Plain, Permits(2))] mode: Mode,
     #[values(false, true)] is_moved: bool,
 ) {
@@ -131,7 +131,7 @@ async fn a_lock_is_renewed_and_released_on_either_side(
     if is_moved {
         halfway.move_keys().await;
     }
-    // Only renewals keep the lock for so long.
+    // The lock can only last this long if it is renewed.
     sleep(SHORT_TTL).await;
     assert_eq!(
         (halfway.stands(0).await, halfway.stands_at_the_other().await),
@@ -148,16 +148,16 @@ async fn a_lock_is_renewed_and_released_on_either_side(
 }
 
 #[tokio::test]
-async fn a_free_lock_is_set_on_the_target() {
+async fn a_new_lock_is_created_on_the_migration_target() {
     let halfway = Halfway::new().await;
     halfway.begin().await;
     let _guard = hold(halfway.manager.lock_all([&halfway.key, "other"])).await;
     assert!(halfway.stands_at_the_other().await);
 }
 
-/// The scripts of waiters are about several keys, which a server takes only where all of them are.
-/// So they stand still while a slot is on its way, and go on behind it. A release does not wait for
-/// that.
+/// The scripts for waiters use several keys, and a node only runs them if it has all of those keys.
+/// Waiters therefore stall while a slot is migrating, and resume afterwards. A release doesn't have
+/// to wait.
 #[tokio::test]
 async fn waiters_resume_after_the_migration() {
     let halfway = Halfway::new().await;
@@ -190,7 +190,7 @@ async fn waiters_resume_after_the_migration() {
 }
 
 #[tokio::test]
-async fn a_fenced_call_names_the_migration() {
+async fn a_fenced_call_reports_the_migration_in_its_error() {
     let halfway = Halfway::new().await;
     let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
     halfway.begin().await;
@@ -249,8 +249,7 @@ async fn a_result_is_replayed_during_the_migration() {
     }
 }
 
-/// As some tools do it: the old owner is told first, and for a moment each of the two names the
-/// other.
+/// Some tools update the old owner first, so for a moment the two nodes redirect to each other.
 #[tokio::test]
 async fn a_redirect_loop_is_retried() {
     let halfway = Halfway::new().await;
@@ -274,9 +273,8 @@ async fn a_redirect_loop_is_retried() {
     call.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// It has had a slot, has given it back, and has joined another cluster with higher epochs, as
-/// `redis-cli --cluster del-node` and `add-node` do it. What it knows now has nothing to do with
-/// us.
+/// The node owned a slot, gave it back, and joined another cluster with higher epochs, as with
+/// `redis-cli --cluster del-node` and `add-node`. Its view no longer describes our cluster.
 #[tokio::test]
 async fn a_node_of_another_cluster_is_ignored() {
     let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);
@@ -284,7 +282,7 @@ async fn a_node_of_another_cluster_is_ignored() {
     let manager = connect(&format!("redis-cluster://{}", cluster.nodes[0].address())).await;
     let (leaver, key) = (&cluster.nodes[3], cluster.key_at(0).await);
     let slot = cluster.slot(&key).await;
-    // It is to stay a primary, though it has no slots in the end.
+    // The node must stay a primary, even though it ends up with no slots.
     leaver.config("cluster-allow-replica-migration", "no").await;
     cluster.move_slot(slot, &cluster.nodes[0], leaver).await;
     manager
@@ -315,8 +313,7 @@ async fn a_node_of_another_cluster_is_ignored() {
         .await
         .unwrap();
     for node in &others.nodes {
-        // Each makes an epoch that is higher than all others', unless the node has the highest
-        // already.
+        // Each call raises the node's epoch above all others, unless it is already the highest.
         for _ in 0..20 {
             node.query::<redis::Value>(cmd("CLUSTER").arg("BUMPEPOCH"))
                 .await
@@ -332,7 +329,7 @@ async fn a_node_of_another_cluster_is_ignored() {
             .contains("cluster_known_nodes:4\r")
     };
     eventually("the node to join the others", joined).await;
-    // Twice as long as nodes are asked again.
+    // Wait for twice the interval at which the nodes are polled.
     sleep(Duration::from_secs(2)).await;
     let keys = [
         cluster.key_at(0).await,
@@ -358,17 +355,17 @@ async fn mutual_exclusion_holds_during_migrations() {
     for round in 0..6 {
         let (from, to) = (&cluster.nodes[round % 3], &cluster.nodes[(round + 1) % 3]);
         cluster.begin_move(slot, from, to).await;
-        // In the middle for a while, so that all kinds of requests meet it.
+        // Stay in the middle of the migration for a while, so that all kinds of requests hit it.
         sleep(Duration::from_millis(200)).await;
         cluster.move_keys(slot, from, to).await;
-        sleep(Duration::from_millis(200)).await; // Likewise.
+        sleep(Duration::from_millis(200)).await; // Do the same after the keys have moved.
         cluster.end_move(slot, from, to).await;
         contenders.take_turns(3).await;
     }
 }
 
 #[tokio::test]
-async fn a_new_node_is_found() {
+async fn a_new_node_is_discovered() {
     let mut cluster = Cluster::start(3, 0).await;
     let manager = connect(&cluster.url()).await;
     let key = cluster.key_at(0).await;

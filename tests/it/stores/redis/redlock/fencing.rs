@@ -4,9 +4,9 @@ use harness::faketime::FakeClock;
 
 use super::*;
 
-/// Each lock manager is new, and has seen no token.
+/// Each round uses a new lock manager, which hasn't seen any token yet.
 #[tokio::test]
-async fn tokens_rise_across_majorities() {
+async fn tokens_increase_across_different_majorities() {
     let (five, mut last) = (Five::start().await, future_token());
     five.servers[2]
         .set("lock:{k}:fence", &last.to_string())
@@ -20,10 +20,10 @@ async fn tokens_rise_across_majorities() {
     }
 }
 
-/// A number that somebody has written there, or the clock of a server that is wrong by more than a
-/// day.
+/// Either somebody has written a huge number to the counter, or a server's clock is wrong by more
+/// than a day.
 #[tokio::test]
-async fn a_server_far_ahead_is_ignored() {
+async fn a_server_whose_token_is_far_ahead_is_ignored() {
     let clock = FakeClock::new();
     for days in [0, 400] {
         clock.jump_to(days * 24 * 60 * 60);
@@ -56,7 +56,7 @@ async fn a_server_far_ahead_is_ignored() {
 }
 
 #[tokio::test]
-async fn each_key_may_have_another_majority() {
+async fn each_key_may_be_held_on_a_different_majority() {
     let five = Five::start().await;
     let (servers, links) = (&five.servers[..3], &five.links[..3]);
     let urls = servers.iter().map(Server::url);

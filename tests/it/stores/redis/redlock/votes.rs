@@ -1,11 +1,11 @@
-//! Servers that miss a lock, get it late, or have no vote.
+//! Servers that miss a lock, receive it late, or can't vote.
 
 use tokio::runtime::Builder;
 
 use super::*;
 
 #[tokio::test]
-async fn a_finished_attempt_sets_nothing_later() {
+async fn a_failed_attempt_does_not_leave_a_lock_behind_later() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     warm_up(&manager).await;
@@ -13,9 +13,9 @@ async fn a_finished_attempt_sets_nothing_later() {
         server.set_for(&redis_key("k"), ANOTHER, LONG * 5).await;
     }
     five.links.iter().for_each(Proxy::reset);
-    sleep(Duration::from_millis(50)).await; // for the client to hear of it
-    // One connects late, and one does as it is told but its answer is lost: that is what the
-    // watchdog looks after.
+    sleep(Duration::from_millis(50)).await; // Give the client time to notice the reset.
+    // One server connects late. Another sets the lock but its reply is lost, which the watchdog has
+    // to clean up.
     five.links[4].delay(Way::Replies, Duration::from_millis(200));
     five.links[3].arm("PX", 0, Trip::LoseReply(Duration::ZERO));
     assert!(
@@ -26,7 +26,7 @@ async fn a_finished_attempt_sets_nothing_later() {
             .unwrap_err()
             .is_transient()
     );
-    // By now the late one is connected to: that takes a few round trips.
+    // Wait for the slow connection to be established, which takes a few round trips.
     sleep(Duration::from_secs(2)).await;
     is_free(&five.servers[3..], "k").await;
 }
@@ -61,9 +61,9 @@ async fn a_vote_that_arrives_after_the_release_is_undone() {
     .await;
 }
 
-/// Its questions have had answers, which nobody reads.
+/// The idle runtime's requests have been answered, but nothing reads the replies.
 #[test]
-fn an_idle_runtime_costs_no_votes() {
+fn an_idle_runtime_does_not_cause_servers_to_be_skipped() {
     let runtime = Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -91,7 +91,7 @@ fn an_idle_runtime_costs_no_votes() {
     });
     five.links.iter().for_each(Proxy::pass);
     runtime.block_on(async {
-        // Longer than a server may owe an answer.
+        // Wait for longer than a server is allowed to leave a request unanswered.
         sleep(Duration::from_millis(100)).await;
         eventually("all five votes", async || {
             let _guard = hold(manager.lock("k")).await;
@@ -103,7 +103,7 @@ fn an_idle_runtime_costs_no_votes() {
 }
 
 #[tokio::test]
-async fn a_refusing_server_gets_no_repeated_releases() {
+async fn releases_are_not_retried_on_a_server_that_rejected_the_lock() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     warm_up(&manager).await;
@@ -128,7 +128,7 @@ async fn a_refusing_server_gets_no_repeated_releases() {
             .await
             .unwrap();
     }
-    // In this time an unanswered release would be repeated several times.
+    // An unanswered release would be retried several times during this time.
     sleep(Duration::from_secs(3)).await;
     let more = scripts().await - before;
     assert!(
@@ -150,7 +150,7 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
     let calls = calls.map(|request| {
         tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() })
     });
-    // Both have tried several times by then.
+    // By then, both callers have tried several times.
     sleep(Duration::from_millis(500)).await;
     guard.release().await.unwrap();
     for call in calls {
@@ -167,7 +167,7 @@ fn told(level: Level, server: &Server) -> usize {
 }
 
 #[tokio::test]
-async fn a_lost_vote_is_logged_once() {
+async fn a_server_that_stops_voting_is_logged_once() {
     events::capture_logs();
     let mut servers = Vec::new();
     for number in 0..3 {
@@ -187,7 +187,7 @@ async fn a_lost_vote_is_logged_once() {
     let work = async || lock_and_release(&manager, "k").await;
     for _ in 0..30 {
         work().await;
-        // Over more than the second for which a failure may pass.
+        // Keep going for longer than the one second for which a failure is tolerated.
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(told(Level::WARN, &servers[0]), 1, "the wrong password");
@@ -223,7 +223,7 @@ async fn a_lost_vote_is_logged_once() {
 }
 
 #[tokio::test]
-async fn closed_idle_connections_cost_no_call() {
+async fn closed_idle_connections_do_not_fail_any_call() {
     let five = Five::start().await;
     let urls = five
         .servers
@@ -246,8 +246,8 @@ async fn closed_idle_connections_cost_no_call() {
     }
 }
 
-/// The limit that `docs/stores/redis.md` states: a bare majority doesn't survive one server's early
-/// expiry.
+/// Tests a limit that is documented in `docs/stores/redis.md`: a lock with a bare majority doesn't
+/// survive an early expiry on one server.
 #[tokio::test]
 async fn only_a_renewed_lock_survives_an_early_expiry() {
     let five = Five::start().await;

@@ -1,13 +1,13 @@
-//! Failovers that sentinels carry out.
+//! Failovers that are performed by sentinels.
 
 use super::*;
 
-/// Longer than a failover, also if a vote is repeated.
+/// Longer than a failover takes, even if a vote has to be repeated.
 const LEASE: Duration = Duration::from_secs(36);
 
 #[rstest]
 #[tokio::test]
-async fn leases_results_and_waiters_survive(
+async fn leases_results_and_waiters_survive_a_failover(
     #[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] fall: Fall,
 ) {
     let guarded = Guarded::start(1).await;
@@ -32,7 +32,7 @@ async fn leases_results_and_waiters_survive(
 }
 
 #[tokio::test]
-async fn a_frozen_sentinel_hides_no_failover() {
+async fn a_failover_is_noticed_despite_a_frozen_sentinel() {
     events::capture_logs();
     let guarded = Guarded::start(1).await;
     let manager = connect_fail_fast(&guarded.url()).await;
@@ -50,7 +50,7 @@ async fn a_frozen_sentinel_hides_no_failover() {
     eventually("a warning about the new primary", is_checked).await;
 }
 
-/// A role: acquires a lock as soon as it reads a line.
+/// Runs as a child process: acquires a lock as soon as it reads a line.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_on_input(arguments: &[&str]) {
     let manager = connect_fail_fast(arguments[0]).await;
@@ -66,7 +66,7 @@ pub(crate) async fn lock_on_input(arguments: &[&str]) {
 #[case::thawed_primary(Fall::Frozen, false)]
 #[case::paused_client(Fall::Commanded, true)]
 #[tokio::test]
-async fn the_old_primary_gets_no_lock(#[case] fall: Fall, #[case] is_paused: bool) {
+async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_paused: bool) {
     let guarded = with_stubborn_primary().await;
     let child = Child::spawn("sentinel: lock on input", &[&guarded.url()]).await;
     child.event("ready").await;
@@ -75,7 +75,7 @@ async fn the_old_primary_gets_no_lock(#[case] fall: Fall, #[case] is_paused: boo
     }
     let successor = guarded.fall(fall).await;
     guarded.names(successor).await;
-    // A lock manager trusts what the sentinels said for two seconds.
+    // A lock manager trusts the sentinels' answer for two seconds.
     sleep(Duration::from_millis(2_500)).await;
     guarded.primary().thaw();
     child.say("");
@@ -87,13 +87,13 @@ async fn the_old_primary_gets_no_lock(#[case] fall: Fall, #[case] is_paused: boo
     assert!(successor.exists(&redis_key("k")).await);
 }
 
-/// What the replica did not get is lost, the lock with it: then the holder is stopped at its next
-/// renewal.
+/// Anything that didn't reach the replica is lost, including the lock. The holder is then stopped
+/// at its next renewal.
 #[tokio::test]
-async fn an_unreplicated_lock_is_lost_and_tokens_still_rise() {
+async fn an_unreplicated_lock_is_lost_but_tokens_still_increase() {
     let guarded = Guarded::start(1).await;
     let manager = connect(&guarded.url()).await;
-    // The primary has no password, so a replica that names one is refused.
+    // The primary has no password, so it rejects a replica that sends one.
     guarded.servers[1].config("masterauth", "none").await;
     guarded.primary().kill_clients("replica").await;
     let cut = || async {

@@ -1,5 +1,5 @@
-//! A primary counts as isolated only if both its replicas and most sentinels are out of reach.
-//! `tests/partitions` has the real partition.
+//! A primary is only treated as isolated if both its replicas and most sentinels are unreachable. A
+//! real partition is tested in `tests/partitions`.
 
 use super::*;
 
@@ -8,7 +8,7 @@ use super::*;
 #[case::dead_replica_and_its_sentinel(true, 1)]
 #[case::dead_sentinels(false, 3)]
 #[tokio::test]
-async fn one_symptom_costs_no_lock(
+async fn a_lock_survives_if_only_replicas_or_only_most_sentinels_are_down(
     #[case] is_replica_dead: bool,
     #[case] dead_sentinels: usize,
     #[values(0, 1)] acks: u32,
@@ -29,7 +29,7 @@ async fn one_symptom_costs_no_lock(
         sentinel.freeze();
     }
 
-    // A lease that isn't renewed ends meanwhile.
+    // A lease that wasn't renewed would expire during this time.
     sleep(SHORT_TTL * 3 / 2).await;
     guard.lease().ensure_held().unwrap();
     let errors = events::logs_containing(Level::ERROR, &guarded.primary().address());
@@ -37,7 +37,7 @@ async fn one_symptom_costs_no_lock(
 }
 
 #[tokio::test]
-async fn both_symptoms_end_a_lease_with_replica_acks() {
+async fn losing_the_replica_and_most_sentinels_ends_a_lease_with_replica_acks() {
     let guarded = Guarded::start(1).await;
     let manager = builder(guarded.url())
         .replica_acks(1)
