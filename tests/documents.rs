@@ -1,6 +1,6 @@
 //! Runs the examples in the attributes' references as doctests.
 //!
-//! They need the crate `distlock`, whose package doesn't contain these files.
+//! They need the `distlock` crate, whose package doesn't contain these files.
 
 #[cfg(doctest)]
 #[doc = include_str!("../distlock-macros/src/attribute.md")]

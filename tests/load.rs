@@ -1,5 +1,5 @@
-//! Very many keys, holders and queue entries on Redis. These need the whole machine, so
-//! `cargo xtask full` runs them one at a time.
+//! Tests very large numbers of keys, holders and queue entries on Redis. These tests need the whole
+//! machine, so `cargo xtask full` runs them one at a time.
 #![allow(clippy::unwrap_used, reason = "a panic is how a test says what broke")]
 
 use std::time::Duration;
@@ -38,7 +38,7 @@ async fn acquire_all(requests: impl Iterator<Item = LockRequest>) -> Vec<LockGua
 #[case::readers(|locks: &LockManager, _| locks.lock("0").mode(Mode::Read), "ours and 9999 others")]
 #[case::permits(|locks: &LockManager, _| locks.lock("0").permits(10_000), "ours and 9999 others")]
 #[tokio::test]
-async fn ten_thousand_are_renewed_and_released(
+async fn ten_thousand_locks_are_renewed_and_released(
     #[case] request: fn(&LockManager, u32) -> LockRequest,
     #[case] holder: &str,
 ) {
@@ -46,7 +46,7 @@ async fn ten_thousand_are_renewed_and_released(
     let locks = connect(&server).await;
     let mut guards = acquire_all((0..10_000).map(|number| request(&locks, number))).await;
     guards.push(locks.lock("short").ttl(TTL / 10).acquire().await.unwrap());
-    // Only renewals keep the locks for so long.
+    // Without renewals, the locks would expire during this sleep.
     tokio::time::sleep(TTL).await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
     assert!(
@@ -65,7 +65,7 @@ async fn ten_thousand_are_renewed_and_released(
 }
 
 #[tokio::test]
-async fn the_smallest_of_many_limits_counts() {
+async fn the_smallest_of_many_permit_limits_applies() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let _guards = acquire_all((501..=1_001).map(|permits| locks.lock("k").permits(permits))).await;
@@ -80,9 +80,9 @@ async fn the_smallest_of_many_limits_counts() {
     );
 }
 
-/// One release hands the lock to fewer than these.
+/// This is more readers than a single release hands the lock to.
 #[tokio::test]
-async fn a_hundred_queued_readers_enter_together() {
+async fn a_hundred_queued_readers_hold_the_lock_together() {
     let server = Server::start().await;
     let (writer, mut readers) = (
         connect(&server).await.lock("k").acquire().await.unwrap(),
@@ -130,9 +130,9 @@ async fn dead_waiters_are_removed_in_bounded_steps(#[values(0, 1)] step: u32) {
     );
 }
 
-/// The name sorts first, so no other test has grown the heap yet.
+/// This test's name sorts first, so no other test has grown the heap yet.
 #[tokio::test]
-async fn a_fifth_of_a_million_keys_leak_no_memory() {
+async fn a_fifth_of_a_million_keys_do_not_leak_memory() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let resident_after = async |keys: std::ops::Range<u32>| {

@@ -1,7 +1,7 @@
-//! A service runs for a year on virtual time. Its memory and its tasks must not grow.
+//! Runs a service for a year of virtual time. Its memory usage and number of tasks must not grow.
 //!
-//! The store is in memory, and the paused clock puts the watchdog on the test's own thread. So that
-//! thread's allocations are all that two lock managers and their store hold.
+//! The store is in memory, and the paused clock puts the watchdog on the test's own thread. That
+//! thread's allocations therefore cover everything that the two lock managers and their store hold.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -20,7 +20,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 const ORDERS_A_DAY: u32 = 8;
 
-/// The allowance for a hash table that has doubled. It is less than 8 bytes for each order.
+/// Leaves room for a hash table to double in size. This is less than 8 bytes per order.
 const MAX_GROWTH_BYTES: i64 = 16_000;
 
 #[once(
@@ -40,7 +40,7 @@ async fn report(locks: LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Uses each kind of lock on keys that are new.
+/// Uses each kind of lock on new keys.
 async fn lock([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError> {
     let work = || async {
         sleep(SECOND).await;
@@ -65,7 +65,7 @@ async fn lock([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError
     Ok(())
 }
 
-/// Pays an order after a timeout, and ends the doubt in one of three ways.
+/// Pays an order after a timeout, and clears the in-doubt key in one of three ways.
 async fn order([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError> {
     let key = format!("order:{id}");
     pay(ours.clone(), id, 100, true).await.unwrap_err();

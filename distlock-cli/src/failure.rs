@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn each_term_is_in_a_message_of_the_library() -> io::Result<()> {
+    fn each_term_appears_in_a_library_message() -> io::Result<()> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let library =
             code(&root.join("distlock-runtime/src"))? + &code(&root.join("distlock-duration/src"))?;
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_keeps_a_key_that_resembles_a_term() {
+    fn a_key_that_resembles_a_term_is_not_rewritten() {
         assert_eq!(
             in_cli_terms(r#"key="resume items" advice="if it should run, resume it""#),
             r#"key="resume items" advice="if it should run, use `distlock resume`""#

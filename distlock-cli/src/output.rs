@@ -176,13 +176,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_round_stretches_the_pause() {
+    fn a_slow_refresh_lengthens_the_pause() {
         let pauses = [1, 200, 5_000].map(|millis| pause_after(Duration::from_millis(millis)));
         assert_eq!(pauses, [2, 2, 45].map(Duration::from_secs));
     }
 
     #[test]
-    fn a_cell_stays_in_its_column() {
+    fn cells_with_control_or_wide_characters_stay_aligned() {
         let rows = [["a\tb\n\u{1b}[2J\u{9b}\u{202e}", "1"], ["日本", "2"]]
             .map(|row| row.map(str::to_owned));
         let (first, second) = (
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_have_two_units() {
+    fn durations_are_shown_with_at_most_two_units() {
         let texts = [1_500, 61_000, 3_660_000, 90_000_000]
             .map(|millis| brief(Duration::from_millis(millis)));
         assert_eq!(texts, ["1.5s", "1m01s", "1h01m", "1d01h"]);

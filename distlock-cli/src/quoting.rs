@@ -204,7 +204,7 @@ mod tests {
             keys
         }
 
-        /// Returns the arguments that `shell` makes of `words`, after it has run `setup`.
+        /// Runs `setup` in `shell`, and returns the arguments that the shell expands `words` to.
         fn evaluate(shell: &str, setup: &str, words: &[String]) -> io::Result<Vec<Vec<u8>>> {
             let folder = env::temp_dir().join(format!("distlock-keys-{}", std::process::id()));
             fs::create_dir_all(&folder)?;

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn each_notation_is_read() {
+fn each_notation_is_parsed() {
     for (millis, texts) in [
         (500, &["500ms", "500MS", "0.5s", "PT0.5S", "PT0,5S"][..]),
         (
@@ -35,7 +35,7 @@ fn each_notation_is_read() {
 }
 
 #[test]
-fn a_mistake_is_named() {
+fn errors_explain_the_mistake() {
     for (part, texts) in [
         ("is missing a unit", &["30", "1m 30"][..]),
         ("write `\"1h30m\"`", &["1h30"]),
@@ -99,7 +99,7 @@ fn all_notations_of_a_random_duration_agree() {
 }
 
 #[test]
-fn random_texts_mean_what_they_mean_to_humantime() {
+fn random_strings_parse_the_same_as_in_humantime() {
     let pieces: Vec<_> = "0|1|25|1|7|999999999999|.|,| |-|s|m|h|d|ms|µs|min|month|y|M|H|P|T|é"
         .split('|')
         .collect();
@@ -112,7 +112,7 @@ fn random_texts_mean_what_they_mean_to_humantime() {
         let ours = parse(&text);
         match humantime::parse_duration(&text) {
             Ok(_) if text.contains('M') => assert!(ours.is_err(), "{text}"),
-            // `each_notation_is_read` has this one difference.
+            // This is the only difference, and `each_notation_is_parsed` covers it.
             Ok(_) if matches!(text.replace(' ', "").as_str(), "1y" | "12month") => {}
             Ok(theirs) => {
                 assert_eq!(ours, Ok(theirs), "{text}");

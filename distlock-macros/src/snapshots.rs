@@ -1,4 +1,4 @@
-//! What the attribute writes, printed as people would write it.
+//! Snapshots of the code that the attribute generates, pretty-printed.
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -19,7 +19,8 @@ fn formatted(expanded: &TokenStream) -> String {
     }
 }
 
-/// Methods are written outside of an impl here; the parser doesn't mind.
+/// Defines a snapshot test. Methods don't need an `impl` block, because the parser accepts them
+/// without one.
 macro_rules! snapshot {
     ($name:ident, #[distributed_lock($($args:tt)*)] $($item:tt)*) => {
         #[test]
@@ -32,7 +33,7 @@ macro_rules! snapshot {
     };
 }
 
-/// How many lines of formatted code the attribute adds to a function.
+/// Returns how many lines of formatted code the attribute adds to a function.
 fn added_lines(args: TokenStream, item: TokenStream) -> usize {
     let lines = |code: &str| code.lines().count();
     let plain = syn::parse_file(&item.to_string())
@@ -68,7 +69,7 @@ fn the_expansion_is_short() {
             transfer(from, to).await
         }
     );
-    // Where a pattern is looked into before it is taken apart, the lines around the key are more.
+    // A key that reads from a pattern before it is destructured needs more code.
     let pattern = added_lines(quote!(key = "order:<from>:<to>", ttl = "30s"), pattern);
     assert!(pattern <= 60, "{pattern} lines with a pattern in the key");
 }
@@ -257,7 +258,7 @@ snapshot! {
 }
 
 #[test]
-fn the_editor_gets_the_function_with_the_arguments_as_code() {
+fn the_editor_expansion_includes_the_arguments_as_code() {
     let args = quote!(key = order.id, on_lost = fi, due = due, or_else = Err, fenc,);
     let item = quote!(
         async fn report(mut order: Order) -> Result<(), LockError> {

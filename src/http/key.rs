@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_the_same_bare_and_quoted() {
+    fn bare_and_quoted_forms_parse_to_the_same_key() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..2_000 {
             let key: Vec<u8> = (0..random.usize(1..300))
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn parameters_are_no_part_of_a_quoted_key() {
+    fn parameters_after_a_quoted_key_are_ignored() {
         for value in [r#""a";v=1"#, r#""a"; x;y="b, c""#] {
             assert_eq!(parse(value.as_bytes()), Some(b"a".to_vec()), "{value}");
         }
@@ -78,7 +78,7 @@ mod tests {
 
     /// Accepting any form other than bare or quoted could make two different keys parse as equal.
     #[test]
-    fn only_these_two_forms_are_accepted() {
+    fn only_bare_and_quoted_keys_are_accepted() {
         let (mut random, mut accepted) = (fastrand::Rng::with_seed(1), 0);
         for _ in 0..50_000 {
             let value: Vec<u8> = (0..random.usize(..7))

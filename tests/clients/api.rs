@@ -1,4 +1,4 @@
-//! An HTTP server on loopback, which the bodies call.
+//! A loopback HTTP server for the bodies to call.
 
 use std::sync::{Arc, Mutex};
 

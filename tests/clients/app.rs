@@ -1,4 +1,4 @@
-//! The argument of every case.
+//! The argument that is passed to every case.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The list of cases, each with the levels of `recursion_limit` that it may need beyond those of a
-//! plain function.
+//! Lists the cases, and how many more levels of `recursion_limit` each may need than a plain
+//! function.
 
 /// The limit for a single entry point.
 const ONE: u32 = 16;

@@ -22,10 +22,10 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The build that CI has already made, which includes reqwest and sqlx.
+/// The Cargo arguments for the build that CI already has, which includes reqwest and sqlx.
 const WORKSPACE: &str = "--workspace --all-features --test clients";
 
-/// The build of the clients that CI leaves out.
+/// The Cargo arguments for building the clients that CI leaves out.
 const MORE: &str = "--manifest-path tests/clients/more/Cargo.toml --target-dir target";
 
 /// The compiler's default `recursion_limit`.
@@ -36,7 +36,7 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 #[rstest]
 #[case("reqwest")]
 #[case("sqlx")]
-fn entry_points_add_few_levels(#[case] client: &str) {
+fn entry_points_add_little_recursion_depth(#[case] client: &str) {
     let body = format!("bodies/{client}.rs");
     Compiler::new(WORKSPACE, client, &body).assert_few_levels();
 }
@@ -110,7 +110,7 @@ impl<'a> Compiler<'a> {
         let out = tempfile::tempdir().unwrap();
         fs::write(out.path().join("main.rs"), program).unwrap();
 
-        // The compiler beside Cargo is the one that has built the libraries.
+        // Use the `rustc` next to Cargo, because that one built the libraries.
         let output = Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
             .args(["--edition=2024", "--cap-lints=allow", "--emit=metadata"])
             .arg("--out-dir")

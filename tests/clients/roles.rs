@@ -4,7 +4,7 @@
 #[test]
 fn child_entry() {
     if let Some((_, arguments)) = harness::process::role() {
-        // End the line that libtest has begun with `test ... `.
+        // Finish the line that libtest started with `test ... `.
         println!();
         crate::replicas::serve(&arguments[0], arguments[1].clone());
     }

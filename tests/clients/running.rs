@@ -14,12 +14,12 @@ use crate::app::App;
 use crate::body::BYTES;
 use crate::cases::{CASES, Case};
 
-/// The stack that Tokio gives its threads by default.
+/// The default stack size of Tokio's threads.
 const STACK_BYTES: usize = 2 << 20;
 
-/// An overflow aborts this program, and the message names the case as its thread.
+/// A stack overflow aborts this program. The thread name in the message identifies the case.
 #[tokio::test]
-async fn every_entry_point_runs_a_large_body_on_an_ordinary_stack() {
+async fn every_entry_point_runs_a_large_body_on_a_default_stack() {
     // The `credentials` case uses the server's reply as its password.
     let redis = Server::options().password(REPLY).start().await;
 

@@ -20,8 +20,8 @@ fn said(attributes: &str, parameters: &str) -> String {
         .rendered()
 }
 
-/// Requires a warning that `#![deny(warnings)]` doesn't turn into an error, and that can be
-/// silenced.
+/// Asserts that there is a warning, that `#![deny(warnings)]` doesn't turn it into an error, and
+/// that it can be silenced.
 fn assert_warns(attributes: &str, parameters: &str, advice: &str) {
     let text = said(attributes, parameters);
     assert!(
@@ -39,7 +39,7 @@ fn lock(arguments: &str) -> String {
 }
 
 #[test]
-fn a_lock_belongs_on_the_function_that_commits() {
+fn a_borrowed_transaction_parameter_triggers_a_warning() {
     for parameter in [
         "tx: &mut Transaction<'_, u8>",
         "tx: &Transaction<'_>",
@@ -55,7 +55,7 @@ fn a_lock_belongs_on_the_function_that_commits() {
 }
 
 #[test]
-fn retry_is_removed_from_a_call_that_waits() {
+fn combining_retry_with_wait_triggers_a_warning() {
     assert_warns(&lock(r#"wait = "5s", retry = 3"#), "", "Remove `retry`");
     assert_warns(&lock(r#"wait = "5s", retry = 0"#), "", "Remove `retry`");
 
@@ -72,7 +72,7 @@ fn retry_is_removed_from_a_call_that_waits() {
 }
 
 #[test]
-fn a_saved_result_needs_a_stable_key() {
+fn a_saved_result_with_an_unstable_key_triggers_a_warning() {
     let batch = "id: u8, ids: HashSet<u8>";
     assert_warns("#[once(keys = &ids)]", batch, "one key that identifies");
     assert_warns("#[once(keys = &ids)]", batch, r#"keys = .., wait = "30s""#);
@@ -87,7 +87,7 @@ fn a_saved_result_needs_a_stable_key() {
 }
 
 #[test]
-fn the_advice_of_an_error_compiles() {
+fn the_fix_suggested_by_each_error_compiles() {
     for (wrong, advice, right) in [
         ("key = a, key = b", "`keys = [..]`", "keys = [a, b]"),
         (
@@ -150,7 +150,7 @@ fn the_advice_of_an_error_compiles() {
 
 /// `Etc/GMT+8` is eight hours behind UTC, and the only zone named `San_Juan` is in Argentina.
 #[test]
-fn no_time_zone_is_guessed() {
+fn an_ambiguous_time_zone_is_rejected_without_a_guess() {
     let job = |tz: &str| {
         let attribute =
             format!(r#"#[distlock::scheduled(key = "k", cron = "@daily", tz = "{tz}")]"#);

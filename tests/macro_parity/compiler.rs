@@ -25,7 +25,7 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The flags that tell the compiler where those crates are, as the quick tier builds them.
+/// The flags that tell the compiler where to find those crates, as built by the quick tier.
 static EXTERNS: LazyLock<Vec<String>> =
     LazyLock::new(|| harness::libraries::flags("--test macro_parity", CRATES));
 
@@ -43,8 +43,8 @@ pub(crate) const RUSTC: Compiler<'_> = Compiler {
     flags: "",
 };
 
-/// A diagnostic of one place in the code: its file and line, the lint or the error's code, and the
-/// tokens there.
+/// A diagnostic at one location: its file and line, the lint name or error code, and the tokens
+/// that it points at.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Finding {
     pub(crate) file: String,
@@ -56,21 +56,22 @@ pub(crate) struct Finding {
 pub(crate) struct Diagnostics(Vec<Value>);
 
 impl Compiler<'_> {
-    /// Checks the code of a library.
+    /// Checks `code` as a library crate.
     pub(crate) fn library(self, code: &str) -> Diagnostics {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("lib.rs"), code).unwrap();
         self.check(folder.path(), Path::new("lib.rs"), "lib")
     }
 
-    /// Checks a program. The diagnostics name `file` as it is given, relative to `folder`.
+    /// Checks `file` as a binary crate. The diagnostics use the path as given, relative to
+    /// `folder`.
     pub(crate) fn program(self, folder: &Path, file: &Path) -> Diagnostics {
         self.check(folder, file, "bin")
     }
 
     fn check(self, folder: &Path, file: &Path, crate_type: &str) -> Diagnostics {
         let out = tempfile::tempdir().unwrap();
-        // The compiler beside cargo is the one that has built the libraries.
+        // Use the compiler next to Cargo, because that one built the libraries.
         let mut compiler = Command::new(Path::new(env!("CARGO")).with_file_name(self.program));
         compiler
             .current_dir(folder)
@@ -112,12 +113,12 @@ impl Diagnostics {
         self.0.iter().flat_map(findings_of).collect()
     }
 
-    /// Returns each line that the compiler offers to change, as it is and as it would be.
+    /// Returns each line that the compiler suggests changing, before and after the change.
     pub(crate) fn edits(&self) -> Vec<(String, String)> {
         self.0.iter().flat_map(edits_of).collect()
     }
 
-    /// Returns the text that a user sees, without the summary at its end.
+    /// Returns the output that a user sees, without the final summary.
     pub(crate) fn rendered(&self) -> String {
         let with_place = self
             .0
@@ -152,7 +153,7 @@ pub(crate) fn programs(folder: &Path, subfolder: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Runs `check` on each file, on all cores, and joins what it returns.
+/// Runs `check` on each file in parallel, and concatenates the results.
 pub(crate) fn check_each<T: Send>(
     files: &[PathBuf],
     check: impl Fn(&Path) -> Vec<T> + Sync,
@@ -231,7 +232,7 @@ fn tokens(span: &Value) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// The code without the attribute, with an empty line where it was.
+/// Returns the code with each `#[distributed_lock]` line replaced by an empty line.
 pub(crate) fn plain(code: &str) -> String {
     let code = code.replace(
         "use distlock::{LockError, distributed_lock};",
@@ -247,7 +248,7 @@ pub(crate) fn plain(code: &str) -> String {
     lines.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Returns the code with spaces in place of each line that is one of our attributes.
+/// Returns the code with each of our attributes replaced by spaces.
 pub(crate) fn without_attributes(code: &str) -> String {
     let is_ours = |line: &str| {
         let beginnings = ["#[distributed_lock(", "#[once(", "#[scheduled("];
@@ -265,7 +266,7 @@ pub(crate) fn without_attributes(code: &str) -> String {
     lines.collect()
 }
 
-/// Returns the folder of the repository.
+/// Returns the repository's root folder.
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }

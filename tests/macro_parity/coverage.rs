@@ -1,4 +1,4 @@
-//! With `-C instrument-coverage`, an annotated function is counted as the plain one is.
+//! With `-C instrument-coverage`, an annotated function has the same coverage as the plain one.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,13 +14,13 @@ use crate::tools;
 const MAIN: &str = include_str!("cases/coverage_main.rs");
 const SHAPES: &str = include_str!("cases/coverage_shapes.rs");
 
-/// The branch in the body that a macro gets as `$body:block`. The compiler counts nothing there for
-/// the plain function.
+/// The branch in a body that is passed to a macro as `$body:block`. For the plain function, the
+/// compiler doesn't instrument that body.
 const GIVEN_BRANCH: &str = "return Ok(id + 2);";
 
 /// What llvm-cov reports for the shapes.
 struct Report {
-    /// Each counted line, with whether it has run.
+    /// Each instrumented line, and whether it ran.
     lines: BTreeSet<String>,
     /// The first line of each region that hasn't run.
     uncovered: BTreeSet<String>,
@@ -28,7 +28,7 @@ struct Report {
 
 /// This needs no tools, because the compiler lists the regions in its MIR.
 #[test]
-fn the_lines_with_counters_are_those_of_the_plain_function() {
+fn the_same_lines_are_instrumented_as_in_the_plain_function() {
     let [plain, annotated] = [&without_attributes(SHAPES), SHAPES].map(lines_with_counters);
 
     assert!(
@@ -42,7 +42,7 @@ fn the_lines_with_counters_are_those_of_the_plain_function() {
 
 #[test]
 #[ignore = "needs llvm-cov"]
-fn llvm_cov_reports_what_it_does_for_the_plain_function() {
+fn llvm_cov_reports_the_same_coverage_as_for_the_plain_function() {
     let [plain, annotated] = [&without_attributes(SHAPES), SHAPES].map(|it| compile(it, "link"));
 
     let [expected, actual] = [&plain, &annotated].map(|folder| report(folder.path(), &[]));
@@ -73,7 +73,7 @@ fn assert_same(expected: &BTreeSet<String>, actual: &BTreeSet<String>) {
     );
 }
 
-/// Leaves out the lines of the last shape, which has the [`GIVEN_BRANCH`].
+/// Removes the lines of the last shape, which contains [`GIVEN_BRANCH`].
 fn before_given_body(mut lines: BTreeSet<String>) -> BTreeSet<String> {
     let start = SHAPES
         .lines()
@@ -83,7 +83,7 @@ fn before_given_body(mut lines: BTreeSet<String>) -> BTreeSet<String> {
     lines
 }
 
-/// Compiles the program with these shapes, and returns the folder with the file `output`.
+/// Compiles the program with these shapes, and returns the folder that contains the `output` file.
 fn compile(shapes: &str, emit: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("main.rs"), MAIN).unwrap();
@@ -157,7 +157,7 @@ fn report(folder: &Path, arguments: &[&str]) -> Report {
     }
 }
 
-/// Returns the line of the shapes that has this number, for a message.
+/// Formats this line of the shapes for a failure message.
 fn source_line(number: &str) -> String {
     let index = number.parse::<usize>().unwrap() - 1;
     format!("{number:>3}: {}", SHAPES.lines().nth(index).unwrap().trim())

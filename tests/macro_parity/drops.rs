@@ -1,6 +1,7 @@
-//! Arguments are dropped in the plain function's order, and before the release is sent.
+//! Arguments are dropped in the same order as in the plain function, and before the release is
+//! sent.
 
-// The parameters are there to be dropped, and the functions to have parameters.
+// The parameters exist only to be dropped, and the functions exist only to have parameters.
 #![allow(
     unused_variables,
     unused_assignments,
@@ -18,7 +19,7 @@ use distlock::{LockError, LockManager, MemoryStore, distributed_lock};
 use crate::block_on;
 
 thread_local! {
-    /// What happened on this test's thread, in order.
+    /// The events on this test's thread, in order.
     static EVENTS: RefCell<Vec<&'static str>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -30,7 +31,7 @@ fn events() -> Vec<&'static str> {
     EVENTS.take()
 }
 
-/// Tells when it is dropped.
+/// Records an event when it is dropped.
 struct Loud(&'static str);
 
 impl Drop for Loud {
@@ -45,7 +46,7 @@ impl Loud {
     }
 }
 
-/// A store that tells when a release is sent.
+/// A store that records an event when a release is sent.
 #[derive(Debug, Default)]
 struct Told {
     memory: MemoryStore,
@@ -88,14 +89,14 @@ impl Loud {
 
     async fn plain_by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // The temporary lives as long as its edition says.
+        // The temporary's lifetime depends on the edition.
         Loud("temporary").len()
     }
 
     #[distributed_lock(key = "k", global)]
     async fn by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // The temporary lives as long as its edition says.
+        // The temporary's lifetime depends on the edition.
         Loud("temporary").len()
     }
 }
@@ -157,7 +158,7 @@ async fn failing(a: Loud, _: Loud) -> Result<usize, LockError> {
     a.len()
 }
 
-/// Checks the order of two calls. The release comes after everything that the plain function drops.
+/// Checks that both calls drop their values in the same order, and that the release comes last.
 fn same<R>(plain: impl Future<Output = R>, locked: impl Future<Output = R>) {
     block_on(async {
         let manager = LockManager::builder()

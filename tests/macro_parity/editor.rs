@@ -1,4 +1,5 @@
-//! rust-analyzer helps inside the attribute, and shows the function as it shows the plain one.
+//! rust-analyzer offers completions inside the attribute, and treats the function like the plain
+//! one.
 //!
 //! `§` marks the cursor.
 
@@ -12,7 +13,7 @@ use crate::compiler::without_attributes;
 const ITEMS: &str = include_str!("cases/editor_items.rs");
 const FUNCTIONS: &str = include_str!("cases/editor_functions.rs");
 
-/// The functions on which the attributes are typed, in place of `ATTRIBUTE`.
+/// The functions that the attributes are typed on. `ATTRIBUTE` marks the position.
 const METHOD: &str = "impl Shop { ATTRIBUTE
     async fn pay(&self, order: Order) -> Result<u64, PayError> { Ok(1) } }";
 const OTHER_SHAPES: [&str; 5] = [
@@ -24,7 +25,7 @@ const OTHER_SHAPES: [&str; 5] = [
     async fn refund(&self, order: Order) -> Result<u64, PayError> { Ok(1) } }",
 ];
 
-/// Each attribute as it is being typed, with a name that has to be offered.
+/// Partially typed attributes, each with a completion that must be offered.
 const COMPLETIONS: &[(&str, &str)] = &[
     (
         r#"distributed_lock(key = "a:<order.number>", fenc§)"#,
@@ -65,8 +66,8 @@ const COMPLETIONS: &[(&str, &str)] = &[
     ("scheduled(manager = self.§)", "locks"),
 ];
 
-/// Returns the server that the tests share, because its start takes long. It exits when this
-/// program's end closes its input.
+/// Returns the server, which the tests share because it is slow to start. It exits when this
+/// program exits and closes its input.
 fn editor() -> MutexGuard<'static, Editor> {
     static EDITOR: LazyLock<Mutex<Editor>> = LazyLock::new(|| Mutex::new(Editor::start()));
     EDITOR.lock().unwrap_or_else(PoisonError::into_inner)
@@ -79,7 +80,7 @@ fn type_in(editor: &mut Editor, code: &str) -> usize {
     text.find('§').unwrap_or_default()
 }
 
-/// Returns the names that are offered in `attribute`, in alphabetical order.
+/// Returns the completions for `attribute`, in alphabetical order.
 fn offered(attribute: &str, function: &str) -> Vec<String> {
     let mut editor = editor();
     let code = function.replace("ATTRIBUTE", &format!("#[{attribute}]"));
@@ -100,7 +101,7 @@ fn incomplete_arguments_are_completed() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn arguments_are_completed_on_every_shape() {
+fn arguments_are_completed_on_every_function_shape() {
     for function in OTHER_SHAPES {
         for (attribute, name) in [
             ("once(fenc§)", "fencing_token"),
@@ -117,7 +118,7 @@ fn arguments_are_completed_on_every_shape() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn only_accepted_names_and_words_are_offered() {
+fn only_valid_argument_names_and_values_are_offered() {
     let table = [
         (
             r#"scheduled(key = "report", §)"#,
@@ -146,7 +147,7 @@ fn only_accepted_names_and_words_are_offered() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn the_body_has_the_declared_variables() {
+fn declared_variables_have_completions_in_the_body() {
     let attribute = r#"scheduled(key = "a", every = "1h", lease = a, fencing_token = b, due = c)"#;
     for (variable, method) in [("a", "ensure_held"), ("b", "get"), ("c", "elapsed")] {
         let names = offered(
@@ -162,7 +163,7 @@ fn the_body_has_the_declared_variables() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn hovers_are_those_of_the_plain_function() {
+fn hovers_match_the_plain_function() {
     let mut editor = editor();
     let plain = without_attributes(FUNCTIONS);
     let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
@@ -191,7 +192,7 @@ fn hovers_are_those_of_the_plain_function() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn renaming_a_parameter_changes_the_arguments() {
+fn renaming_a_parameter_updates_the_attribute() {
     let mut editor = editor();
     let code = "#[once(key = order.number, skip(order))]
         async fn pay(§order: Order) -> Result<u64, PayError> { Ok(order.cents) }";
@@ -203,7 +204,7 @@ fn renaming_a_parameter_changes_the_arguments() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn only_mistakes_get_a_diagnostic() {
+fn diagnostics_are_reported_only_for_mistakes() {
     let mut editor = editor();
     let mistake = "#[distributed_lock(key = id, wiat = 1)] async fn wrong(id: u64) {}";
 

@@ -1,4 +1,4 @@
-//! A mistake in the body is an error at the same tokens with the attribute and without it.
+//! A mistake in the body causes an error at the same tokens with and without the attribute.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -29,9 +29,9 @@ async fn next(id: u64) -> u64 {
 fn send<T: Send>(_: T) {}
 ";
 
-/// A shape has the parameters `id: u64` and `text: String`, and returns a `Result<u64, Failure>`.
-/// `call` is a call of it. `skip` has the parameters of which `#[once]` would warn, because its
-/// fingerprint leaves them out.
+/// A function with the parameters `id: u64` and `text: String` that returns `Result<u64, Failure>`.
+/// `call` is an expression that calls it. `skip` lists the parameters that `#[once]` would warn
+/// about, because its fingerprint leaves them out.
 struct Shape {
     name: &'static str,
     code: &'static str,
@@ -107,7 +107,7 @@ const SHAPES: &[Shape] = &[
     },
 ];
 
-/// Mistakes that the compiler finds before it knows types, and after which it does not go on.
+/// Mistakes that the compiler finds before type checking, and that stop it from continuing.
 const UNRESOLVED: &[&str] = &[
     "Ok(idd)",
     "Ok(nxt(id).await)",
@@ -162,14 +162,14 @@ const WRONG: &[&str] = &[
     "unsafe_one();\nunsafe fn unsafe_one() {}\nOk(id)",
 ];
 
-/// Bodies without fault, but for a caller that asks for `Send`.
+/// Bodies that are valid unless the caller requires `Send`.
 const NOT_SEND: &[&str] = &[
     "let shared = Rc::new(id);\nnext(id).await;\nOk(*shared)",
     "let pointer = &raw const id;\nnext(id).await;\nlet same = pointer;\nOk(id)",
 ];
 
 #[test]
-fn errors_are_at_the_tokens_of_the_plain_function() {
+fn errors_point_at_the_same_tokens_as_in_the_plain_function() {
     let files = [
         ("unresolved", UNRESOLVED, false),
         ("wrong", WRONG, false),
@@ -196,7 +196,7 @@ fn errors_are_at_the_tokens_of_the_plain_function() {
     );
 }
 
-/// Replaces the attribute by `#[once]`. Some shapes borrow, and have parameters that can't be
+/// Replaces the attribute with `#[once]`. Some shapes borrow, and have parameters that can't be
 /// serialized.
 fn with_once(shape: &Shape) -> String {
     let skip = shape.skip;

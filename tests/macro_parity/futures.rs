@@ -1,4 +1,4 @@
-//! The future: how large it is, when it is `Send`, and where its panics are.
+//! Tests the generated future: its size, when it is `Send`, and the location of its panics.
 
 use std::cell::Cell;
 use std::marker::PhantomData;
@@ -38,9 +38,9 @@ async fn body_once<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
-/// A locked future has its body on the heap, so it may be smaller than the plain one.
+/// A locked future stores its body on the heap, so it may be smaller than the plain one.
 #[test]
-fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
+fn a_lock_adds_a_bounded_size_to_a_future_of_any_size() {
     let sizes = [
         (
             size_of_val(&plain_body::<100>()),
@@ -73,8 +73,8 @@ fn a_future_grows_by_no_more_than_its_lock_needs_whatever_its_body_holds() {
 
 const ARGUMENT_BYTES: usize = 16 << 10;
 
-/// Writes functions of which each awaits the next, and uses a large argument afterwards. The last
-/// returns an address on the stack.
+/// Defines a chain of functions. Each awaits the next and then uses a large argument. The last one
+/// returns a stack address.
 macro_rules! nested {
     ($(#[$attribute:meta])? $name:ident $(, $rest:ident)+) => {
         $(#[$attribute])?
@@ -115,7 +115,7 @@ fn stack_address() -> usize {
 }
 
 #[test]
-fn nested_calls_need_no_more_than_twice_the_stack_of_plain_ones() {
+fn nested_calls_use_at_most_twice_the_stack_of_plain_calls() {
     async fn depth(call: impl Future<Output = Result<usize, LockError>>) -> usize {
         stack_address() - Box::pin(call).await.unwrap()
     }
@@ -139,7 +139,7 @@ fn nested_calls_need_no_more_than_twice_the_stack_of_plain_ones() {
     );
 }
 
-/// Ambiguous for what is `Send`, and so it compiles only for what is not.
+/// The call is ambiguous for `Send` types, so it only compiles for types that aren't `Send`.
 trait NotSend<A> {
     fn is_not_send(&self) {}
 }
@@ -206,7 +206,7 @@ fn a_future_is_send_when_the_plain_one_is() {
     not_sent_for_its_body(1).is_not_send();
     not_sent_for_its_argument(Rc::new(1)).is_not_send();
     sent_if_its_argument_is(Rc::new(1)).is_not_send();
-    // And they run where nothing needs to be sent.
+    // The futures that aren't `Send` still run on a single thread.
     block_on(LockManager::in_memory().scope(async {
         assert_eq!(not_sent_for_its_body(1).await.unwrap(), 1);
         assert_eq!(not_sent_for_its_argument(Rc::new(2)).await.unwrap(), 2);
@@ -239,7 +239,7 @@ fn steps(count: u8) -> impl Future<Output = Result<usize, LockError>> {
 }
 
 #[test]
-fn every_future_that_a_loop_makes_has_the_lease() {
+fn every_future_created_in_a_loop_can_use_the_lease() {
     let held = block_on(LockManager::in_memory().scope(async { steps(3).await }));
     assert_eq!(held.unwrap(), 3);
 }
@@ -274,7 +274,7 @@ fn begun(id: u32) -> impl Future<Output = Result<(u32, u32), LockError>> {
 }
 
 #[test]
-fn places_are_those_of_the_code_as_written() {
+fn source_locations_match_the_code_as_written() {
     block_on(LockManager::in_memory().scope(async {
         let Place(line, file, included) = place().await.unwrap();
         assert_eq!(file, file!());
@@ -295,7 +295,7 @@ fn places_are_those_of_the_code_as_written() {
 }
 
 #[test]
-fn a_panic_is_where_it_was_written() {
+fn a_panic_reports_its_original_line() {
     let seen = Arc::new(Mutex::new(String::new()));
     let hook = panic::take_hook();
     let writes = seen.clone();

@@ -1,9 +1,9 @@
-//! What the declared return type infers and coerces in a plain function, it does in an annotated
-//! one.
+//! The declared return type drives inference and coercion in an annotated function just as it does
+//! in a plain one.
 //!
-//! Each function stands here twice, and the test is that both compile and return the same.
+//! Each function is defined twice. Both versions must compile and return the same value.
 
-// The functions are as they are for the sake of the compiler's inference.
+// The functions are deliberately written to exercise type inference.
 #![allow(clippy::pedantic, clippy::needless_return)]
 
 use std::collections::BTreeMap;
@@ -45,7 +45,7 @@ impl<T: Debug, E: Debug> Said for Result<T, E> {
 
 type Boxed = Result<Box<dyn Display + Send>, Box<dyn Error + Send + Sync>>;
 
-/// The same functions in two modules, in one of them under the attribute.
+/// Defines the same functions in two modules, with and without the attribute.
 macro_rules! twice {
     ($($(#[$attribute:meta])* async fn $name:ident($($parameters:tt)*) -> $return:ty $body:block)*) => {
         mod plain {
@@ -188,7 +188,7 @@ macro_rules! same {
 }
 
 #[test]
-fn functions_infer_and_return_what_plain_ones_do() {
+fn inference_and_return_values_match_the_plain_functions() {
     block_on(LockManager::in_memory().scope(async {
         for text in ["0", "12", "x"] {
             same!(question_mark_converts(text));

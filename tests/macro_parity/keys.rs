@@ -1,4 +1,4 @@
-//! Different arguments never give the same key, whatever the template and the values.
+//! Different arguments never produce the same key, for any template and any values.
 
 use distlock::__private::{Key, KeyBuilder};
 use std::collections::HashMap;
@@ -9,15 +9,15 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 
-/// Few characters, of others that an encoding could trip over, so that a collision would soon be
-/// found.
+/// Characters that could trip up an encoding. The set is small, so that collisions are found
+/// quickly.
 const TRICKY: &[char] = &[
     '%', ':', '2', '5', '3', 'A', 'a', 'F', 'C', ' ', '\0', '\n', '\u{7f}', '\u{85}', 'é', '}',
     '{', '<', '>', '😀',
 ];
 
-/// A template: what stands before each placeholder, and after the last. Between two placeholders
-/// always stands something.
+/// The literal text around a template's placeholders. The text between two placeholders is never
+/// empty.
 #[derive(Clone, Debug)]
 struct Template {
     first: String,
@@ -26,7 +26,7 @@ struct Template {
 }
 
 impl Template {
-    /// Renders as the attribute's expansion does.
+    /// Renders a key in the same way as the attribute's expansion.
     fn render(&self, values: &[String]) -> Result<Key, LockError> {
         let mut key = KeyBuilder::new();
         if !self.first.is_empty() {
@@ -65,7 +65,7 @@ fn template(letters: &'static [char]) -> impl Strategy<Value = (Template, usize)
     })
 }
 
-/// A template with two lists of values for it.
+/// Generates a template and two lists of values for it.
 fn calls(
     value: impl Strategy<Value = String> + Clone,
 ) -> impl Strategy<Value = (Template, Vec<String>, Vec<String>)> {
@@ -84,8 +84,8 @@ fn refuse_same(
     Ok(())
 }
 
-/// All pairs of short values, of the letters that could be taken for one another: the separator,
-/// `%`, and the digits as which the separator is encoded. Chance finds such pairs too seldom.
+/// Tries every pair of short values made of easily confused characters: the separator, `%`, and the
+/// hex digits that encode the separator. Random tests find such pairs too rarely.
 #[test]
 fn all_pairs_of_short_values_give_different_keys() {
     for separator in TRICKY {
@@ -117,7 +117,7 @@ fn all_pairs_of_short_values_give_different_keys() {
     }
 }
 
-/// All texts of one to three letters.
+/// Returns all strings of one to three of these letters.
 fn short_texts(letters: &[char]) -> Vec<String> {
     let longer = |texts: &[String]| -> Vec<String> {
         texts
@@ -137,25 +137,25 @@ fn pairs(texts: &[String]) -> impl Iterator<Item = [String; 2]> {
         .flat_map(|first| texts.iter().map(|second| [first.clone(), second.clone()]))
 }
 
-/// What the template's own text is made of, where only what comes from values is looked at.
+/// Characters for a template's literal text, in tests that only examine what comes from the values.
 const HARMLESS: &[char] = &[':', '/', '%', 'A', '2', 'é'];
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn different_values_of_tricky_characters_give_different_keys(call in calls(text(TRICKY, 1..5))) {
+    fn different_values_with_tricky_characters_give_different_keys(call in calls(text(TRICKY, 1..5))) {
         refuse_same(&call)?;
     }
 
     #[test]
-    fn different_values_of_any_characters_give_different_keys(call in calls(any::<String>().boxed())) {
+    fn different_values_with_arbitrary_characters_give_different_keys(call in calls(any::<String>().boxed())) {
         refuse_same(&call)?;
     }
 
-    /// Two calls that would be the same if their parts were put together as they are.
+    /// The two calls would collide if their values were concatenated without escaping.
     #[test]
-    fn values_that_are_cut_at_another_separator_give_different_keys(
+    fn moving_a_separator_between_values_gives_a_different_key(
         separator in text(TRICKY, 1..3), parts in vec(text(TRICKY, 1..4), 3..=3),
     ) {
         let template = Template { first: String::new(), between: vec![separator.clone()], last: String::new() };
@@ -166,7 +166,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_rendered_is_a_valid_name((template, values) in template(HARMLESS).prop_flat_map(|(template, count)| {
+    fn every_rendered_key_is_valid((template, values) in template(HARMLESS).prop_flat_map(|(template, count)| {
         (Just(template), vec(prop_oneof![any::<String>(), text(TRICKY, 0..3), "[a-z]{0,600}"], count..=count))
     })) {
         let blank = values.iter().any(|value| value.chars().all(char::is_whitespace));

@@ -1,4 +1,4 @@
-//! Lints that the user's code earns are raised, and no others.
+//! The attribute neither hides lints in the user's code nor adds new ones.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use crate::compiler::{Compiler, Finding, check_each, plain, programs, root};
 
 const CASES: &str = include_str!("cases/lints.rs");
 
-/// Everything that a strict project asks for. As a warning, each of them is said, and not only the
-/// first.
+/// The lints that a strict project enables. They are capped to warnings, so that the compiler
+/// reports all of them instead of stopping at the first.
 const STRICT: &str = "
     --cap-lints warn -W rust_2018_idioms -W unused -W clippy::all -W clippy::pedantic -W clippy::nursery
     -W missing_docs -W unreachable_code -W unreachable_pub -W unused_qualifications -F unsafe_code
@@ -23,7 +23,7 @@ fn clippy(edition: &str) -> Compiler<'_> {
 }
 
 #[test]
-fn the_lints_are_those_of_the_plain_function() {
+fn lints_match_the_plain_function() {
     for edition in ["2021", "2024"] {
         let without = clippy(edition).library(&plain(CASES)).findings();
         let with = clippy(edition).library(CASES).findings();
@@ -45,16 +45,16 @@ fn the_lints_are_those_of_the_plain_function() {
     }
 }
 
-/// The limits that the attribute's documentation names: a function that waits for its lock does
-/// need its `async`, a pattern is none of the signature's any more, and the body is not the last
-/// that the function has.
+/// The exceptions that the attribute's documentation lists. A function that waits for its lock does
+/// need its `async`, patterns move out of the signature, and the body is no longer the function's
+/// tail expression.
 const LIMITS: &[&str] = &[
     "clippy::unused_async",
     "clippy::toplevel_ref_arg",
     "clippy::needless_return",
 ];
 
-/// What `these` lack of `others`.
+/// Returns the findings in `others` that are missing from `these`.
 fn missing_in(these: &BTreeSet<Finding>, others: &BTreeSet<Finding>) -> Vec<Finding> {
     others
         .difference(these)
@@ -79,11 +79,11 @@ fn accepted_functions_compile_without_a_warning() {
     }
 }
 
-/// What borrows from arguments in a way that edition 2021 does not know, or uses the later prelude
-/// under other names.
+/// Files that rely on the lifetime capture rules of edition 2024, or that use its prelude under
+/// other names.
 const ONLY_2024: &[&str] = &["returned_futures.rs", "hygiene.rs", "renamed_crate.rs"];
 
-/// What the functions do by themselves, for the sake of shortness.
+/// Lints that the test functions trigger even without the attribute, because they are kept short.
 const OWN: &[&str] = &[
     "missing_docs",
     "unreachable_pub",

@@ -1,8 +1,7 @@
-//! The annotated function against the plain one: the same lints, the same errors, the same
-//! behaviour.
+//! Checks that an annotated function has the same lints, errors and behavior as the plain one.
 //!
-//! The tests that compare what the compiler says check small crates, once with the attribute and
-//! once without it. In the code of both, everything stands on the same line and column.
+//! To compare diagnostics, the tests compile small crates with and without the attribute. Every
+//! token is at the same line and column in both versions.
 
 #![allow(
     clippy::unwrap_used,
@@ -29,7 +28,7 @@ mod coverage;
 mod editor;
 mod unlocked;
 
-/// Runs a future on this thread alone.
+/// Runs a future on a single-threaded runtime.
 fn block_on<F: Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

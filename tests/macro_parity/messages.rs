@@ -9,7 +9,7 @@ use std::{env, fs};
 use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 
 #[test]
-fn every_mistake_is_explained_where_it_was_made() {
+fn every_mistake_produces_the_expected_compiler_error() {
     // Without `--verbose`, long type names go to a file with a random name.
     let compiler = Compiler {
         flags: "-A dead_code --verbose --remap-path-prefix=tests/ui/=",
@@ -39,8 +39,8 @@ fn every_mistake_is_explained_where_it_was_made() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Removes what changes with the machine or with distlock's code: its paths and line numbers, and
-/// so the width of the margin.
+/// Removes the details that depend on the machine or on distlock's code: its paths, its line
+/// numbers, and the margin width that follows from them.
 fn normalized(rendered: &str) -> String {
     let mut text = String::new();
     let mut is_own_file = true;
@@ -65,7 +65,7 @@ fn normalized(rendered: &str) -> String {
         } else if line.starts_with(' ') {
             writeln!(text, "     {rest}")
         } else {
-            // The suggestions that follow a heading are for the program.
+            // The suggestions that follow a heading refer to the test program.
             is_own_file |= line != "...";
             writeln!(text, "{line}")
         }
@@ -74,8 +74,8 @@ fn normalized(rendered: &str) -> String {
     text
 }
 
-/// Removes the line and the column from a place, and from one in the standard library also the
-/// compiler's folder.
+/// Removes the line and column from a location. For the standard library, also removes the
+/// toolchain's folder.
 fn foreign_file(place: &str) -> &str {
     let file = place
         .split_once(".rs:")

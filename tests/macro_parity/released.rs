@@ -1,8 +1,8 @@
 //! Programs that were written for a released commit still compile. They come from the repository's
 //! history.
 //!
-//! `cargo-semver-checks` sees neither the arguments of the attributes, nor the names that
-//! `distlock` re-exports, nor the features.
+//! `cargo-semver-checks` doesn't see the attributes' arguments, the names that `distlock`
+//! re-exports, or the features.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,8 +18,8 @@ const LENIENT: Compiler<'_> = Compiler {
     ..RUSTC
 };
 
-/// The second release refuses these programs of the first, because their locks don't do what they
-/// seem to.
+/// Programs from the first release that the second one rejects, because their locks don't do what
+/// they appear to do.
 const REFUSED_SINCE: &[&str] = &[
     "tests/ui/pass/futures_as_results.rs",
     "tests/ui/pass/twice.rs",
@@ -80,9 +80,9 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     assert!(errors.is_empty(), "{errors}");
 }
 
-/// The attribute's newer warnings must not stop a program that was free of warnings.
+/// The attribute's newer warnings must not break a program that used to compile without warnings.
 #[test]
-fn a_warning_of_a_wrong_success_is_no_error_under_deny_warnings() {
+fn wrong_result_warnings_are_not_errors_under_deny_warnings() {
     let code = r#"
         #![deny(warnings)]
         #[distlock::distributed_lock(key = "order:<id>", idempotent = "24h")]
@@ -111,7 +111,7 @@ fn features(manifest: &Path) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns a program that imports from `distlock` each name that an old `lib.rs` has re-exported.
+/// Returns a program that imports every name that an old `lib.rs` re-exported from `distlock`.
 fn imports_of_reexports(library: &Path) -> String {
     let code = fs::read_to_string(library).unwrap();
     let mut imports = Vec::new();
@@ -122,8 +122,8 @@ fn imports_of_reexports(library: &Path) -> String {
             .0
             .split_once("::")
             .unwrap();
-        // A renamed item is a hidden one, which only the macros use. `postgres` isn't a feature of
-        // this build.
+        // Renamed items are hidden, and only the macros use them. This build doesn't enable the
+        // `postgres` feature.
         if !names.contains(" as ") && names != "postgres" {
             imports.push(format!("use distlock::{names};\n"));
         }

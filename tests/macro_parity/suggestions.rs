@@ -1,4 +1,4 @@
-//! What the compiler offers to write would not be written over the template of a key.
+//! The compiler's suggested fixes never overwrite a key template.
 
 use crate::compiler::RUSTC;
 
@@ -37,9 +37,8 @@ async fn misspells_a_method(name: String) -> Result<String, LockError> {
 "#;
 
 #[test]
-fn no_template_is_edited() {
-    // Each part alone, since of a type that is wrong the compiler speaks before it looks at what
-    // moves.
+fn suggestions_never_edit_a_key_template() {
+    // Compile each part separately, because a type error stops the compiler before it checks moves.
     let (moved, wrong) = CASES.split_at(CASES.find("#[distributed_lock(key = \"a:{look").unwrap());
     let header = CASES.split_at(CASES.find("#[distributed_lock").unwrap()).0;
     let edits = [

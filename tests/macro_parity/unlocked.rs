@@ -1,4 +1,4 @@
-//! The expansion for rust-analyzer takes no lock, so no compiler may accept it.
+//! The expansion for rust-analyzer doesn't acquire a lock, so a real compiler must reject it.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::compiler::{Compiler, RUSTC};
 
 #[test]
-fn a_compiler_that_is_named_like_rust_analyzer_builds_nothing() {
+fn a_compiler_named_like_rust_analyzer_fails_to_build() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let rustc = Path::new(env!("CARGO")).with_file_name("rustc");
     let copy = folder.path().join("bin/rust-analyzer-proc-macro-srv");

@@ -1,4 +1,4 @@
-//! Processes are killed at random moments, while they take a lock and save results.
+//! Kills processes at random moments while they acquire a lock and save results.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -6,10 +6,11 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 
-/// Makes this program a worker. It has the worker's name, a space, and the store's URL.
+/// The variable that makes this program a worker. It contains the worker's name, a space and the
+/// store's URL.
 const WORKER: &str = "PORTABLE_WORKER";
 
-/// A time for which a process has held the lock.
+/// A period during which a process held the lock.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Term {
     fencing_token: u128,
@@ -103,7 +104,7 @@ fn parse_term(line: &str) -> Term {
     }
 }
 
-/// Checks that each confirmed result is there, and that the interrupted record can be read.
+/// Checks that each confirmed result was saved, and that the interrupted record is readable.
 #[tokio::main(flavor = "current_thread")]
 async fn check_results(name: u64, url: &str, paid: usize) {
     let locks = connect(url).await;
@@ -114,7 +115,7 @@ async fn check_results(name: u64, url: &str, paid: usize) {
     locks.status(format!("{name}:{paid}")).await.unwrap();
 }
 
-/// Takes a lock that others want, too, and saves results, until it is killed.
+/// Repeatedly acquires a contended lock and saves results, until the process is killed.
 #[tokio::main(flavor = "current_thread")]
 async fn work(worker: &str) {
     let (name, url) = worker.split_once(' ').unwrap();
@@ -125,7 +126,7 @@ async fn work(worker: &str) {
         match request.fencing_token(true).acquire().await {
             Ok(guard) => {
                 let from = micros();
-                // Terms need some length, or those of two holders would rarely overlap.
+                // Hold the lock for a while, or the terms of two holders would rarely overlap.
                 tokio::time::sleep(Duration::from_millis(5)).await;
                 // The clock is read before the lease, so that a pause in between only shortens the
                 // term.

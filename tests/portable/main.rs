@@ -1,5 +1,5 @@
-//! The tests that run on Linux, macOS and Windows. Those on files need no server. Those on Redis
-//! are ignored, and take its URL from `PORTABLE_REDIS_URL`.
+//! Tests that run on Linux, macOS and Windows. The file store tests don't need a server. The Redis
+//! tests are ignored by default, and read the server's URL from `PORTABLE_REDIS_URL`.
 
 #![allow(
     clippy::unwrap_used,
@@ -19,10 +19,10 @@ use distlock::{LockError, LockManager};
 use futures_util::future::try_join_all;
 use tempfile::TempDir;
 
-/// A time limit that only turns a hang into a failure.
+/// A generous timeout. Its only purpose is to turn a hang into a failure.
 const LONG: Duration = Duration::from_secs(60);
 
-/// Returns a new folder, and the URL of a store in it, as a user would write that.
+/// Returns a new folder and the URL of a store inside it, written as a user would write it.
 fn folder() -> (TempDir, String) {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().join("my locks").display());
@@ -45,19 +45,19 @@ async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockErro
 
 #[tokio::test]
 #[cfg_attr(target_os = "linux", ignore = "the behaviour suite has it")]
-async fn files_conform() {
+async fn the_file_store_passes_the_conformance_tests() {
     let (_folder, url) = folder();
     distlock::conformance::check(connect(&format!("{url}?prefix=Shop:")).await.store()).await;
 }
 
 #[tokio::test]
 #[ignore = "needs a Redis"]
-async fn redis_conforms() {
+async fn redis_passes_the_conformance_tests() {
     distlock::conformance::check(connect(&redis()).await.store()).await;
 }
 
 #[tokio::test]
-async fn concurrent_duplicates_get_one_result_from_files() {
+async fn concurrent_duplicates_share_one_result_on_the_file_store() {
     let (_folder, url) = folder();
     let managers = [connect(&url).await, connect(&url).await];
     let calls = (0..400).map(|number: u64| {

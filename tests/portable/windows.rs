@@ -1,4 +1,4 @@
-//! What only the file store on Windows has.
+//! Tests the Windows-specific behavior of the file store.
 
 use std::fs::{self, File};
 use std::os::windows::fs::OpenOptionsExt;
@@ -21,9 +21,9 @@ fn files(folder: &TempDir) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The test stands in for a virus scanner.
+/// The test plays the role of a virus scanner.
 #[tokio::test]
-async fn a_file_that_another_program_has_open_costs_a_retry() {
+async fn a_call_retries_while_another_program_has_the_file_open() {
     for share_mode in [0, FILE_SHARE_READ] {
         let (folder, url) = folder();
         let locks = connect(&url).await;
@@ -37,7 +37,7 @@ async fn a_file_that_another_program_has_open_costs_a_retry() {
             .open(record)
             .unwrap();
         let close = async {
-            // The call meets the open file meanwhile.
+            // The call runs into the open file during this sleep.
             tokio::time::sleep(Duration::from_millis(300)).await;
             drop(scanner);
         };
@@ -48,7 +48,7 @@ async fn a_file_that_another_program_has_open_costs_a_retry() {
 }
 
 #[tokio::test]
-async fn each_spelling_of_a_folder_has_the_same_locks() {
+async fn all_spellings_of_a_folder_share_the_same_locks() {
     let (folder, url) = folder();
     pay(&connect(&url).await, "order", 1).await.unwrap();
     let path = folder.path().join("my locks");
@@ -74,7 +74,7 @@ async fn each_spelling_of_a_folder_has_the_same_locks() {
 }
 
 #[tokio::test]
-async fn a_read_only_record_and_a_missing_drive_are_named() {
+async fn errors_explain_a_read_only_record_and_a_missing_drive() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_read_only_record_and_a_missing_drive_are_named() {
 }
 
 #[tokio::test]
-async fn a_damaged_record_and_a_deleted_folder_are_named() {
+async fn errors_explain_a_damaged_record_and_a_deleted_folder() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -126,9 +126,9 @@ async fn a_record_is_never_missing_during_renames() {
     renames.await.unwrap();
 }
 
-/// The test stands in for a rename, and holds its gap open.
+/// The test simulates a rename, and prolongs the moment in which the file is missing.
 #[tokio::test]
-async fn a_record_that_is_missing_under_a_writer_is_waited_for() {
+async fn a_read_waits_for_a_record_that_a_writer_is_replacing() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -142,7 +142,7 @@ async fn a_record_that_is_missing_under_a_writer_is_waited_for() {
     let lock = options.open(lock_path).unwrap();
     fs::rename(&record, &aside).unwrap();
     let finish = async {
-        // The read meets the gap meanwhile.
+        // The read finds the file missing during this sleep.
         tokio::time::sleep(Duration::from_millis(100)).await;
         fs::rename(&aside, &record).unwrap();
         drop(lock);
@@ -165,7 +165,7 @@ async fn a_sweep_deletes_only_abandoned_test_files() {
         file.set_modified(SystemTime::now() - age).unwrap();
         path
     };
-    // A sweep begins at any subfolder.
+    // A sweep can start at any subfolder.
     let old = (0..=255).map(|subfolder| test_file(subfolder, 24 * 60 * LONG, 'a'));
     let new = (0..=255).map(|subfolder| test_file(subfolder, Duration::ZERO, 'b'));
     let (old, new): (Vec<_>, Vec<_>) = (old.collect(), new.collect());
@@ -181,7 +181,7 @@ async fn a_sweep_deletes_only_abandoned_test_files() {
 }
 
 #[tokio::test]
-async fn diagnose_checks_the_drive_and_leaves_nothing() {
+async fn diagnose_checks_the_drive_and_leaves_no_temporary_files() {
     let (folder, url) = folder();
     let findings = connect(&url).await.diagnose().await;
     let drive = findings.iter().find(|found| found.check == "file system");

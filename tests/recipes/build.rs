@@ -9,7 +9,7 @@ use std::{env, fs, io};
 fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
 
-    // Otherwise a test could go on including a block that has left its page.
+    // Clear old output, or a test could keep including a block that was removed from its page.
     fs::remove_dir_all(&out)?;
     fs::create_dir(&out)?;
 
@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     fs::write(out.join("fenced_writes.rs"), example("fenced_writes.rs")?)?;
 
-    // The tests replace the modules `shop` and `database` with their fakes.
+    // The tests replace the `shop` and `database` modules with fakes.
     let service = example("service/src/main.rs")?.replace("mod shop;", "use crate::shop;");
     fs::write(out.join("service.rs"), service)?;
     let jobs = example("tenant_jobs.rs")?;
@@ -61,7 +61,8 @@ fn copy_blocks(name: &str, text: &str, out: &Path) -> Result<(), Box<dyn Error>>
     Ok(fs::write(tables, markdown::blocks(text, "sql").concat())?)
 }
 
-/// Reads an example without its inner doc comments, which `include!` refuses.
+/// Reads an example and turns its inner doc comments into plain ones, because `include!` rejects
+/// them.
 fn example(path: &str) -> io::Result<String> {
     let path = format!("../../examples/{path}");
     println!("cargo::rerun-if-changed={path}");

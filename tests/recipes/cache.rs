@@ -1,4 +1,4 @@
-//! The recipe against a cache stampede, with a cache that takes 5 ms and a database that takes 1 s.
+//! Tests the cache stampede recipe, with a cache that takes 5 ms and a database that takes 1 s.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -86,7 +86,7 @@ async fn price_after(change: impl Future<Output = ()>) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_calls_continue_together() {
+async fn waiting_calls_resume_together() {
     assert!(stampede(price).await < Duration::from_millis(1_500));
 }
 
@@ -102,7 +102,7 @@ async fn read_again(product: u64) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_saved_result_calls_continue_one_at_a_time() {
+async fn without_a_saved_result_calls_run_one_at_a_time() {
     assert!(stampede(read_again).await > Duration::from_secs(3));
 }
 

@@ -1,4 +1,4 @@
-//! The recipe for email, with a provider that has a quota, and a queue that delivers again.
+//! Tests the email recipe, with a provider that has a quota and a queue that redelivers messages.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
 sample!("send-an-email-once-3");
 
-/// More than the rate limit lets through within its `wait`.
+/// More sign-ups than the rate limit allows within its `wait`.
 const SIGN_UPS: u64 = 400;
 const REFUSED: u64 = 1_000;
 const UNANSWERED: u64 = 1_001;
@@ -62,7 +62,7 @@ impl Message {
     }
 }
 
-/// Delivers a message up to three times, and returns the consumer's answers.
+/// Delivers a message up to three times, and returns the consumer's responses.
 async fn deliver(user: u64) -> Vec<String> {
     let prefix = format!("queue {user}: ");
     let mut answers = Vec::new();
@@ -73,7 +73,8 @@ async fn deliver(user: u64) -> Vec<String> {
     answers
 }
 
-/// Handles all sign-ups at once on two replicas, and asserts that each user gets one email.
+/// Handles all sign-ups concurrently on two replicas, and asserts that each user receives one
+/// email.
 async fn burst<F>(handle: impl Fn(u64) -> F) -> Vec<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
@@ -94,7 +95,7 @@ where
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_of_welcomes_is_sent_once() {
+async fn each_welcome_email_in_a_burst_is_sent_once() {
     let were_refused = burst(|user| async move {
         let first = welcome(user).await;
         welcome(user).await.unwrap();
@@ -104,7 +105,7 @@ async fn a_burst_of_welcomes_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_burst_of_vouchers_is_sent_once() {
+async fn each_voucher_in_a_burst_is_sent_once() {
     let answers = BTreeSet::from_iter(burst(deliver).await);
     assert_eq!(Vec::from_iter(answers), [vec!["ack"], vec!["retry", "ack"]]);
 }
@@ -119,7 +120,7 @@ async fn a_duplicate_is_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duplicates_delay_no_new_voucher() {
+async fn duplicates_do_not_delay_a_new_voucher() {
     let (_, locks) = start().await;
     locks.scope(send_voucher(7)).await.unwrap();
 
@@ -148,7 +149,7 @@ async fn retry_after(interrupt: impl AsyncFnOnce(&TestStore, &LockManager)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_without_a_permit_leaves_no_doubt() {
+async fn a_call_without_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| {
         let refused = locks.scope(send_voucher(7)).await;
         assert!(matches!(refused, Err(MailError::Lock(error)) if error.is_busy()));
@@ -157,12 +158,12 @@ async fn a_call_without_a_permit_leaves_no_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drop_while_waiting_leaves_no_doubt() {
+async fn a_drop_while_waiting_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| drop_at(seconds(5), locks.scope(send_voucher(7))).await).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_while_waiting_leaves_no_doubt() {
+async fn a_crash_while_waiting_does_not_leave_the_key_in_doubt() {
     retry_after(async |store, locks| {
         crash_at(seconds(5), store, "voucher:7", locks.scope(send_voucher(7))).await;
     })
@@ -170,7 +171,7 @@ async fn a_crash_while_waiting_leaves_no_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_while_waiting_leaves_no_doubt() {
+async fn a_shutdown_while_waiting_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| {
         let shutdown = async {
             seconds(5).await;
@@ -183,7 +184,7 @@ async fn a_shutdown_while_waiting_leaves_no_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_doubt_becomes_a_dead_letter() {
+async fn an_in_doubt_message_goes_to_the_dead_letter_queue() {
     let (_, locks) = start().await;
     assert_eq!(
         locks.scope(deliver(UNANSWERED)).await,
@@ -193,7 +194,7 @@ async fn a_doubt_becomes_a_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refusal_is_retried() {
+async fn a_rejected_email_is_retried() {
     let (_, locks) = start().await;
     assert_eq!(locks.scope(deliver(REFUSED)).await, ["retry"; 3]);
 }

@@ -1,4 +1,4 @@
-//! Lock managers on the paused clock, and a record of what the fakes have done.
+//! Lock managers that use the paused clock, and a log of what the fakes have done.
 
 use std::cell::RefCell;
 use std::time::{Duration, SystemTime};
@@ -8,7 +8,7 @@ use distlock::test_util::{TestStore, follow_tokio_clock};
 use tracing_subscriber::util::SubscriberInitExt;
 
 thread_local! {
-    /// Each test has a thread of its own, which also runs its tasks.
+    /// Each test has its own thread, which also runs its tasks.
     static EFFECTS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -19,7 +19,7 @@ pub(crate) async fn start() -> (TestStore, LockManager) {
     (store, locks)
 }
 
-/// Builds a lock manager with the `ttl` of the complete service, which each recipe must fit.
+/// Builds a lock manager with the complete service's `ttl`. Every recipe must work with that value.
 pub(crate) async fn replica(store: &TestStore) -> LockManager {
     let builder = LockManager::builder().store(store.clone()).owner("web-1");
     builder.ttl(Duration::from_secs(10)).build().await.unwrap()
@@ -33,7 +33,7 @@ pub(crate) fn record(effect: impl Into<String>) {
     EFFECTS.with_borrow_mut(|effects| effects.push(effect.into()));
 }
 
-/// Returns this test's effects that begin with `prefix`, in their order.
+/// Returns this test's effects that start with `prefix`, in order.
 pub(crate) fn effects(prefix: &str) -> Vec<String> {
     let mut effects = EFFECTS.with_borrow(Vec::clone);
     effects.retain(|effect| effect.starts_with(prefix));
@@ -75,7 +75,7 @@ pub(crate) async fn crash_at(moment: impl Future, store: &TestStore, key: &str, 
     std::mem::forget(lock.acquire().await.unwrap());
 }
 
-/// Records each line of the log as an effect, such as `WARN the message key="value"`.
+/// Records each log line as an effect, such as `WARN the message key="value"`.
 pub(crate) fn record_log() {
     static INSTALLED: std::sync::Once = std::sync::Once::new();
 

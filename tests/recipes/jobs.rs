@@ -1,4 +1,4 @@
-//! The recipes for scheduled jobs, and the example `tenant_jobs`.
+//! Tests the recipes for scheduled jobs, and the `tenant_jobs` example.
 
 mod cron {
     use crate::fixture;
@@ -7,7 +7,7 @@ mod cron {
     sample!("test-a-scheduled-job-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_task_ends_at_shutdown() {
+    async fn the_job_task_exits_at_shutdown() {
         let (_, locks) = fixture::start().await;
         let job = start(&locks);
         fixture::seconds(1).await;
@@ -24,7 +24,7 @@ mod at_startup {
     sample!("cron-jobs-3");
 
     #[tokio::test(start_paused = true)]
-    async fn the_result_is_saved() {
+    async fn the_warm_up_result_is_saved() {
         let (_, locks) = start().await;
         locks.scope(warm_up("1.4.2")).await.unwrap();
         assert!(
@@ -66,7 +66,7 @@ mod per_tenant {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_can_be_removed_at_once() {
+    async fn a_job_can_be_removed_right_after_it_is_added() {
         let (_, locks) = start().await;
         add(&locks, 7);
         remove(&locks, 7).await.unwrap();
@@ -152,13 +152,13 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn jobs_are_listed_only_at_the_start() {
+    async fn jobs_are_listed_only_at_startup() {
         let (store, locks) = start().await;
         store.fire("report:8", report(8, PERIOD)).await.unwrap();
         follow(locks.clone());
         assert!(jobs_with(&locks, &[]).await.is_empty());
 
-        // Only a further listing could find this job, and would remove it.
+        // Only a second listing could find this job, and the job would then be removed.
         store.fire("report:9", report(9, PERIOD)).await.unwrap();
         assert_eq!(jobs_with(&locks, &[1]).await, ["report:1", "report:9"]);
     }

@@ -6,7 +6,7 @@ mod semaphore {
     sample!("limit-concurrency-1");
 
     #[tokio::test(start_paused = true)]
-    async fn a_third_call_is_refused() {
+    async fn a_third_concurrent_call_is_rejected() {
         let (_, locks) = start().await;
         let _first = locks.lock("exports").permits(2).acquire().await.unwrap();
         locks.scope(export(7)).await.unwrap();
@@ -22,7 +22,7 @@ mod streams {
     sample!("limit-concurrency-2");
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_keeps_its_permit() {
+    async fn a_response_body_holds_its_permit() {
         let (_, locks) = start().await;
         let _first = export(&locks).await.unwrap();
         let _second = export(&locks).await.unwrap();
@@ -36,7 +36,7 @@ mod rate {
     sample!("rate-limiting-1");
 
     #[tokio::test(start_paused = true)]
-    async fn ten_calls_start_in_a_second() {
+    async fn ten_calls_start_per_second() {
         let (_, locks) = start().await;
         let begun = tokio::time::Instant::now();
         for call in 0..25 {
@@ -46,7 +46,7 @@ mod rate {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_second_reminder_is_refused() {
+    async fn a_second_reminder_is_rejected() {
         let (_, locks) = start().await;
         locks.scope(remind(7)).await.unwrap();
         assert!(locks.scope(remind(7)).await.unwrap_err().is_busy());
@@ -73,7 +73,8 @@ mod stacked {
         Ok(Instant::now())
     }
 
-    /// Calls for six customers, while the first two are locked. Returns the most starts in a second.
+    /// Makes calls for six customers while the first two are locked. Returns the highest number of
+    /// calls that started within one second.
     async fn peak(call: impl AsyncFn(u64) -> Result<Instant, LockError>) -> usize {
         let (_, locks) = start().await;
         let first = locks.lock("customer:0").acquire().await.unwrap();
@@ -95,12 +96,12 @@ mod stacked {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_last_limit_is_kept() {
+    async fn a_rate_limit_in_the_last_attribute_is_enforced() {
         assert_eq!(peak(limit_last).await, 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flawed_upper_limit_is_exceeded() {
+    async fn flawed_rate_limit_in_the_first_attribute_is_exceeded() {
         assert!(peak(limit_first).await > 2);
     }
 }

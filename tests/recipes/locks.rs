@@ -1,4 +1,4 @@
-//! The recipes for taking, keeping and releasing a lock.
+//! Tests the recipes for acquiring, holding and releasing a lock.
 
 mod try_lock {
     use crate::fixture::*;
@@ -6,7 +6,7 @@ mod try_lock {
     sample!("try-a-lock-without-waiting-1");
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_lock_is_skipped() {
+    async fn the_call_is_skipped_if_the_lock_is_busy() {
         let (_, locks) = start().await;
         let other = locks.lock("refresh:7").acquire().await.unwrap();
         assert_eq!(locks.scope(refresh(7)).await.unwrap(), "skipped");
@@ -58,7 +58,7 @@ mod wait_forever {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_inner_lock_repeats_no_work() {
+    async fn a_busy_inner_lock_does_not_repeat_the_work() {
         let (_, locks) = start().await;
         let _other = locks.lock("index:7").acquire().await.unwrap();
         assert!(locks.scope(import(7)).await.unwrap_err().is_busy());
@@ -113,7 +113,7 @@ mod two_requests {
     sample!("lock-and-unlock-manually-3");
 
     #[tokio::test(start_paused = true)]
-    async fn the_second_request_unlocks() {
+    async fn the_second_request_releases_the_lock() {
         let (_, locks) = start().await;
         let edits = Edits::default();
         let token = begin(&locks, &edits, 7).await.unwrap();
@@ -142,7 +142,7 @@ mod who_holds {
     sample!("find-out-who-holds-a-lock-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_holder_is_named() {
+    async fn the_holder_can_be_looked_up() {
         let (_, locks) = start().await;
         let _guard = locks.lock("order:42").acquire().await.unwrap();
         assert_eq!(holder(&locks, 42).await.unwrap().unwrap().owner, "web-1");
@@ -162,7 +162,7 @@ mod extend {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_lock_outlasts_its_ttl() {
+    async fn the_lock_is_renewed_past_its_ttl() {
         let (_, locks) = start().await;
         locks.scope(backup()).await.unwrap();
     }
@@ -179,7 +179,7 @@ mod finish_after_a_loss {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_running_batch_finishes() {
+    async fn the_running_batch_finishes_after_the_lock_is_lost() {
         let (_, locks) = start().await;
         assert!(locks.scope(clean()).await.unwrap_err().is_lost());
         assert_eq!(effects("batch").len(), 3);
@@ -192,7 +192,7 @@ mod fail_open {
     sample!("fail-open-when-the-store-is-down-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_work_runs_in_an_outage() {
+    async fn the_work_runs_during_an_outage() {
         let (store, locks) = start().await;
         store.fail(u32::MAX);
         assert_eq!(refresh(&locks).await.unwrap(), 1200);
@@ -205,7 +205,7 @@ mod nested {
     sample!("reentrant-and-nested-locks-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_inner_call_reenters() {
+    async fn the_inner_call_reenters_the_lock() {
         let (_, locks) = start().await;
         assert_eq!(locks.scope(ship(42)).await.unwrap(), "label 42");
         distlock::test_util::assert_lock_order(&locks);

@@ -37,7 +37,8 @@ impl IntoResponse for AppError {
 mod source {
     use super::{AppError, BROKEN, seconds};
 
-    /// Returns three batches of two rows. Each takes a minute, which is longer than the `ttl`.
+    /// Returns the next of three two-row batches. Each takes a minute, which is longer than the
+    /// `ttl`.
     pub(super) async fn batch_after(
         shop: u64,
         rows: usize,

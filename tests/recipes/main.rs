@@ -1,4 +1,4 @@
-//! Runs the code of the manual's recipes, on locks in memory. The recipes that use SQL run in
+//! Runs the code of the manual's recipes with in-memory locks. The recipes that use SQL run in
 //! `faults/`.
 //!
 //! A page shows only what its reader should copy. A module here includes that code with `sample!`,

@@ -1,4 +1,5 @@
-//! Checks the text of the recipes: their code is tested, safe to copy, and names its dependencies.
+//! Checks that the code in each recipe is tested and safe to copy, and that the page lists its
+//! dependencies.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +13,7 @@ const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
 /// `tests/services/existing_service` compares these recipes with their example.
 const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-types"];
 
-/// A text in a sample, and the crate or feature that the sample then needs.
+/// Pairs of a string and the crate or feature that a sample needs if it contains that string.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
     ("axum::", "axum"),
@@ -42,7 +43,7 @@ const NEEDS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn each_block_is_included_or_an_excerpt() {
+fn each_code_block_is_tested_or_copied_from_the_service() {
     let tests = [files(".", "rs"), files("faults", "rs")].concat();
     let tests: String = tests.into_iter().map(|(_, code)| code).collect();
     let service = unindented(&[MAIN, SHOP].concat());
@@ -63,7 +64,7 @@ fn each_block_is_included_or_an_excerpt() {
 }
 
 #[test]
-fn the_service_pays_as_the_recipe_does() {
+fn the_service_uses_the_payment_code_from_the_recipe() {
     let recipe = include_str!("../../docs/recipes/payments.md");
     assert!(
         unindented(MAIN).contains(&unindented(blocks(recipe, "rust")[0])),
@@ -72,7 +73,7 @@ fn the_service_pays_as_the_recipe_does() {
 }
 
 #[test]
-fn every_introduction_shows_the_same_invoice() {
+fn every_introduction_shows_the_same_invoice_example() {
     let examples = blocks(include_str!("../../README.md"), "rust");
     let invoice = examples.iter().find(|code| code.contains("distlock::once"));
     let invoice = unindented(invoice.unwrap());
@@ -90,7 +91,7 @@ fn every_introduction_shows_the_same_invoice() {
 }
 
 #[test]
-fn no_recipe_shows_scaffolding() {
+fn recipes_do_not_show_test_scaffolding() {
     let hidden = ["\n# ", "{{#"];
     let of_tests = [
         "in_memory",

@@ -12,13 +12,13 @@ sample!("refresh-an-oauth-token-1");
 const KEY: &str = "oauth:7";
 
 thread_local! {
-    /// The number of the provider's latest tokens.
+    /// The serial number of the tokens that the provider issued last.
     static ISSUED: Cell<u32> = const { Cell::new(0) };
-    /// The number of the tokens in the database.
+    /// The serial number of the tokens in the database.
     static SAVED: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Returns the tokens with this number. Only those with the number 0 have expired.
+/// Returns the tokens with this serial number. Only number 0 has expired.
 fn tokens(number: u32) -> Tokens {
     Tokens {
         access: format!("access-{number}"),
@@ -67,7 +67,7 @@ async fn request(locks: &LockManager) -> Result<String, String> {
     token.map_err(|error| error.to_string())
 }
 
-/// Waits until a call is in its second read.
+/// Waits until a call starts its second database read.
 async fn second_read() {
     until(&format!("load with {:?}", [KEY])).await;
 }
@@ -83,7 +83,7 @@ async fn two_replicas_share_one_refresh() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fresh_token_needs_no_lock() {
+async fn a_fresh_token_is_returned_without_locking() {
     let (store, locks) = start().await;
     SAVED.set(1);
     store.fail(u32::MAX);

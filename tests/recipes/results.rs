@@ -1,6 +1,6 @@
-//! The recipes for saved results that the complete service doesn't have.
+//! Tests the recipes for saved results that aren't part of the complete service.
 
-/// The payment for a provider that has a search but no idempotency keys, and its job.
+/// The payment recipe and its job, for a provider that has a search but no idempotency keys.
 mod searchable_payments {
     use distlock::{LockError, LockManager};
 
@@ -65,7 +65,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_decline_or_a_failed_lookup_leaves_no_doubt() {
+    async fn a_decline_or_failed_lookup_does_not_leave_the_key_in_doubt() {
         let (_, locks) = start().await;
         let declined = locks.scope(pay(42, 1200, "declined".to_owned())).await;
         assert!(matches!(declined, Err(PayError::Declined)));
@@ -77,7 +77,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_job_recovers_payments_beside_one_that_fails() {
+    async fn the_job_recovers_other_payments_when_one_fails() {
         let (store, locks) = start().await;
         for order in [UNSEARCHABLE, 42] {
             store.crash(|_| pay_order(order)).await;
@@ -96,7 +96,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_kind_of_key_is_logged_and_stays_in_doubt() {
+    async fn an_unrecognized_key_is_logged_and_stays_in_doubt() {
         let (store, locks) = start().await;
         record_log();
         store.crash(|_| refund(4)).await;

@@ -21,13 +21,13 @@ mod tests {
         locks.scope(response).await.unwrap()
     }
 
-    /// Pays with the same card as `send`, whose requests have an empty body.
+    /// Pays with an empty card token, like `send`, whose requests have an empty body.
     async fn pay_order(order: u64) -> Result<String, PayError> {
         pay(format!("order:{order}"), 1200, String::new()).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retry_after_any_crash_gets_the_receipt_of_one_charge() {
+    async fn a_retry_after_any_crash_returns_the_receipt_and_charges_once() {
         start().await;
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_retry_covers_a_crash() {
+    async fn one_retry_is_enough_after_a_crash() {
         let (store, locks) = start().await;
         let payment = locks.scope(pay_order(42));
         crash_at(until("charge"), &store, "order:42", payment).await;
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_charge_survives_a_hang_up() {
+    async fn a_charge_survives_a_client_disconnect() {
         let (_, locks) = start().await;
         tokio::select! {
             _ = send(&locks, Request::post("/orders/42/pay")) => panic!("the request has ended"),
@@ -110,13 +110,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_error_keeps_its_status() {
+    fn a_wrapped_lock_error_keeps_its_http_status() {
         let response = PayError::from(LockError::ShuttingDown).into_response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_job_finishes_a_payment_beside_one_that_fails() {
+    async fn the_job_finishes_other_payments_when_one_fails() {
         let (store, locks) = start().await;
         let unanswered = pay("order:1".into(), 1200, shop::UNANSWERED.into());
         locks.scope(unanswered).await.unwrap_err();
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_unknown_order_gets_no_invoice() {
+    async fn no_invoice_is_sent_for_an_unknown_order() {
         let (_, locks) = start().await;
         let response = send(&locks, Request::post("/orders/0/invoice")).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
@@ -174,14 +174,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_store_that_answers_is_healthy() {
+    async fn the_health_check_passes_when_the_store_responds() {
         let (_, locks) = start().await;
         let response = send(&locks, Request::get("/health/store")).await;
         assert_eq!(response.status(), 200);
     }
 
     #[tokio::test]
-    async fn an_outage_leaves_the_replica_ready() {
+    async fn the_replica_stays_ready_during_an_outage() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let locks = LockManager::builder()
             .url(format!("redis://{}", silent.local_addr().unwrap()))
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_leaders_end_cuts_off_no_payment() {
+    async fn stopping_the_leader_does_not_interrupt_a_payment() {
         let (_, locks) = start().await;
         let mut leader = tokio::spawn(locks.lock("outbox").lead(relay_outbox));
         tokio::spawn(locks.scope(pay_order(42)));
@@ -214,11 +214,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_accepted_request_gets_its_lock_after_sigterm() {
+    async fn an_accepted_request_acquires_its_lock_after_sigterm() {
         let locks = LockManager::in_memory();
         let sigterm = Arc::new(Notify::new());
         let handler = async |State((locks, sigterm)): State<(LockManager, Arc<Notify>)>| {
-            // The sleep stands for a query, during which the shutdown begins.
+            // The sleep simulates a query, during which the shutdown begins.
             sigterm.notify_one();
             tokio::time::sleep(Duration::from_millis(50)).await;
             locks.lock("order:42").acquire().await?.release().await

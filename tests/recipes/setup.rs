@@ -1,10 +1,10 @@
-//! The recipes that fit distlock into a service's settings, state and errors.
+//! Tests the recipes that integrate distlock with a service's configuration, state and errors.
 
 mod configuration {
     sample!("using-a-configuration-file-1");
 
     #[tokio::test]
-    async fn the_file_sets_the_ttl_and_no_owner() {
+    async fn the_config_file_sets_the_ttl_and_keeps_the_default_owner() {
         let page = include_str!("../../docs/recipes/setup.md");
         let file = crate::markdown::blocks(page, "json")[0];
         let mut file: serde_json::Value = serde_json::from_str(file).unwrap();
@@ -31,7 +31,7 @@ mod connection_pool {
     sample!("reusing-a-connection-pool-1");
 
     #[tokio::test]
-    async fn a_store_without_tables_connects() {
+    async fn connecting_works_for_a_store_without_tables() {
         connect("memory://").await.unwrap().ping().await.unwrap();
     }
 }
@@ -47,7 +47,7 @@ mod anyhow_errors {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_lock_asks_for_a_retry() {
+    async fn a_busy_lock_returns_409_with_retry_after() {
         let (_, locks) = start().await;
         let _other = locks.lock("order:42").acquire().await.unwrap();
         let error = locks.scope(ship(42)).await.unwrap_err();
@@ -57,7 +57,7 @@ mod anyhow_errors {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_error_is_internal() {
+    async fn other_errors_return_500() {
         let (_, locks) = start().await;
         let response = to_response(locks.scope(ship(42)).await.unwrap_err());
         assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
@@ -92,7 +92,7 @@ mod without_a_global {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crash_sends_no_second_invoice() {
+    async fn a_crash_does_not_cause_a_second_invoice() {
         let (store, locks) = start().await;
         let app = app(locks);
         store.crash(|_| app.send_invoice(42)).await;

@@ -1,4 +1,5 @@
-//! The complete service's module `shop`, with a database and providers in memory.
+//! A replacement for the complete service's `shop` module, with an in-memory database and
+//! providers.
 
 #[allow(dead_code, reason = "its files are replaced")]
 #[path = "../../examples/service/src/shop.rs"]
@@ -16,7 +17,7 @@ pub(crate) const UNANSWERED: &str = "unanswered";
 
 thread_local! {
     /// The reference, amount and card of each attempt. An attempt's ID is its index, and its
-    /// outcome is an effect.
+    /// outcome is recorded as an effect.
     static ATTEMPTS: RefCell<Vec<(String, i64, String)>> = const { RefCell::new(Vec::new()) };
 }
 

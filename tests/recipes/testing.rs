@@ -1,4 +1,4 @@
-//! The recipes for testing, most of whose samples are tests themselves.
+//! Runs the testing recipes. Most of their samples are tests themselves.
 
 mod own_locks {
     sample!("give-each-test-its-own-locks-1");

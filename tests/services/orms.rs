@@ -1,4 +1,4 @@
-//! Each example pays once, and writes nothing under a lock that is gone.
+//! Each example pays once, and doesn't write anything after its lock is lost.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
             "receipt for order 1"
         );
     }
-    // The inner call reenters a lock that only the database knows to be gone.
+    // The inner call reenters a lock that is gone, but only the database knows that.
     let late = locks.lock("order:2").run(async {
         database.run("DELETE FROM distlock_locks").await;
         pay(&url, 2).await

@@ -1,4 +1,5 @@
-//! A real Prometheus scrapes a running service, and is asked what the dashboard asks.
+//! A real Prometheus scrapes a running service, and the test runs the dashboard's queries against
+//! it.
 
 #![allow(
     clippy::unwrap_used,
@@ -18,17 +19,16 @@ use harness::server::{Server, free_port};
 use reqwest::Client;
 use serde_json::{Value, json};
 
-/// For what takes a second or two; a machine may be busy.
+/// The timeout for steps that normally take a second or two. It allows for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Panels that are right to stay empty where a test can't be sure of what they show.
+/// Panels that may be empty, because the test can't reliably produce their data.
 const MAY_BE_EMPTY: &[&str] = &[
-    // Whether something is left behind, and whether a release goes unanswered, is a matter of a
-    // moment.
+    // Whether a release moves to the background or goes unanswered depends on timing.
     "Background and failed releases",
 ];
 
-/// The files with tests of the alert rules, relative to the rules' folder.
+/// The test files for the alert rules, relative to the rules' folder.
 const RULE_TESTS: [&str; 3] = [
     "alerts_test.yml",
     "../../../tests/fixtures/job-alerts.json",
@@ -44,8 +44,8 @@ struct Service {
 }
 
 impl Service {
-    /// A charge takes longer than the lease, so that there are renewals; and nobody waits long for
-    /// a lock, so that it is found busy.
+    /// A charge takes longer than the lease, which causes renewals. The wait for a lock is short,
+    /// so some calls find it busy.
     async fn start(folder: &Path) -> Service {
         let redis = Server::start().await;
         let (provider, provider_address) = start_example(&[
@@ -107,7 +107,7 @@ impl Service {
         paid.unwrap().status().as_u16()
     }
 
-    /// An order that two devices pay for at once: one finds it busy.
+    /// Pays for one order from two devices concurrently. One of them finds the order busy.
     async fn pay_twice(&self) {
         let order = self.create_order().await;
         let (one, other) = tokio::join!(self.pay(&order), self.pay(&order));
@@ -120,7 +120,7 @@ impl Service {
         );
     }
 
-    /// A payment that loses its lock, since Redis stands still.
+    /// Freezes Redis during a payment, so that the payment loses its lock.
     async fn lose_a_lock(&self) {
         let order = self.create_order().await;
         let payment = self.pay(&order);
@@ -133,12 +133,12 @@ impl Service {
         };
         let (status, ()) = tokio::join!(payment, outage);
         assert_eq!(status, 503, "the lock is lost");
-        // Asking for a lock fails, too.
+        // Acquiring a new lock fails too.
         assert_eq!(self.pay(&self.create_order().await).await, 503);
         self.redis.thaw();
     }
 
-    /// What `/metrics` says of locks that are held.
+    /// Returns the number of held locks according to `/metrics`.
     async fn held(&self) -> f64 {
         let metrics = self
             .client
@@ -188,7 +188,7 @@ impl Prometheus {
                 "static_configs": [{ "targets": [target.strip_prefix("http://").unwrap()] }],
             }],
         });
-        // JSON is YAML, too.
+        // JSON is valid YAML.
         let file = folder.join("prometheus.yml");
         std::fs::write(&file, config.to_string()).unwrap();
         let listen = format!("127.0.0.1:{}", free_port());
@@ -231,7 +231,8 @@ impl Prometheus {
         }
     }
 
-    /// Whether there is a value that is a number; the quotient of nothing by nothing is none.
+    /// Checks that the query returns at least one number. `NaN`, which comes from dividing zero by
+    /// zero, doesn't count.
     async fn has_data(&self, query: &str) -> Result<(), String> {
         let data = self.get("query", &[("query", query)]).await?;
         let values = data["result"].as_array().ok_or("no result")?.iter();
@@ -247,11 +248,11 @@ impl Prometheus {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "its short leases need an idle machine; `cargo xtask full dashboard` runs it"]
-async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
+async fn each_query_of_the_dashboard_works_on_a_real_prometheus() {
     let folder = tempfile::tempdir().unwrap();
     let service = Service::start(folder.path()).await;
     let prometheus = Prometheus::start(folder.path(), &service.address).await;
-    // A rate needs a counter that is there, and grows.
+    // A rate needs a counter that already exists and then increases.
     service.pay_twice().await;
     eventually("the first payment is scraped", async || {
         prometheus
@@ -275,7 +276,7 @@ async fn each_query_of_the_dashboard_is_answered_by_a_real_prometheus() {
                 Err(_) if begin.elapsed() > PATIENCE => break false,
                 Err(why) => last = Err(why),
             }
-            // Between two scrapes there is nothing new.
+            // The data only changes with the next scrape.
             tokio::time::sleep(Duration::from_millis(250)).await;
         };
         assert!(answered, "panel `{panel}`, query `{query}`: {last:?}");
@@ -351,8 +352,8 @@ fn promtool(folder: &Path, arguments: [&str; 3]) {
     );
 }
 
-/// All queries of the dashboard with the panels that ask them, as Grafana would send them with
-/// everything chosen.
+/// Returns each dashboard query with its panel's title. The queries are what Grafana would send
+/// with all filters set to "All".
 fn queries() -> Vec<(String, String)> {
     let dashboard = std::fs::read_to_string(observability("grafana/distlock.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();

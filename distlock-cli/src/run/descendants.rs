@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_sources_find_a_child() -> io::Result<()> {
+    fn both_ways_of_listing_processes_find_a_child() -> io::Result<()> {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn()?;
         let expected = (Pid::from_child(&child), process::getpid().as_raw_pid());
         for list in [from_proc()?, Descendants::default().walk()?] {

@@ -1,4 +1,4 @@
-//! Each test provokes a message, follows its advice, and checks that the problem is gone and that
+//! Each test triggers a message, follows its advice, and checks that the problem is gone and that
 //! no data was lost.
 
 use harness::daemon::{Daemon, words};
@@ -42,7 +42,7 @@ fn quoted<'a>(advice: &'a str, start: &str) -> &'a str {
         .expect(advice)
 }
 
-/// Pays for an order, and returns whether that charged the customer.
+/// Pays for an order, and returns whether the customer was charged.
 async fn charges(url: &str) -> bool {
     let ended = output(&mut distlock(url, "run order --idempotent 1h echo charged")).await;
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -96,7 +96,7 @@ async fn redis_keeps_its_data_when_persistence_is_turned_on() {
 }
 
 #[tokio::test]
-async fn redis_replicas_confirm_locks() {
+async fn redis_replica_advice_leads_to_acknowledged_locks() {
     let servers = harness::sentinel::followed(1, Server::options()).await;
     let url = servers[0].url();
     says(&url, "replicas", "while a replica is down").await;
@@ -117,7 +117,7 @@ async fn redis_replicas_confirm_locks() {
 }
 
 #[tokio::test]
-async fn sentinels_are_listed_and_started() {
+async fn sentinel_warnings_clear_once_all_sentinels_are_listed_and_running() {
     let guarded = Guarded::start(0).await;
     let all = guarded.url();
     let one = format!(
@@ -147,7 +147,7 @@ async fn sentinels_are_listed_and_started() {
 }
 
 #[tokio::test]
-async fn postgres_standbys_become_synchronous() {
+async fn postgres_advice_makes_standbys_synchronous() {
     let server = Postgres::start().await;
     server
         .run("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app")
@@ -200,7 +200,8 @@ async fn a_backup_tool_is_not_a_standby() {
     let url = format!("postgres://app@{}/postgres", server.address());
     migrate(&url).await;
 
-    // `app` can see only the names of the tools. An administrator sees that they replay nothing.
+    // `app` can see only the names of the tools. An administrator can also see that they don't
+    // replay the log.
     let _receivewal = server.archiver("pg_receivewal").await;
     let _barman = server.archiver("barman_receive_wal").await;
     says(&url, "replicas", "ok: no replicas").await;
@@ -226,7 +227,7 @@ async fn a_backup_tool_is_not_a_standby() {
 }
 
 #[tokio::test]
-async fn unreadable_standbys_hide_no_other_finding() {
+async fn unreadable_standby_status_does_not_hide_other_findings() {
     let server = Postgres::options().setting("fsync", "off").start().await;
     let setup = "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app; \
         REVOKE ALL ON pg_stat_replication FROM PUBLIC";
@@ -239,7 +240,7 @@ async fn unreadable_standbys_hide_no_other_finding() {
 }
 
 #[tokio::test]
-async fn a_diverged_standby_is_rebuilt() {
+async fn rebuilding_a_diverged_standby_clears_the_finding() {
     let options = Postgres::options().setting("wal_keep_size", "256MB");
     let former = options.start().await;
     migrate(&former.url()).await;
@@ -280,7 +281,7 @@ async fn a_diverged_standby_is_rebuilt() {
 }
 
 #[tokio::test]
-async fn postgres_urls_are_corrected() {
+async fn following_the_advice_fixes_postgres_urls() {
     let server = Postgres::start().await;
     let url = server.url();
     let error = output(&mut distlock(&format!("jdbc:{url}"), "list"))
@@ -298,7 +299,7 @@ async fn postgres_urls_are_corrected() {
 }
 
 #[tokio::test]
-async fn mysql_settings_and_tls_are_corrected() {
+async fn following_the_advice_fixes_mysql_settings_and_tls() {
     let files = harness::certificates::Certificates::new();
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
     let server = Mysql::start(&format!(
@@ -332,7 +333,7 @@ async fn mysql_settings_and_tls_are_corrected() {
 }
 
 #[tokio::test]
-async fn etcd_accepts_writes_while_it_grows() {
+async fn etcd_still_accepts_writes_after_adding_a_member_as_advised() {
     let server = harness::etcd::Options::single("").start().await;
     server.put("cart", "7").await;
     let advice = says(&server.url(), "replicas", "warning:").await;

@@ -1,4 +1,4 @@
-//! Settings that are wrong on purpose, each on a server that is otherwise good.
+//! Runs `doctor` against deliberately wrong settings, each on an otherwise healthy server.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Asserts what `doctor` finds, as `severity check`, and that each problem comes with its fix.
+/// Asserts that `doctor` reports the expected problems, written as `severity check`, and that it
+/// suggests a fix for each.
 async fn finds(url: &str, options: &str, expected: &[&str]) {
     let Ended { code, stdout, .. } =
         output(&mut distlock(url, &format!("doctor --json{options}"))).await;
@@ -134,7 +135,7 @@ async fn latency() {
         .link()
         .unwrap()
         .delay(Way::Replies, Duration::from_millis(130));
-    // On a slow machine, the connection can take longer than the timeout.
+    // On a slow machine, connecting can take longer than the timeout.
     eventually("a warning of latency", async || {
         let text = output(&mut distlock(
             &server.url_at(&server.announced()),
@@ -238,7 +239,7 @@ async fn postgres_with_hidden_catalogs_and_policies() {
     assert_eq!(server.query(left).await.len(), 0);
 }
 
-/// The server reports version 10, and fails on `starts_with`, which that version lacks.
+/// The server reports version 10, and fails on `starts_with`, which that version doesn't have.
 #[tokio::test]
 async fn old_postgres() {
     const AS_VERSION_10: &str = "
@@ -252,7 +253,7 @@ async fn old_postgres() {
 }
 
 #[tokio::test]
-async fn tls_without_a_check_of_the_host_name() {
+async fn tls_without_host_name_verification_is_a_warning() {
     let files = harness::certificates::Certificates::new();
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
     let postgres = Postgres::options().tls(&files.pem("cert.pem"), &files.pem("key.pem"));
@@ -305,7 +306,7 @@ async fn etcd() {
 }
 
 #[tokio::test]
-async fn sentinel_needs_a_limit_for_an_isolated_primary() {
+async fn sentinel_setup_is_advised_to_set_min_replicas_to_write() {
     let guarded = harness::sentinel::Guarded::start(1).await;
     let recommends_it = async |line| {
         let stdout = output(&mut distlock(&guarded.url(), line)).await.stdout;
@@ -320,7 +321,7 @@ async fn sentinel_needs_a_limit_for_an_isolated_primary() {
 }
 
 #[tokio::test]
-async fn independent_servers_in_one_url() {
+async fn independent_servers_in_one_url_are_reported() {
     let (one, other) = tokio::join!(Postgres::start(), Postgres::start());
     let (first, second) = tokio::join!(
         etcd::Options::single("").start(),

@@ -1,6 +1,6 @@
 //! With `--drain`, the first SIGTERM lets a run finish.
 //!
-//! A script with `cat` runs until its input is closed, which `ended` does.
+//! A script that calls `cat` runs until `ended` closes its standard input.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::*;
 const SCHEDULE: &str = "schedule job --drain --every 1s --attempts 3";
 
 #[tokio::test]
-async fn a_drained_run_counts_by_its_exit_code() {
+async fn the_exit_code_decides_the_outcome_of_a_drained_run() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for code in [0, 3] {
@@ -31,10 +31,11 @@ async fn a_drained_run_counts_by_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_drained_scheduled_run_counts_by_its_exit_code_and_is_the_last() {
+async fn a_drained_scheduled_run_records_its_outcome_and_no_new_run_starts() {
     for (exit, outcome) in [(0, JobOutcome::Succeeded), (3, JobOutcome::Failed)] {
         let server = Server::start().await;
-        // The sleep outlasts `--kill-after`, and the job is due again at its end.
+        // The sleep is longer than `--kill-after`, and the job is due again by the time it
+        // finishes.
         let text = format!("cat; sleep 1; echo finished; exit {exit}");
         let (mut child, _) = scheduled(&server, "--ttl 1h --kill-after 0", &text).await;
 
@@ -69,7 +70,7 @@ async fn a_second_signal_interrupts_the_run() {
 }
 
 #[tokio::test]
-async fn ctrl_c_is_forwarded_and_makes_sigterm_a_second_signal() {
+async fn ctrl_c_is_forwarded_and_a_later_sigterm_does_not_drain() {
     let text = "trap 'echo INT' INT; echo; while :; do sleep 0.1; done";
     let (mut child, _) = script(MEMORY, "k --drain", text).await;
 
@@ -81,7 +82,7 @@ async fn ctrl_c_is_forwarded_and_makes_sigterm_a_second_signal() {
 }
 
 #[tokio::test]
-async fn a_scheduled_run_that_is_cut_short_is_left_to_the_next_machine() {
+async fn an_interrupted_drain_leaves_the_run_to_the_next_machine() {
     for cause in ["a second signal", "KillMode=control-group"] {
         let server = Server::start().await;
         let (mut child, due) = scheduled(&server, "--ttl 1h", "exec sleep 600").await;
@@ -125,7 +126,7 @@ async fn a_run_that_loses_its_lock_during_the_drain_is_stopped_and_not_restarted
 }
 
 #[tokio::test]
-async fn the_wait_for_the_lock_ends_at_once() {
+async fn sigterm_cancels_the_wait_for_the_lock_immediately() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let _held = locks.lock("k").acquire().await.unwrap();
@@ -143,7 +144,7 @@ async fn the_wait_for_the_lock_ends_at_once() {
 }
 
 #[tokio::test]
-async fn the_wait_for_a_due_time_ends_at_once() {
+async fn sigterm_cancels_the_wait_for_a_due_time_immediately() {
     let mut child = distlock(MEMORY, "schedule job --drain --cron @yearly true")
         .spawn()
         .unwrap();
@@ -155,10 +156,10 @@ async fn the_wait_for_a_due_time_ends_at_once() {
 }
 
 #[tokio::test]
-async fn a_run_whose_start_is_being_recorded_does_not_start() {
+async fn sigterm_while_the_start_is_being_recorded_skips_the_run() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
-    // Nothing releases a late reply, so the delay is the time that this test has for its signal.
+    // A delayed reply can't be released early, so the test must send its signal within this delay.
     proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let child = distlock(&proxy.url(), &format!("{SCHEDULE} --ttl 1h echo ran"))
         .spawn()
@@ -172,7 +173,7 @@ async fn a_run_whose_start_is_being_recorded_does_not_start() {
     assert!(!outcomes(&server).await.contains(&JobOutcome::Failed));
 }
 
-/// Schedules a script, and returns the due time when its first run has started.
+/// Schedules a script, waits for its first run to start, and returns the run's due time.
 async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, String) {
     let mut child = distlock(&server.url(), &format!("{SCHEDULE} {options} sh -c"))
         .arg(format!("echo $DISTLOCK_DUE; {script}"))
@@ -189,7 +190,7 @@ async fn drain(child: &mut Child) {
 }
 
 async fn signal_again(child: &Child, second: Signal) {
-    // An earlier SIGTERM would count as a duplicate of the first.
+    // If the second SIGTERM came sooner, it would be treated as a duplicate of the first.
     tokio::time::sleep(Duration::from_millis(100)).await;
     signal(child, second);
 }

@@ -1,4 +1,4 @@
-//! A folder that several users share. Only the superuser can act as them.
+//! Tests a folder that several users share. Switching between those users requires root.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -11,7 +11,7 @@ const BEN: &str = "--reuid=7002 --regid=7002 --groups=7000";
 const OUTSIDER: &str = "--reuid=7003 --regid=7003 --clear-groups";
 const ROOT_WITHOUT_CAPABILITIES: &str = "--groups=7000 --bounding-set=-all --inh-caps=-all";
 
-/// A folder that all users can reach, with the command and the store's folder in it.
+/// A folder that all users can access. It contains the binary and the store's folder.
 struct Machine(Folder);
 
 impl Machine {
@@ -24,7 +24,8 @@ impl Machine {
             Folder(std::env::temp_dir().join(format!("distlock-{name}-{}", std::process::id())));
         fs::create_dir(&folder.0).unwrap();
         fs::set_permissions(&folder.0, Permissions::from_mode(0o755)).unwrap();
-        // No child of this process may inherit a descriptor that writes to the copy.
+        // Copy in a subprocess, so that none of our children inherits a writable descriptor for the
+        // copy.
         assert!(
             std::process::Command::new("install")
                 .arg(BINARY)
@@ -62,7 +63,7 @@ impl Machine {
     }
 }
 
-/// Gives the outsider and Anna all rights on a folder, and on all that is created in it.
+/// Gives the outsider and Anna full access to a folder and to everything created in it.
 fn set_acl(folder: &std::path::Path) {
     let entries = [
         (1_u16, 7_u16, u32::MAX),
@@ -87,7 +88,7 @@ fn set_acl(folder: &std::path::Path) {
 }
 
 #[tokio::test]
-async fn whoever_may_write_in_the_folder_can_use_it() {
+async fn any_user_with_write_access_can_use_the_folder() {
     let Some(machine) = Machine::new("writers") else {
         return;
     };
@@ -109,7 +110,7 @@ async fn whoever_may_write_in_the_folder_can_use_it() {
 }
 
 #[tokio::test]
-async fn doctor_finds_what_was_created_before_the_folder_was_shared() {
+async fn doctor_reports_files_created_before_the_folder_was_shared() {
     let Some(machine) = Machine::new("later") else {
         return;
     };

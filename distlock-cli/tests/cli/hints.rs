@@ -10,7 +10,7 @@ async fn notes(server: &Server, line: &str, code: i32) -> String {
 }
 
 #[tokio::test]
-async fn a_small_number_for_idempotent_needs_a_unit() {
+async fn a_small_idempotent_duration_without_a_unit_is_a_warning() {
     let server = Server::start().await;
     for (time, warns) in [
         ("24", true),
@@ -29,7 +29,7 @@ async fn a_small_number_for_idempotent_needs_a_unit() {
 }
 
 #[tokio::test]
-async fn a_key_in_doubt_is_cleared_and_its_exit_code_declared_definite() {
+async fn in_doubt_hint_suggests_forget_and_definite() {
     let server = Server::start().await;
     let once = "run k --idempotent 1h --at-most-once";
     notes(&server, &format!("{once} false"), 1).await;
@@ -51,7 +51,7 @@ async fn a_key_in_doubt_is_cleared_and_its_exit_code_declared_definite() {
 }
 
 #[tokio::test]
-async fn only_run_is_advised_to_wait() {
+async fn only_run_suggests_the_wait_option() {
     let server = Server::start().await;
     notes(&server, "run k --idempotent 1h --at-most-once false", 1).await;
     let locks = connect(&server).await;
@@ -70,7 +70,7 @@ async fn only_run_is_advised_to_wait() {
 }
 
 #[tokio::test]
-async fn the_messages_about_a_record_name_its_job() {
+async fn messages_about_a_job_record_name_the_job() {
     let server = Server::start().await;
     let replica = operating::yearly_job(&server, "pay", Ok(())).await;
     replica.shutdown(SOON).await;

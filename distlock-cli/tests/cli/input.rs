@@ -1,9 +1,9 @@
-//! Variables and arguments as they come from files, scripts and other tools.
+//! Tests environment variables and arguments that come from files, scripts and other tools.
 
 use super::*;
 
 #[tokio::test]
-async fn an_untidy_prefix_variable_names_the_same_lock() {
+async fn whitespace_and_quotes_around_the_prefix_variable_are_ignored() {
     let server = Server::start().await;
     let _billing = script(&server.url(), "job --store-prefix billing:", "echo; cat").await;
     let _default = script(&server.url(), "other", "echo; cat").await;
@@ -23,7 +23,7 @@ async fn an_untidy_prefix_variable_names_the_same_lock() {
 }
 
 #[tokio::test]
-async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
+async fn variables_are_trimmed_and_empty_ones_are_treated_as_unset() {
     let help = output(&mut distlock("", "--help")).await.stdout;
     let variables: Vec<_> = help
         .split("[env: ")
@@ -62,7 +62,7 @@ async fn every_variable_is_cleaned_and_an_empty_one_is_unset() {
 }
 
 #[tokio::test]
-async fn an_invalid_variable_is_named_unless_its_option_is_given() {
+async fn an_invalid_variable_is_reported_unless_an_option_overrides_it() {
     for (variable, value, option, reason) in [
         ("DISTLOCK_TIMEOUT", "10M", "--timeout 1", "`m` for minutes"),
         (
@@ -97,7 +97,7 @@ async fn an_invalid_variable_is_named_unless_its_option_is_given() {
 }
 
 #[tokio::test]
-async fn an_untidy_key_or_prefix_is_refused() {
+async fn a_key_or_prefix_with_stray_characters_is_rejected() {
     for (text, cause) in [
         ("job\r", "carriage return"),
         ("42\r:job", "carriage return"),
@@ -122,7 +122,7 @@ async fn an_untidy_key_or_prefix_is_refused() {
 }
 
 #[tokio::test]
-async fn an_empty_key_is_refused_and_an_empty_prefix_is_a_warning() {
+async fn an_empty_key_is_rejected_and_an_empty_prefix_is_a_warning() {
     for (line, expected) in [("run", 2), ("run k --store-prefix", 0)] {
         let Ended { code, stderr, .. } =
             output(distlock("memory://", line).args(["", "--", "true"])).await;
@@ -134,7 +134,7 @@ async fn an_empty_key_is_refused_and_an_empty_prefix_is_a_warning() {
 }
 
 #[tokio::test]
-async fn a_capital_m_is_no_unit() {
+async fn capital_m_is_rejected_as_a_duration_unit() {
     for option in ["ttl", "wait", "idempotent", "timeout"] {
         let Ended { code, stderr, .. } = output(&mut distlock(
             "memory://",
@@ -149,7 +149,7 @@ async fn a_capital_m_is_no_unit() {
 }
 
 #[tokio::test]
-async fn a_trace_of_a_paste_is_refused_and_can_be_written_on_purpose() {
+async fn paste_artifacts_are_rejected_unless_percent_encoded() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     for (url, variable, encoded) in [
@@ -183,7 +183,7 @@ async fn a_trace_of_a_paste_is_refused_and_can_be_written_on_purpose() {
 }
 
 #[tokio::test]
-async fn a_doubtful_name_is_a_warning_and_its_encoding_has_the_same_results() {
+async fn a_suspicious_name_warns_and_shares_results_with_its_encoded_form() {
     let folder = Folder::new();
     let path = format!("file://{}", folder.0.display());
     let pay = async |url: &str, variable: &str, flag: &[&str]| {
@@ -264,7 +264,7 @@ async fn a_misplaced_password_is_not_shown() {
 }
 
 #[tokio::test]
-async fn a_similar_variable_is_no_warning_if_its_setting_is_given() {
+async fn a_lookalike_variable_does_not_warn_if_the_setting_is_provided() {
     let folder = Folder::new();
     let url = format!("file://{}/locks", folder.0.display());
     for (variable, options) in [
@@ -280,7 +280,7 @@ async fn a_similar_variable_is_no_warning_if_its_setting_is_given() {
 }
 
 #[tokio::test]
-async fn a_misspelt_variable_is_a_warning() {
+async fn a_misspelled_variable_triggers_a_warning() {
     let mut command = distlock(MEMORY, "run k true");
     let stderr = output(command.env("DISTLOCK_PREFIX", "shop:")).await.stderr;
     assert_eq!(
@@ -291,7 +291,7 @@ async fn a_misspelt_variable_is_a_warning() {
 }
 
 #[tokio::test]
-async fn a_damaged_pem_file_is_explained() {
+async fn the_error_for_a_damaged_pem_file_explains_the_cause() {
     let files = harness::certificates::Certificates::new();
     let pem = String::from_utf8(files.pem("ca.pem")).unwrap();
     for (text, cause) in [
@@ -311,7 +311,7 @@ async fn a_damaged_pem_file_is_explained() {
 }
 
 #[tokio::test]
-async fn a_line_break_in_a_refused_password_is_named() {
+async fn a_login_error_mentions_a_line_break_in_the_password() {
     let postgres = harness::postgres::Postgres::options().password("zq1zq");
     let (postgres, mysql) = tokio::join!(postgres.start(), harness::mysql::Mysql::start(""));
     for (password, is_named) in [("zq1zq%0D", true), ("zq2zq", false)] {

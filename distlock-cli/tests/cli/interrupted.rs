@@ -1,5 +1,5 @@
-//! An interrupted run is never saved as a success, although its script exits with 0, and is always
-//! logged.
+//! An interrupted run is always logged, and is never saved as a success, even if its script exits
+//! with 0.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use harness::proxy::{Proxy, Trip, Way};
 
 use super::*;
 
-/// A signal kills the running step. The trap lets the script go on, and exit with 0.
+/// A signal kills the running step, but the trap lets the script continue and exit with 0.
 pub(super) const TIDY: &str =
     "ulimit -c 0; trap : EXIT HUP INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
 
@@ -48,7 +48,7 @@ async fn interrupted_work_is_repeated() {
                  as a success; the next run repeats it\n"
             );
             assert!(stderr.contains(&said), "{key}: {stderr}");
-            // Ctrl-C ends `distlock` by the signal if it arrives during the release.
+            // If Ctrl-C arrives during the release, the signal terminates `distlock`.
             let may_end_by_signal = signal == Signal::INT && target == "group";
             assert!(code == Some(0) || may_end_by_signal, "{key}: {code:?}");
             assert!(!is_done(&server, &key).await, "{key}");
@@ -56,10 +56,10 @@ async fn interrupted_work_is_repeated() {
     }
 }
 
-/// On a busy machine, the script exits before `distlock` has handled a signal to their group. Here
-/// only `distlock` is left out, so that it never handles the signal.
+/// On a busy machine, the script can exit before `distlock` handles a signal sent to their process
+/// group. To simulate that, this test signals every process except `distlock`.
 #[tokio::test]
-async fn a_signal_that_distlock_has_not_handled_yet_is_an_interruption() {
+async fn a_signal_interrupts_the_run_even_before_distlock_handles_it() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), TIDY).await;
     let [witness, shell] = children(supervisor(&child).await)[..] else {
@@ -77,9 +77,9 @@ async fn a_signal_that_distlock_has_not_handled_yet_is_an_interruption() {
     assert!(!is_done(&server, "k").await);
 }
 
-/// `pkill -f` misses the supervisor and the witness, and the script may exit before they hear of it.
-/// Only `distlock` can notice that signal, and it may miss one that another of its threads is still
-/// handling. So this test requires that most of these runs aren't saved, and not all.
+/// `pkill -f` misses the supervisor and the witness, and the script may exit before they learn of
+/// the signal. Only `distlock` can notice that signal, and it may miss one that another of its
+/// threads is still handling. The test therefore only requires that most runs aren't saved.
 #[tokio::test]
 async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
     let server = Server::start().await;
@@ -139,7 +139,7 @@ async fn interrupted_work_is_in_doubt_with_at_most_once() {
 }
 
 #[tokio::test]
-async fn a_run_that_saves_nothing_keeps_its_exit_code() {
+async fn an_interrupted_run_without_idempotent_keeps_its_exit_code() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), "k --ttl 1h", TIDY).await;
 
@@ -183,7 +183,7 @@ async fn each_interruption_is_logged_once() {
     join_all(checks).await;
 }
 
-/// A container's SIGKILL may follow, and would leave no process to write the log.
+/// The container runtime may send SIGKILL next, which would leave no process to write the log.
 #[tokio::test]
 async fn an_interruption_is_logged_before_the_command_exits() {
     let (mut child, _) = script(MEMORY, "k --ttl 1h --drain", "trap '' QUIT; echo; cat").await;
@@ -196,7 +196,7 @@ async fn an_interruption_is_logged_before_the_command_exits() {
 }
 
 #[tokio::test]
-async fn a_run_that_another_signal_ends_is_logged() {
+async fn a_run_terminated_by_any_other_signal_is_logged() {
     for (sent, said) in [
         (Signal::USR1, "the command was terminated by signal"),
         (Signal::PROF, "distlock itself was terminated"),
@@ -215,7 +215,7 @@ async fn a_run_that_another_signal_ends_is_logged() {
 }
 
 #[tokio::test]
-async fn a_run_that_ends_normally_logs_nothing() {
+async fn a_run_that_exits_normally_logs_nothing() {
     let server = Server::start().await;
     for text in ["true", "exit 3", "kill -PIPE $$"] {
         let mut command = distlock(&server.url(), "run k sh -c");
@@ -224,7 +224,7 @@ async fn a_run_that_ends_normally_logs_nothing() {
 }
 
 #[tokio::test]
-async fn a_user_defined_signal_is_no_interruption() {
+async fn sigusr1_does_not_interrupt_the_run() {
     let server = Server::start().await;
     let text = "trap 'exit 0' USR1; echo; while :; do sleep 0.1; done";
     let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), text).await;
@@ -236,7 +236,7 @@ async fn a_user_defined_signal_is_no_interruption() {
 }
 
 #[tokio::test]
-async fn a_reload_stops_neither_the_command_nor_its_daemon() {
+async fn sighup_reload_does_not_stop_the_command_or_its_daemon() {
     let server = Server::start().await;
     let text = "trap 'echo reloaded' HUP; trap 'exit 0' USR1; \
                 setsid sh -c 'echo $$; exec sleep 600 >/dev/null 2>&1' & \
@@ -259,7 +259,7 @@ async fn a_reload_stops_neither_the_command_nor_its_daemon() {
 }
 
 #[tokio::test]
-async fn a_hang_up_under_nohup_is_no_interruption() {
+async fn sighup_under_nohup_does_not_interrupt_the_run() {
     let server = Server::start().await;
     let line = format!(
         "--url {} --timeout 60 run k {IDEMPOTENT} sh -c",
@@ -277,7 +277,7 @@ async fn a_hang_up_under_nohup_is_no_interruption() {
 }
 
 #[tokio::test]
-async fn work_that_has_ended_before_the_signal_is_saved() {
+async fn work_that_finished_before_the_signal_is_saved() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (mut child, _) = script(&proxy.url(), &format!("k {IDEMPOTENT}"), "echo; cat").await;
@@ -296,7 +296,7 @@ async fn work_that_has_ended_before_the_signal_is_saved() {
 }
 
 #[tokio::test]
-async fn a_scheduled_run_is_left_to_the_next_machine() {
+async fn an_interrupted_scheduled_run_is_repeated_by_the_next_machine() {
     for (interruption, name) in INTERRUPTIONS {
         let server = Server::start().await;
         let text = format!("echo $DISTLOCK_DUE; {TIDY}");
@@ -318,12 +318,12 @@ async fn a_scheduled_run_is_left_to_the_next_machine() {
     }
 }
 
-/// The signal arrives while the store records the start, so the command never gets it.
+/// The signal arrives while the store is recording the start, so the command never receives it.
 #[tokio::test]
 async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
-    // Nothing releases a late reply, so the delay is the time that this test has for its signal.
+    // A delayed reply can't be released early, so the test must send its signal within this delay.
     proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let mut command = distlock(&proxy.url(), SCHEDULE);
     let child = command.arg("echo ran").spawn().unwrap();
@@ -336,7 +336,7 @@ async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
 }
 
-/// Returns whether a further run with this key skips its command.
+/// Returns whether another run with this key skips its command.
 pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     let line = format!("run {key} {IDEMPOTENT} echo ran");
     let again = output(&mut distlock(&server.url(), &line)).await;

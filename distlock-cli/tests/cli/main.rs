@@ -1,4 +1,5 @@
-//! The real binary. `tests/behavior/suite/command.rs` has the tests that run on every store.
+//! Tests the real binary. The tests that run on every store are in
+//! `tests/behavior/suite/command.rs`.
 
 #![cfg(target_os = "linux")]
 #![allow(
@@ -44,11 +45,11 @@ const BINARY: &str = env!("CARGO_BIN_EXE_distlock");
 
 const MEMORY: &str = "memory://";
 
-/// Prints the id of a grandchild. Neither it nor the shell ends on SIGTERM.
+/// Prints the PID of a grandchild. Both the grandchild and the shell ignore SIGTERM.
 const STUBBORN: &str = "trap '' TERM; sleep 600 & echo $!; wait";
 
 fn distlock(url: &str, line: &str) -> Command {
-    // A shell's background job inherits an ignored SIGINT.
+    // Reset the signal handlers, because a shell's background jobs inherit an ignored SIGINT.
     let mut command = Command::new("env");
     command.args(["--default-signal", BINARY]);
     command
@@ -56,7 +57,7 @@ fn distlock(url: &str, line: &str) -> Command {
         .env("DISTLOCK_TIMEOUT", "60s")
         .args(line.split(' '))
         .kill_on_drop(true);
-    // Tests signal this group.
+    // Use a new process group, because tests send signals to it.
     command
         .process_group(0)
         .stdin(Stdio::piped())
@@ -65,7 +66,7 @@ fn distlock(url: &str, line: &str) -> Command {
     command
 }
 
-/// Connects with limits that a slow machine doesn't reach.
+/// Connects with timeouts that are long enough for a slow machine.
 async fn connect(server: &Server) -> LockManager {
     let builder = LockManager::builder().url(server.url()).owner("web-1");
     let builder = builder.connect_timeout(SOON).command_timeout(SOON);
@@ -83,7 +84,7 @@ async fn output(command: &mut Command) -> Ended {
     ended(command.spawn().unwrap()).await
 }
 
-/// Also waits for all processes that share its output.
+/// Waits for the child to exit, and for all processes that share its output.
 async fn ended(child: Child) -> Ended {
     let output = soon("the end of the command", child.wait_with_output())
         .await
@@ -144,11 +145,11 @@ fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Returns the supervisor when it has left the group of `distlock`.
+/// Waits until the supervisor has left the process group of `distlock`, and returns its PID.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
-    // In a container, the session before it may have the id 0, at which `rustix::process::getsid`
-    // panics.
+    // In a container, the previous session ID may be 0, which makes `rustix::process::getsid`
+    // panic.
     let name = id.to_string();
     eventually("the supervisor's session", async || {
         stat(&name).get(3) == Some(&name)
@@ -157,8 +158,8 @@ async fn supervisor(child: &Child) -> Pid {
     id
 }
 
-/// The fields of a process that follow its name: state, parent, group, session and more. None if it
-/// is gone.
+/// Returns the fields of `/proc/PID/stat` after the name: state, parent, group, session and so on.
+/// The list is empty if the process is gone.
 fn stat(id: &str) -> Vec<String> {
     let status = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
     status
@@ -169,7 +170,7 @@ fn stat(id: &str) -> Vec<String> {
         .collect()
 }
 
-/// The letter that `ps` shows, or `Z` for a process that is gone.
+/// Returns the state letter that `ps` shows, or `Z` if the process is gone.
 fn state(id: &str) -> char {
     stat(id)
         .first()

@@ -1,4 +1,4 @@
-//! `status`, `trigger`, `pause` and `resume`, and the answers for an empty store.
+//! Tests `status`, `trigger`, `pause` and `resume`, and the output for an empty store.
 
 use std::future::pending;
 use std::time::Duration;
@@ -34,7 +34,7 @@ pub(super) async fn yearly_job(
     locks
 }
 
-/// Starts a yearly job that catches up its last due time, and waits until that run has failed.
+/// Starts a yearly job that catches up on its last due time, and waits until that run has failed.
 async fn failed_job(server: &Server, key: &str) -> LockManager {
     let earlier = connect(server).await;
     let save = earlier.lock(format!("{key}@status")).idempotent(YEAR);
@@ -51,7 +51,7 @@ async fn failed_job(server: &Server, key: &str) -> LockManager {
 }
 
 #[tokio::test]
-async fn trigger_with_wait_exits_with_the_outcome() {
+async fn trigger_with_wait_reports_the_outcome_in_its_exit_code() {
     let server = Server::start().await;
     yearly_job(&server, "good", Ok(())).await;
     yearly_job(&server, "bad", Err("no\u{1b} paper")).await;
@@ -74,7 +74,7 @@ async fn trigger_with_wait_exits_with_the_outcome() {
 }
 
 #[tokio::test]
-async fn a_trigger_without_a_replica_says_so() {
+async fn a_trigger_is_withdrawn_if_no_replica_is_running() {
     let server = Server::start().await;
     yearly_job(&server, "job", Ok(()))
         .await
@@ -90,7 +90,7 @@ async fn a_trigger_without_a_replica_says_so() {
 }
 
 #[tokio::test]
-async fn a_pause_is_seen_until_it_is_ended() {
+async fn a_paused_job_is_shown_as_paused_until_resumed() {
     let server = Server::start().await;
     yearly_job(&server, "job", Ok(())).await;
     for (line, text) in [
@@ -123,7 +123,7 @@ async fn a_pause_is_seen_until_it_is_ended() {
 }
 
 #[tokio::test]
-async fn each_empty_answer_names_the_store_and_the_prefix() {
+async fn empty_results_name_the_store_and_the_prefix() {
     let server = Server::start().await;
     let address = server.url().replace("redis://", "").replace('/', "");
     for line in [
@@ -211,7 +211,7 @@ async fn status_exits_with_1_for_each_problem() {
         "{stdout}"
     );
 
-    // The advice ends the alarm of the job that has no replica.
+    // Following the advice clears the alert for the job that has no replica.
     assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
     let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
     assert!(
@@ -226,7 +226,7 @@ async fn status_exits_with_1_for_each_problem() {
 }
 
 #[tokio::test]
-async fn forgetting_its_entry_takes_a_job_off_the_list() {
+async fn forgetting_a_jobs_list_entry_removes_it_from_the_list() {
     let server = Server::start().await;
     yearly_job(&server, "report", Ok(()))
         .await
@@ -240,7 +240,7 @@ async fn forgetting_its_entry_takes_a_job_off_the_list() {
 }
 
 #[tokio::test]
-async fn only_the_unused_due_times_of_a_cron_job_are_rejected() {
+async fn a_cron_jobs_due_time_key_is_rejected_unless_already_in_use() {
     let server = Server::start().await;
     let expect = async |line, code| {
         let ended = run(&server, line).await;
@@ -291,7 +291,7 @@ async fn an_unreadable_job_does_not_hide_the_others() {
 }
 
 #[tokio::test]
-async fn status_fits_a_screen_and_has_the_longest_hold_and_the_failed_job() {
+async fn status_fits_one_screen_and_shows_the_oldest_lock_and_failed_job() {
     let server = Server::start().await;
     let locks = failed_job(&server, "z-fails").await;
     let long = "x".repeat(500);
@@ -350,7 +350,7 @@ async fn status_tells_similar_keys_apart_on_a_narrow_screen() {
 }
 
 #[tokio::test]
-async fn trigger_redoes_a_past_due_time() {
+async fn trigger_reruns_a_past_due_time() {
     let server = Server::start().await;
     let _job = yearly_job(&server, "report", Ok(())).await;
     // The job is due every 365 days since 1970.
@@ -378,7 +378,7 @@ async fn trigger_redoes_a_past_due_time() {
 }
 
 #[tokio::test]
-async fn trigger_says_that_the_replicas_do_not_poll() {
+async fn trigger_reports_that_polling_is_turned_off() {
     let server = Server::start().await;
     let line = "schedule report --every 365d --trigger-poll off true";
     let _replica = distlock(&server.url(), line).spawn().unwrap();

@@ -7,7 +7,7 @@ use distlock::LockManager;
 use super::*;
 
 #[tokio::test]
-async fn the_command_needs_no_separator_and_keeps_its_options() {
+async fn the_separator_is_optional_and_later_options_go_to_the_command() {
     for (line, printed) in [
         ("run k echo --ttl -v --help", "--ttl -v --help\n"),
         ("run k --ttl PT1M echo -- a b", "-- a b\n"),
@@ -21,7 +21,7 @@ async fn the_command_needs_no_separator_and_keeps_its_options() {
 }
 
 #[tokio::test]
-async fn a_mistake_runs_nothing() {
+async fn a_usage_error_does_not_run_the_command() {
     for (line, said) in [
         ("run -- env echo", "the key is missing"),
         ("schedule --every 1s -- env echo", "the key is missing"),
@@ -45,7 +45,7 @@ async fn a_mistake_runs_nothing() {
 }
 
 #[tokio::test]
-async fn a_skipped_command_can_be_quiet_and_have_another_code() {
+async fn quiet_and_conflict_exit_code_apply_to_a_skipped_command() {
     let server = Server::start().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [
@@ -74,7 +74,7 @@ async fn a_skipped_command_can_be_quiet_and_have_another_code() {
 }
 
 #[tokio::test]
-async fn a_name_shares_a_result_with_a_function() {
+async fn the_name_option_shares_a_result_with_a_function() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let server = Server::start().await;
     let locks = LockManager::builder()
@@ -107,9 +107,9 @@ async fn a_name_shares_a_result_with_a_function() {
 }
 
 #[tokio::test]
-async fn max_hold_asks_first_and_keeps_the_lock_until_the_end() {
+async fn max_hold_sends_sigterm_and_holds_the_lock_until_the_command_exits() {
     let server = Server::start().await;
-    // Only `sleep` ends on SIGTERM.
+    // Only `sleep` exits on SIGTERM.
     let text = "echo; env --default-signal=TERM sleep 600; echo asked; cat";
     let mut command = Command::new("env");
     command.args([
@@ -149,7 +149,7 @@ async fn max_hold_asks_first_and_keeps_the_lock_until_the_end() {
 }
 
 #[tokio::test]
-async fn max_hold_reports_the_key_that_it_leaves_in_doubt() {
+async fn max_hold_reports_when_it_leaves_a_key_in_doubt() {
     let server = Server::start().await;
     let run = async |line: &str| output(&mut distlock(&server.url(), line)).await;
     let options = "--idempotent 1h --ttl 1h --max-hold 1s --kill-after 1h";
@@ -198,7 +198,7 @@ async fn a_lost_lock_warns_that_the_key_may_be_in_doubt() {
 }
 
 #[tokio::test]
-async fn kill_after_is_the_time_between_the_signals() {
+async fn kill_after_sets_the_delay_between_sigterm_and_sigkill() {
     let start = Instant::now();
     let (child, grandchild) = script(
         MEMORY,

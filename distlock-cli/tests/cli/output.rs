@@ -1,4 +1,4 @@
-//! What reaches the terminal.
+//! Tests what the command prints to the terminal.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::*;
 
 #[tokio::test]
-async fn keys_cannot_control_the_terminal() {
+async fn control_characters_in_keys_are_escaped() {
     const LONG: Duration = Duration::from_secs(3_600);
     const KEY: &str = "a\u{1b}[2J\u{9b}\u{7f}\r\n\tb\u{202e}";
     let server = Server::start().await;
@@ -18,7 +18,7 @@ async fn keys_cannot_control_the_terminal() {
         .ttl(LONG)
         .command_timeout(LONG);
     let locks = locks.build().await.unwrap();
-    // `run` refuses a key with a carriage return, but a service may hold one.
+    // `run` rejects a key that contains a carriage return, but a service may hold such a key.
     let accepted = KEY.replace('\r', "");
     let _held = locks.lock_all([KEY, &accepted]).acquire().await.unwrap();
     let mut all = vec![run("list --wrong").await];
@@ -45,7 +45,7 @@ async fn keys_cannot_control_the_terminal() {
 }
 
 #[tokio::test]
-async fn no_message_shows_a_password() {
+async fn messages_never_show_the_password() {
     let server = Server::options().password("right").start().await;
     let url = format!("redis://:zq1zq@{}", server.address());
     for line in [
@@ -65,7 +65,7 @@ async fn no_message_shows_a_password() {
 }
 
 #[tokio::test]
-async fn watch_goes_on_after_an_outage() {
+async fn watch_continues_after_an_outage() {
     let server = Server::start().await;
     let mut watch = distlock(&server.url(), "list --watch --json")
         .spawn()
@@ -92,7 +92,7 @@ async fn watch_goes_on_after_an_outage() {
 }
 
 #[tokio::test]
-async fn completions_need_no_store() {
+async fn completions_work_without_a_store() {
     for shell in ["bash", "zsh", "fish"] {
         assert!(
             output(&mut distlock("", &format!("completions {shell}")))
@@ -105,7 +105,7 @@ async fn completions_need_no_store() {
 }
 
 #[tokio::test]
-async fn each_view_can_be_watched() {
+async fn every_view_supports_watch() {
     for (line, expected) in [
         ("list --jobs --watch", "no jobs"),
         ("list --in-doubt --watch", "no keys"),

@@ -1,4 +1,4 @@
-//! A key that the command prints can be pasted into a shell, and then means exactly that key.
+//! A key that the command prints can be pasted into a shell, and still refers to exactly that key.
 
 use serde_json::Value;
 
@@ -8,7 +8,7 @@ use super::*;
 const SHELLS: [&str; 2] = ["sh", "bash"];
 
 #[tokio::test]
-async fn a_key_from_list_names_the_same_lock() {
+async fn a_key_pasted_from_list_refers_to_the_same_lock() {
     let mut keys = [
         "order:42",
         "order:42;true",
@@ -66,7 +66,7 @@ async fn a_job_from_a_table_can_be_paused_and_resumed() {
 }
 
 #[tokio::test]
-async fn advice_quotes_its_key() {
+async fn keys_in_advice_are_shell_quoted() {
     const WORD: &str = r"'if it should run, resume it;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
@@ -92,7 +92,7 @@ async fn advice_quotes_its_key() {
 }
 
 #[tokio::test]
-async fn a_key_that_status_has_shortened_is_rejected_by_the_shell() {
+async fn a_key_truncated_by_status_is_a_shell_syntax_error() {
     const FITTING: &str = "order:0f8fad5b-d9cb-469f-a165-70867728950e";
     let server = Server::start().await;
     let locks = connect(&server).await;

@@ -1,4 +1,4 @@
-//! The command behind real proxies, and what it leaves in a server's statistics.
+//! Tests the command behind real proxies, and its effect on a server's statistics.
 
 use harness::daemon::{Daemon, words};
 use harness::postgres::{Postgres, query_at};
@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use super::*;
 
 #[tokio::test]
-async fn twemproxy_is_refused_by_name() {
+async fn twemproxy_is_rejected_with_an_error_that_names_it() {
     let (server, folder, port) = (Server::start().await, Folder::new(), free_port());
     let file = folder.0.join("twemproxy.yml");
     let config = format!(
@@ -37,7 +37,7 @@ async fn twemproxy_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn pgpool_sends_no_request_to_a_lagging_standby() {
+async fn pgpool_does_not_route_requests_to_a_lagging_standby() {
     if !has_namespaces().await {
         return;
     }
@@ -51,7 +51,7 @@ async fn pgpool_sends_no_request_to_a_lagging_standby() {
     let (folder, port) = (Folder::new(), free_port());
     let path = folder.0.display();
     let backends = [&primary, &standby].map(|server| server.address().replace("127.0.0.1:", ""));
-    // With these weights, each statement that may go to the standby does.
+    // With these weights, Pgpool sends every eligible statement to the standby.
     let config = format!(
         "backend_clustering_mode = 'streaming_replication'
         listen_addresses = '127.0.0.1'
@@ -78,7 +78,7 @@ async fn pgpool_sends_no_request_to_a_lagging_standby() {
     );
     std::fs::write(folder.0.join("pgpool.conf"), config).unwrap();
     std::fs::write(folder.0.join("pcp.conf"), "").unwrap();
-    // Its workers and its shared memory end with the namespaces.
+    // The namespaces ensure that Pgpool's workers and shared memory are cleaned up.
     let line =
         format!("-ripf --kill-child /usr/sbin/pgpool -n -f {path}/pgpool.conf -F {path}/pcp.conf");
     let pgpool = Daemon::start("unshare", words(&line), folder.0.join("log")).await;
@@ -97,7 +97,7 @@ async fn pgpool_sends_no_request_to_a_lagging_standby() {
 }
 
 #[tokio::test]
-async fn postgres_counts_no_abandoned_session() {
+async fn postgres_sessions_are_closed_cleanly() {
     let server = Postgres::start().await;
     server.run("CREATE DATABASE shop").await;
     let url = format!("postgres://postgres@{}/shop", server.address());
@@ -109,7 +109,7 @@ async fn postgres_counts_no_abandoned_session() {
     ] {
         assert_eq!(output(&mut distlock(&url, line)).await.code, Some(0));
     }
-    // This one also has a connection for notifications.
+    // A waiting command also opens a connection for notifications.
     let _holder = script(&url, "held", "echo; sleep 2").await;
     let waiter = output(&mut distlock(&url, "run held --wait 60 true")).await;
     assert_eq!((waiter.code, &*waiter.stderr), (Some(0), ""));

@@ -1,4 +1,4 @@
-//! `run` and its processes.
+//! Tests `run` and the processes that it starts.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-/// Prints the id of a process that has left its session and its parent, and ignores SIGTERM.
+/// Prints the PID of a process that has detached from its session and parent, and ignores SIGTERM.
 const DAEMON: &str = r#"(setsid sh -c 'trap "" TERM; echo $$; exec sleep 600' &); sleep 600"#;
 
 #[tokio::test]
@@ -40,7 +40,7 @@ async fn arguments_streams_and_status_pass_through() {
 
 #[tokio::test]
 async fn empty_binary_and_long_arguments_pass_through() {
-    // Together they exceed the buffer of a socket.
+    // Together, these arguments are larger than a socket buffer.
     let long = vec![b'x'; 100_000];
     let arguments: [&[u8]; 7] = [b"", b"\xff\n", &long, &long, &long, &long, b""];
     let mut command = distlock(MEMORY, "run k printf %s|");
@@ -58,9 +58,10 @@ async fn empty_binary_and_long_arguments_pass_through() {
     );
 }
 
-/// Otherwise `pkill -9 -f backup.sh` would leave nobody to kill the script's children.
+/// Otherwise `pkill -9 -f backup.sh` would also kill the supervisor, and nothing would kill the
+/// script's children.
 #[tokio::test]
-async fn the_arguments_of_the_supervisor_do_not_name_the_command() {
+async fn the_supervisors_arguments_do_not_include_the_command() {
     let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
     let arguments =
         std::fs::read_to_string(format!("/proc/{}/cmdline", supervisor(&child).await)).unwrap();
@@ -71,7 +72,7 @@ async fn the_arguments_of_the_supervisor_do_not_name_the_command() {
 }
 
 #[tokio::test]
-async fn locks_in_memory_are_a_warning() {
+async fn the_memory_store_triggers_a_warning() {
     for url in [MEMORY, "'Memory:'"] {
         let Ended { code, stderr, .. } =
             output(&mut distlock("", &format!("run k --url {url} -- true"))).await;
@@ -83,7 +84,7 @@ async fn locks_in_memory_are_a_warning() {
 }
 
 #[tokio::test]
-async fn each_failure_has_its_exit_code() {
+async fn each_failure_returns_the_expected_exit_code() {
     let closed = format!("redis://127.0.0.1:{}", harness::server::free_port());
     for (url, line, code, said) in [
         (
@@ -123,14 +124,14 @@ async fn each_failure_has_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_script_that_cannot_start_names_its_interpreter() {
+async fn the_error_for_a_bad_shebang_names_the_interpreter() {
     let folder = Folder::new();
     for (line, said) in [
         (r"#!/bin/sh\r", r"`/bin/sh\r` ends in a carriage return"),
         ("#! /no/sh -e", "`/no/sh` doesn't exist"),
     ] {
-        // Another process writes the script, because a file that a fork of this one has open can't
-        // be executed.
+        // Write the script from another process. If we wrote it, one of our forks could still have
+        // it open, and then it couldn't be executed.
         let mut write = Command::new("sh");
         write
             .args(["-c", r#"printf "$0\n" > job; chmod +x job"#, line])
@@ -153,7 +154,7 @@ async fn a_script_that_cannot_start_names_its_interpreter() {
 }
 
 #[tokio::test]
-async fn the_lock_covers_background_processes() {
+async fn the_lock_is_held_until_background_processes_exit() {
     let server = Server::start().await;
     let (child, shell) = script(&server.url(), "k", "exec 3<&0; cat <&3 & echo $$; exit 3").await;
     until_state(&shell, 'Z').await;
@@ -169,7 +170,7 @@ async fn the_lock_covers_background_processes() {
 }
 
 #[tokio::test]
-async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() {
+async fn background_processes_are_awaited_and_killed_after_a_listing_error() {
     let (mut child, background) =
         script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
     let supervisor = Some(supervisor(&child).await);
@@ -202,7 +203,7 @@ async fn background_processes_are_awaited_and_killed_after_an_unreadable_list() 
 }
 
 #[tokio::test]
-async fn a_daemon_outlives_the_command_and_holds_no_lock() {
+async fn a_daemon_outlives_the_command_without_holding_the_lock() {
     for daemon in ["setsid sleep 600", "set -m; sleep 600"] {
         let mut command = distlock(MEMORY, "run k bash -c");
         let Ended { code, stdout, .. } =
@@ -216,16 +217,16 @@ async fn a_daemon_outlives_the_command_and_holds_no_lock() {
     }
 }
 
-/// `timeout` exits with 124 after it has signalled its own process group, which the work has left.
+/// `timeout` exits with 124 after signaling its own process group, which the work has already left.
 #[tokio::test]
-async fn work_that_outlasts_a_timeout_is_stopped() {
+async fn work_that_survives_a_timeout_is_stopped() {
     let text = "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
     let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
     assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
 }
 
 #[tokio::test]
-async fn interrupted_background_work_is_no_success() {
+async fn interrupted_background_work_is_not_a_success() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $$").await;
     eventually("the shell to be reaped", async || {
         !std::fs::exists(format!("/proc/{shell}")).unwrap()
@@ -235,7 +236,8 @@ async fn interrupted_background_work_is_no_success() {
     assert_eq!(ended(child).await.signal, Some(Signal::TERM));
 }
 
-/// As `su -c` does, the shell starts the work in a new session, and ends on the signal without it.
+/// Like `su -c`, the shell starts the work in a new session. The signal terminates the shell, but
+/// not the work.
 #[tokio::test]
 async fn work_in_another_session_keeps_the_lock_after_a_signal() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
@@ -288,14 +290,14 @@ async fn work_in_another_session_is_awaited_while_it_shares_the_output() {
 }
 
 #[tokio::test]
-async fn the_descendants_end_with_a_killed_distlock() {
+async fn descendants_are_killed_when_distlock_is_killed() {
     let (child, grandchild) = script(MEMORY, "k --ttl 1h", STUBBORN).await;
     signal(&child, Signal::KILL);
     until_state(&grandchild, 'Z').await;
 }
 
 #[tokio::test]
-async fn a_daemon_ends_with_a_killed_process_group() {
+async fn a_daemon_is_killed_when_the_process_group_is_killed() {
     let (child, daemon) = script(MEMORY, "k --ttl 1h", DAEMON).await;
     supervisor(&child).await;
     kill_process_group(pid(&child), Signal::KILL).unwrap();
@@ -303,7 +305,7 @@ async fn a_daemon_ends_with_a_killed_process_group() {
 }
 
 #[tokio::test]
-async fn a_daemon_ends_with_a_killed_command() {
+async fn a_daemon_is_killed_when_the_command_is_killed() {
     let (child, daemon) = script(
         MEMORY,
         "k --ttl 1h",
@@ -316,10 +318,10 @@ async fn a_daemon_ends_with_a_killed_command() {
     );
 }
 
-/// Each process starts the next one and exits. All have the output open, and they end by themselves
-/// if the test fails.
+/// Each process starts the next one and exits. They all hold the output open, and they stop on
+/// their own if the test fails.
 #[tokio::test]
-async fn a_forking_command_does_not_escape() {
+async fn a_command_that_keeps_forking_is_still_killed() {
     let text = "exec 3<&0; next() { read -t 0 <&3 || next & }; next; next; echo; sleep 600";
     let mut child = distlock(MEMORY, "run k --ttl 1h bash -c")
         .arg(text)
@@ -332,9 +334,9 @@ async fn a_forking_command_does_not_escape() {
 }
 
 #[tokio::test]
-async fn the_command_ends_also_if_the_supervisor_is_killed() {
+async fn the_command_is_killed_even_if_the_supervisor_is_killed() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "echo $$; exec sleep 600").await;
-    // A paused `distlock` can't step in.
+    // Pause `distlock`, so that it can't take over from the supervisor.
     signal(&child, Signal::STOP);
     kill_process(supervisor(&child).await, Signal::KILL).unwrap();
     signal(&child, Signal::KILL);
@@ -342,7 +344,7 @@ async fn the_command_ends_also_if_the_supervisor_is_killed() {
 }
 
 #[tokio::test]
-async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
+async fn distlock_cleans_up_for_a_killed_supervisor_but_spares_older_children() {
     let mut wrapper = Command::new("sh");
     wrapper.args([
         "-c",
@@ -372,14 +374,14 @@ async fn distlock_steps_in_for_a_killed_supervisor_and_spares_older_children() {
 }
 
 #[tokio::test]
-async fn a_paused_supervisor_is_continued() {
+async fn a_paused_supervisor_is_resumed() {
     let (child, _) = script(MEMORY, "k --ttl 1h", "echo; cat").await;
     kill_process(supervisor(&child).await, Signal::STOP).unwrap();
     assert_eq!(ended(child).await.code, Some(0));
 }
 
 #[tokio::test]
-async fn a_long_suspension_kills_the_command_and_is_named() {
+async fn a_long_suspension_kills_the_command_and_is_reported() {
     let (child, daemon) = script(MEMORY, "k --ttl 8s", DAEMON).await;
     supervisor(&child).await;
     kill_process_group(pid(&child), Signal::STOP).unwrap();
@@ -393,11 +395,11 @@ async fn a_long_suspension_kills_the_command_and_is_named() {
 }
 
 #[tokio::test]
-async fn the_descendants_end_while_distlock_is_paused() {
+async fn descendants_are_killed_even_while_distlock_is_paused() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 10s", STUBBORN).await;
     signal(&child, Signal::STOP);
-    // Nobody reaps it during the pause.
+    // The grandchild may remain a zombie, because nothing reaps it during the pause.
     let mut next = distlock(
         &server.url(),
         &format!("run k --wait 60s -- cat /proc/{grandchild}/stat"),
@@ -414,7 +416,7 @@ async fn the_descendants_end_while_distlock_is_paused() {
 }
 
 #[tokio::test]
-async fn a_loss_ends_the_grace_period() {
+async fn losing_the_lock_cuts_the_grace_period_short() {
     let server = Server::start().await;
     let text = "trap 'echo asked' TERM; echo; while :; do sleep 0.1; echo tick >&2; done";
     let (mut child, _) = script(&server.url(), "k --ttl 20s --verbose", text).await;
@@ -440,7 +442,7 @@ async fn a_success_is_saved_after_an_outage() {
     .await;
     server.shut_down().await;
     drop(child.stdin.take());
-    // The outage has to outlast what a mere release waits for.
+    // The outage must last longer than a plain release would wait.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));
@@ -453,7 +455,7 @@ async fn a_success_is_saved_after_an_outage() {
 }
 
 #[tokio::test]
-async fn an_outage_ends_a_stubborn_daemon() {
+async fn an_outage_kills_a_daemon_that_ignores_sigterm() {
     let server = Server::start().await;
     let (child, daemon) = script(&server.url(), "k --ttl 8s", DAEMON).await;
     server.freeze();
@@ -461,7 +463,7 @@ async fn an_outage_ends_a_stubborn_daemon() {
 }
 
 #[tokio::test]
-async fn an_outage_asks_first_and_then_kills() {
+async fn an_outage_sends_sigterm_before_sigkill() {
     let server = Server::start().await;
     let (mut child, _) = script(
         &server.url(),
@@ -475,7 +477,7 @@ async fn an_outage_asks_first_and_then_kills() {
 }
 
 #[tokio::test]
-async fn the_next_holder_finds_a_revoked_command_gone() {
+async fn a_revoked_command_is_gone_before_the_next_holder_starts() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 20s", STUBBORN).await;
     assert_eq!(
@@ -491,7 +493,7 @@ async fn the_next_holder_finds_a_revoked_command_gone() {
 }
 
 #[tokio::test]
-async fn a_stopped_command_saves_no_success() {
+async fn a_revoked_command_is_not_saved_as_a_success() {
     let server = Server::start().await;
     let (child, _) = script(
         &server.url(),

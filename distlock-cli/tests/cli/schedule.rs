@@ -1,4 +1,4 @@
-//! `schedule`, and what `show` tells of a job.
+//! Tests `schedule`, and what `show` reports about a job.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use harness::proxy::{Proxy, Way};
 use super::*;
 
 #[tokio::test]
-async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
+async fn a_function_takes_over_from_an_interrupted_command() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "schedule job --every 1s --ttl 60 -- sh -c");
-    // The signal ends it.
+    // The signal will terminate this command.
     let mut child = command
         .arg("echo $DISTLOCK_DUE; sleep 600")
         .spawn()
@@ -46,7 +46,7 @@ async fn a_function_takes_over_from_a_command_that_a_signal_ends() {
 }
 
 #[tokio::test]
-async fn only_another_program_with_the_key_gets_a_warning() {
+async fn only_a_different_program_with_the_same_key_triggers_a_warning() {
     let server = Server::start().await;
 
     let mut logs = Vec::new();
@@ -67,7 +67,7 @@ async fn only_another_program_with_the_key_gets_a_warning() {
 }
 
 #[tokio::test]
-async fn a_wrong_schedule_is_refused() {
+async fn an_invalid_schedule_is_rejected() {
     for (line, cause) in [
         ("", "--every"),
         ("--every 1h --tz UTC", "cannot be used with"),
@@ -86,7 +86,7 @@ async fn a_wrong_schedule_is_refused() {
 }
 
 #[tokio::test]
-async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
+async fn an_outage_at_startup_or_during_a_run_is_not_a_failed_attempt() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     proxy.refuse().await;
@@ -112,7 +112,7 @@ async fn an_outage_at_the_start_or_during_a_run_fails_no_attempt() {
         .contains("the run will be repeated")
     {}
     proxy.pass();
-    // On a slow machine, the command is killed before it can answer.
+    // On a slow machine, the command is killed before it can print `stopped`.
     let mut line = next_line(&mut child).await;
     if line == "stopped" {
         line = next_line(&mut child).await;
@@ -138,10 +138,10 @@ async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
 }
 
 #[tokio::test]
-async fn a_signal_of_the_command_to_its_group_does_not_end_the_schedule() {
+async fn a_command_that_signals_its_own_group_does_not_stop_the_schedule() {
     for kill in ["kill 0", "kill -- -$$"] {
         let mut command = distlock(MEMORY, "schedule job --every 1s bash -c");
-        // A child of bash loses a signal that arrives before its `exec`.
+        // A child of bash misses any signal that arrives before its `exec`.
         let started = r#"until [ "$(</proc/$!/comm)" = sleep ]; do :; done"#;
         let mut child = command
             .arg(format!(
@@ -156,7 +156,7 @@ async fn a_signal_of_the_command_to_its_group_does_not_end_the_schedule() {
 }
 
 #[tokio::test]
-async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
+async fn a_signal_to_distlocks_process_group_reaches_the_command() {
     let mut child = distlock(MEMORY, "schedule job --every 1s sh -c")
         .arg("echo; exec sleep 600")
         .spawn()
@@ -167,7 +167,7 @@ async fn a_signal_to_the_group_of_distlock_reaches_the_command() {
 }
 
 #[tokio::test]
-async fn the_start_names_the_next_due_time_and_what_would_go_wrong() {
+async fn startup_logs_the_next_due_time_and_likely_problems() {
     let server = Server::start().await;
     let mut command = distlock(
         &server.url(),
@@ -204,7 +204,7 @@ async fn the_start_names_the_next_due_time_and_what_would_go_wrong() {
 }
 
 #[tokio::test]
-async fn a_daemon_that_ends_between_runs_is_reaped() {
+async fn a_daemon_that_exits_between_runs_is_reaped() {
     let server = Server::start().await;
     let mut child = distlock(&server.url(), "schedule report --cron @yearly sh -c")
         .arg("setsid sleep 600 >/dev/null 2>&1 & echo $!")

@@ -1,10 +1,10 @@
-//! Signals to `run`, and from its command.
+//! Tests signals that are sent to `run`, and signals that terminate its command.
 
 use harness::proxy::{Proxy, Way};
 
 use super::*;
 
-/// Names each signal that it gets.
+/// Prints the name of each signal that it receives.
 const LISTENER: &str = "trap 'echo TERM' TERM; trap 'echo WINCH' WINCH; echo; while [ -e /proc/$PPID ]; do sleep 0.1; done 2>&-";
 
 #[tokio::test]
@@ -24,12 +24,12 @@ async fn signals_reach_the_command() {
 }
 
 #[tokio::test]
-async fn the_command_gets_a_signal_once_however_it_is_sent() {
+async fn the_command_receives_a_signal_once_however_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);
-        // A signal at the very start may be repeated. The start is over when one has been
-        // forwarded.
+        // A signal sent during startup may be delivered twice. Startup is over once a signal has
+        // been forwarded.
         signal(&child, Signal::WINCH);
         assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
         let (processes, groups) = match sender {
@@ -43,7 +43,8 @@ async fn the_command_gets_a_signal_once_however_it_is_sent() {
             "pkill -P" => (vec![supervisor], None),
             _ => (vec![supervisor, distlock], None),
         };
-        // The pause of these two stands for a sender that isn't held up between its calls.
+        // Pausing these two processes simulates a sender that isn't delayed between its `kill`
+        // calls.
         let relays = [distlock, supervisor];
         let sent = [(&relays[..], Signal::STOP), (&processes, Signal::TERM)];
         for (id, signal) in sent
@@ -89,7 +90,7 @@ async fn an_ignored_signal_stays_ignored() {
 }
 
 #[tokio::test]
-async fn a_signal_ends_the_wait() {
+async fn a_signal_cancels_the_wait_for_the_lock() {
     let server = Server::start().await;
     let (_holder, _) = script(&server.url(), "k", "echo; cat").await;
     let waiter = distlock(&server.url(), "run k --wait 1h -- echo ran")
@@ -111,7 +112,7 @@ async fn a_signal_ends_the_wait() {
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_distlock_by_the_signal() {
+async fn ctrl_c_terminates_distlock_with_sigint() {
     for text in [
         "echo; exec sleep 600",
         "trap 'exit 130' INT; echo; while :; do sleep 0.1; done",
@@ -123,7 +124,7 @@ async fn ctrl_c_ends_distlock_by_the_signal() {
 }
 
 #[tokio::test]
-async fn ctrl_c_during_the_release_ends_distlock_by_the_signal() {
+async fn ctrl_c_during_the_release_terminates_distlock_with_sigint() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (mut child, _) = script(&proxy.url(), "k --ttl 1h", "echo; cat").await;
@@ -146,7 +147,7 @@ async fn ctrl_c_during_the_release_ends_distlock_by_the_signal() {
 }
 
 #[tokio::test]
-async fn the_signal_of_the_command_ends_distlock_after_the_release_without_a_dump() {
+async fn distlock_releases_then_reraises_the_commands_signal_without_a_core_dump() {
     let (server, folder) = (Server::start().await, Folder::new());
     for signal in [Signal::SEGV, Signal::KILL, Signal::PIPE] {
         let mut command = Command::new("sh");
@@ -174,7 +175,7 @@ async fn the_signal_of_the_command_ends_distlock_after_the_release_without_a_dum
 }
 
 #[tokio::test]
-async fn ctrl_z_suspends_both() {
+async fn ctrl_z_suspends_distlock_and_the_command() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "echo $$; exec cat").await;
     kill_process_group(pid(&child), Signal::TSTP).unwrap();
     until_state(&shell, 'T').await;

@@ -1,4 +1,5 @@
-//! Signals that arrive before a program has started, including to PID 1 of a container.
+//! Tests signals that arrive before the program starts, including when `distlock` is PID 1 in a
+//! container.
 
 use harness::proxy::{Proxy, Way};
 use tokio::net::{TcpListener, TcpStream};
@@ -8,7 +9,7 @@ use super::*;
 const SCHEDULE: &str = "schedule job --every 1s echo ran";
 
 #[tokio::test]
-async fn a_signal_ends_a_slow_connect() {
+async fn a_signal_cancels_a_slow_connect() {
     for sent in [Signal::TERM, Signal::INT] {
         for (line, expected) in [
             ("run k echo ran", (None, Some(sent))),
@@ -26,7 +27,7 @@ async fn a_signal_ends_a_slow_connect() {
 }
 
 #[tokio::test]
-async fn a_signal_ends_a_slow_connect_of_pid_1() {
+async fn a_signal_cancels_a_slow_connect_as_pid_1() {
     if !has_namespaces().await {
         return;
     }
@@ -52,7 +53,7 @@ async fn a_signal_ends_a_slow_connect_of_pid_1() {
 }
 
 #[tokio::test]
-async fn sigterm_ends_the_waits_of_pid_1() {
+async fn sigterm_cancels_waiting_as_pid_1() {
     if !has_namespaces().await {
         return;
     }
@@ -97,7 +98,7 @@ async fn pid_1_still_drains_a_run() {
 }
 
 #[tokio::test]
-async fn an_ignored_signal_does_not_end_a_slow_connect() {
+async fn an_ignored_signal_does_not_cancel_a_slow_connect() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     proxy.hold(Way::Requests);

@@ -1,4 +1,4 @@
-//! The command on unusual systems: without procfs, a subreaper or threads, and with a broken
+//! Tests the command on unusual systems: without procfs, a subreaper or threads, and with a broken
 //! certificate.
 
 use harness::certificates::Certificates;
@@ -7,7 +7,7 @@ use harness::mysql::Mysql;
 use super::*;
 
 #[tokio::test]
-async fn the_command_runs_under_the_loader_and_without_procfs() {
+async fn the_command_runs_via_the_dynamic_loader_and_without_procfs() {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
     let loader = maps
         .split_whitespace()
@@ -53,7 +53,7 @@ async fn the_command_runs_under_the_loader_and_without_procfs() {
 #[tokio::test]
 async fn the_command_warns_and_runs_without_a_subreaper() {
     let mut command = distlock(MEMORY, "run k echo ran");
-    // QEMU's user mode answers so.
+    // QEMU's user mode returns this error.
     // SAFETY: between fork and exec, this only makes system calls.
     unsafe {
         command.pre_exec(|| {
@@ -76,11 +76,11 @@ async fn the_command_warns_and_runs_without_a_subreaper() {
     );
 }
 
-/// A filter stands in for each file system.
+/// A seccomp filter simulates each file system.
 #[tokio::test]
-async fn no_work_starts_in_a_folder_that_lacks_a_system_call() {
+async fn work_does_not_start_if_the_file_system_lacks_a_required_call() {
     for (call, error) in [
-        // Docker Desktop's bind mounts can grant each `flock`.
+        // On Docker Desktop's bind mounts, every `flock` can succeed.
         (libc::SYS_flock, 0),
         (libc::SYS_flock, libc::ENOLCK),
         (libc::SYS_linkat, libc::EPERM),
@@ -108,7 +108,7 @@ async fn no_work_starts_in_a_folder_that_lacks_a_system_call() {
 }
 
 #[tokio::test]
-async fn the_zone_of_the_machine_and_a_user_without_a_name_are_reported() {
+async fn the_system_time_zone_and_a_missing_user_name_are_reported() {
     if !has_namespaces().await {
         return;
     }
@@ -136,8 +136,8 @@ async fn the_zone_of_the_machine_and_a_user_without_a_name_are_reported() {
     );
 }
 
-/// Installs a seccomp filter that answers a system call with an error, or with success if that is
-/// 0. With `first`, it does so only for calls with this first argument.
+/// Installs a seccomp filter that makes a system call return `error`, or succeed if `error` is 0.
+/// If `first` is set, the filter applies only to calls with that first argument.
 fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result<()> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ;
@@ -148,7 +148,7 @@ fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result
     } else {
         20
     };
-    // Each instruction has an operand, and the number of instructions that a failed test skips.
+    // Each entry has an opcode, an operand, and how many instructions to skip if its test fails.
     let mut filter = [
         (LOAD, NUMBER, 0),
         (IF_EQUAL, call.try_into().unwrap(), 3),
@@ -198,11 +198,11 @@ fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result
 }
 
 #[tokio::test]
-async fn a_thread_that_cannot_start_is_named() {
+async fn a_failure_to_start_a_thread_is_reported() {
     let folder = Folder::new();
     for url in [MEMORY, &format!("file://{}/locks", folder.0.display())] {
         let mut command = distlock(url, "run k echo ran");
-        // No address space has room for such a stack.
+        // A stack of this size doesn't fit in any address space.
         command.env("RUST_MIN_STACK", (1_u64 << 60).to_string());
         let Ended {
             code,
@@ -231,7 +231,7 @@ async fn mysql_skips_a_malformed_system_certificate() {
 }
 
 #[tokio::test]
-async fn a_disk_without_inodes_is_read_and_cleaned_but_starts_no_work() {
+async fn a_disk_out_of_inodes_allows_reads_and_cleanup_but_no_new_work() {
     const SCRIPT: &str = r#"
         mount -t tmpfs -o nr_inodes=64,mode=755 none "$1" && cd "$1" || exit
         for key in a b; do "$0" run $key --idempotent 1h true; done

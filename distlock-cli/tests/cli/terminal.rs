@@ -1,5 +1,5 @@
-//! The same lines under `flock` and under `distlock run`, typed into bash on a pseudo-terminal.
-//! `script` of util-linux provides that.
+//! Types the same command lines into bash under `flock` and under `distlock run`, and compares the
+//! output. The pseudo-terminal comes from util-linux's `script`.
 
 use std::path::Path;
 
@@ -42,7 +42,7 @@ const SCRIPTS: [(&str, &str); 8] = [
 ];
 
 #[tokio::test]
-async fn prompts_are_answered() {
+async fn the_command_can_prompt_for_input() {
     let answer = [("name? ", "Ada\n")];
     compare("$LOCK sh ask", &answer, "hello Ada\nbash> status 3").await;
     compare(
@@ -67,7 +67,7 @@ async fn prompts_are_answered() {
 }
 
 #[tokio::test]
-async fn ctrl_c_after_a_prompt_ends_the_caller() {
+async fn ctrl_c_after_a_prompt_terminates_the_caller() {
     let keys = [("name? ", "Ada\n"), ("working\n", CTRL_C)];
     for line in [
         "$LOCK sh ask-and-work",
@@ -98,9 +98,9 @@ async fn ctrl_z_and_fg_work() {
     .await;
 }
 
-/// As under `ssh -t` or `docker run -it`.
+/// This is the situation under `ssh -t` or `docker run -it`.
 #[tokio::test]
-async fn ctrl_z_does_nothing_without_a_shell_that_could_continue() {
+async fn ctrl_z_does_nothing_without_job_control() {
     let keys = [("name? ", "\u{1a}Ada\n")];
     compare(
         "set +m; env --default-signal $LOCK sh ask",
@@ -121,12 +121,12 @@ async fn a_pager_and_the_command_share_the_terminal() {
 }
 
 #[tokio::test]
-async fn term_to_all_processes_is_reported_as_a_signal() {
+async fn sigterm_to_all_processes_is_reported_as_a_signal() {
     compare("$LOCK sh stop-all", &[], "Terminated").await;
 }
 
 #[tokio::test]
-async fn descriptors_and_the_state_of_signals_are_inherited() {
+async fn file_descriptors_and_signal_state_are_inherited() {
     compare("$LOCK ls -m /proc/self/fd 7< ask", &[], "7").await;
     let state = "$LOCK grep -E 'Sig(Blk|Ign)' /proc/self/status";
     compare(
@@ -233,7 +233,7 @@ async fn restoring_never_replaces_a_newer_result() {
 
 /// A result may contain personal data, which doesn't belong in a log.
 #[tokio::test]
-async fn forget_prints_no_result_without_a_terminal() {
+async fn forget_does_not_print_the_result_without_a_terminal() {
     let server = Server::start().await;
     output(&mut distlock(&server.url(), "run k --idempotent 1h true")).await;
 
@@ -246,8 +246,8 @@ fn restoring_command(screen: &str) -> &str {
     screen.lines().find(is_command).expect(screen)
 }
 
-/// Types the line, and then the keys of each step when its text has appeared. Both screens must be
-/// equal, and contain `expected`.
+/// Types the line, then types each step's keys once that step's text appears. Asserts that both
+/// screens are equal and contain `expected`.
 async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {
     let server = Server::start().await;
     let screen = async |lock| {
@@ -262,7 +262,7 @@ async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {
         }
         terminal.screen
     };
-    // Without `--close`, the command of flock has one more descriptor.
+    // Without `--close`, `flock` passes an extra file descriptor to its command.
     let (theirs, ours) = (
         screen("flock --close lock").await,
         screen("distlock run k --ttl 1h").await,
@@ -285,7 +285,8 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Keys aren't echoed, because their place in the output would vary.
+    /// Opens a terminal with echo turned off, because echoed keys would appear at varying places in
+    /// the output.
     async fn open(lock: &str, url: &str) -> Terminal {
         let folder = Folder::new();
         for (name, text) in SCRIPTS {

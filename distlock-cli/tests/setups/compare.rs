@@ -1,10 +1,11 @@
-//! Compares the outcomes of a release with those of a later command.
+//! Compares the outcomes of a release with those of a later version of the command.
 //!
-//! 1. A step that worked has the same outcome later.
-//! 2. A step that failed may have any outcome later. If that differs, so may the store's data. So
-//!    the further steps of its row only have to keep working.
-//! 3. No step repeats work, whatever the release did.
-//! 4. Both have the same steps, so no row is added without a recording, or dropped unnoticed.
+//! 1. A step that worked must have the same outcome in the later version.
+//! 2. A step that failed may have any outcome later. If the outcome differs, the store's data
+//!    may differ too, so the remaining steps of that row only have to keep working.
+//! 3. No step may repeat work, regardless of what the release did.
+//! 4. Both versions must have the same steps, so that nobody adds a row without a recording, or
+//!    drops one by accident.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -67,7 +68,7 @@ impl Difference {
     }
 }
 
-/// Returns the differences as text, by row and step. `later` names the later command.
+/// Formats the differences by row and step. `later` is the name of the later version.
 pub(crate) fn report(differences: &[Difference], later: &str) -> String {
     let mut sorted: Vec<_> = differences.iter().collect();
     sorted.sort_by_key(|it| &it.row);
@@ -112,35 +113,35 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_or_another_exit_code_differs() {
+    fn a_new_failure_or_exit_code_is_a_difference() {
         let old = ["a | works | 0", "b | works | 75", "c | works | 0"];
         let new = ["a | fails | 125", "b | works | 1", "c | works | 0"];
         assert_eq!(differing(&old, &new), ["a", "b"]);
     }
 
     #[test]
-    fn after_a_refusal_is_lifted_the_row_only_has_to_work() {
+    fn once_a_failure_is_fixed_later_steps_only_have_to_work() {
         let old = ["a | fails | 2", "b | works | 1", "c | works | 0"];
         let new = ["a | works | 0", "b | works | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["c"]);
     }
 
     #[test]
-    fn a_refusal_that_stays_excuses_nothing() {
+    fn an_unchanged_failure_does_not_excuse_later_differences() {
         let old = ["a | fails | 2", "b | works | 1"];
         let new = ["a | fails | 2", "b | works | 0"];
         assert_eq!(differing(&old, &new), ["b"]);
     }
 
     #[test]
-    fn repeated_work_always_differs_and_may_be_refused() {
+    fn repeated_work_is_always_a_difference_but_rejecting_it_is_not() {
         let old = ["a | fails | 125", "b | repeats | 0", "c | repeats | 0"];
         let new = ["a | repeats | 0", "b | repeats | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["a", "b"]);
     }
 
     #[test]
-    fn added_and_dropped_steps_differ() {
+    fn added_and_dropped_steps_are_differences() {
         let differing = differing(&["a | fails | 2"], &["b | works | 0"]);
         assert_eq!(differing, ["b", "a"]);
     }

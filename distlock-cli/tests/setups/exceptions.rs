@@ -1,7 +1,7 @@
-//! The differences from a release that are meant.
+//! Intentional differences from a release.
 //!
 //! A step belongs here only if the release's outcome was unsafe, or if an input silently had no
-//! effect. An entry in the changelog is no reason.
+//! effect. A changelog entry isn't enough.
 
 use crate::compare::Difference;
 
@@ -14,8 +14,8 @@ pub(crate) struct Exception {
     pub(crate) reason: &'static str,
 }
 
-/// Removes the differences that have an exception. Returns a line for each step of an exception
-/// that no longer differs. Nothing excuses repeated work, or a missing recording.
+/// Removes the differences that an exception covers. Returns a line for each listed step that no
+/// longer differs. Exceptions never cover repeated work or a missing recording.
 pub(crate) fn apply<'a>(
     exceptions: impl IntoIterator<Item = &'a Exception>,
     differences: &mut Vec<Difference>,
@@ -42,7 +42,7 @@ mod tests {
     use crate::recordings::Step;
 
     #[test]
-    fn an_exception_excuses_only_its_steps_and_no_repeated_work() {
+    fn an_exception_covers_only_its_steps_and_never_repeated_work() {
         let steps = |lines: [&str; 4]| lines.map(|line| Step::parse(&format!("row | {line}")));
         let old = steps([
             "a | works | 0",

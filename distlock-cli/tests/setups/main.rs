@@ -1,14 +1,14 @@
-//! The table of safe set-ups: what a released command accepted, today's command accepts, too.
+//! Checks that the current command still accepts every safe setup that a release accepted.
 //!
-//! A *row* is an ordinary, safe set-up or input, on a real server or folder. It runs a few *steps*,
-//! which are command lines. No row says what it expects. `recorded.txt` has the outcomes
-//! of each release, and today's outcomes are compared with all of them. `compare.rs` has the rules,
-//! and `exceptions.rs` the differences that are meant.
+//! A *row* is an ordinary, safe setup or input, on a real server or folder. It runs a few *steps*,
+//! which are command lines. Rows don't state what they expect. Instead, `recorded.txt` stores the
+//! outcomes of each release, and the current outcomes are compared with all of them. The rules are
+//! in `compare.rs`, and the intentional differences are in `exceptions.rs`.
 //!
 //! `cargo xtask setups <commit>..` builds releases, and records them with these variables:
 //!
-//! - `SETUPS_BINARY` is the path of the command to run in place of today's.
-//! - `SETUPS_RECORD` names a recording to write in place of the comparison.
+//! - `SETUPS_BINARY` is the path of a binary to run instead of the current one.
+//! - `SETUPS_RECORD` names a recording to write instead of comparing the outcomes.
 
 #![cfg(target_os = "linux")]
 #![allow(

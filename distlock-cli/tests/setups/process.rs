@@ -1,4 +1,4 @@
-//! Runs the command as a child process, and reports how it has ended.
+//! Runs the command as a child process, and reports how it exited.
 
 use std::process::Stdio;
 
@@ -10,12 +10,12 @@ use tokio::time::timeout;
 
 use crate::recordings::Verdict;
 
-/// The programs behind the words `JOB` and `HOLD`, and what they print.
+/// The programs that the placeholders `JOB` and `HOLD` expand to, and what they print.
 pub(crate) const JOB: &str = "sh -c 'echo RAN; exit ${1:-0}' job";
 pub(crate) const HOLD: &str = "sh -c 'echo RAN; exec cat'";
 const RAN: &str = "RAN\n";
 
-/// The exit codes for wrong arguments, a lost lock, and a store that refuses.
+/// The exit codes for invalid arguments, a lost lock and a store error.
 const FAILURES: [i32; 3] = [2, 76, 125];
 
 pub(crate) struct Running {
@@ -26,7 +26,7 @@ pub(crate) struct Running {
 }
 
 pub(crate) struct Ended {
-    /// `None` after a signal, or if the command hangs.
+    /// `None` if a signal terminated the command, or if it hangs.
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -47,8 +47,8 @@ impl Running {
         }
     }
 
-    /// Waits until the program runs, or the command has ended. If neither happens, the outcome
-    /// shows that.
+    /// Waits until the program starts or the command exits. If neither happens, the step's outcome
+    /// will show it.
     pub(crate) async fn until_program_runs(&mut self) {
         let stdout = self.child.stdout.as_mut().unwrap();
         let _ = timeout(SOON, stdout.read_buf(&mut self.stdout)).await;

@@ -1,5 +1,5 @@
-//! The recorded outcomes of all releases, with a line for each step. If the releases differ in a
-//! step, it has a line for each outcome, which ends with the releases that had it.
+//! The recorded outcomes of all releases, with one line per step. If releases differ on a step,
+//! there is one line per outcome, and each line ends with the releases that had that outcome.
 //!
 //! ```text
 //! # Releases: 2e3d392 33a606b 82ecc60
@@ -26,18 +26,18 @@ pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) verdict: Verdict,
     pub(crate) outcome: String,
-    /// The command's message. It is only shown, and neither recorded nor compared.
+    /// The command's message. It is only displayed, and isn't recorded or compared.
     pub(crate) message: String,
 }
 
-/// The later variants are the worse ones.
+/// The variants are ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// The command did its work, or gave a regular answer, such as that the lock is busy.
+    /// The command did its work or gave a normal response, such as "the lock is busy".
     Works,
-    /// The command refused, lost its lock, or did nothing.
+    /// The command reported an error, lost its lock, or did nothing.
     Fails,
-    /// The command ran a program twice that must run once.
+    /// The command ran a program twice that should have run only once.
     Repeats,
 }
 
@@ -138,7 +138,7 @@ fn read_all() -> Recordings {
 }
 
 fn to_text(recordings: &Recordings) -> String {
-    // Each step with its releases, by outcome. The steps of a row keep their order.
+    // For each step, the releases grouped by outcome. The steps of a row stay in order.
     let mut merged: Vec<(&Step, BTreeMap<String, Vec<&str>>)> = Vec::new();
     for (release, steps) in recordings {
         for step in steps {
@@ -171,7 +171,7 @@ mod tests {
     use crate::compare::{differences, report};
     use crate::exceptions::EXCEPTIONS;
 
-    /// Rows that work with 33a606b, and that 2e3d392 has broken.
+    /// Rows that worked in 33a606b and broke in 2e3d392.
     const REGRESSIONS: &[&str] = &[
         "file: a folder named MSSQL$PROD",
         "flags: --quiet beside variables of the application",
@@ -185,7 +185,7 @@ mod tests {
         "zookeeper: a root with the rights crw",
     ];
 
-    /// This shows that the table can fail. `--nocapture` prints the differences.
+    /// Proves that the comparison can fail. Use `--nocapture` to print the differences.
     #[test]
     fn the_regressions_of_2e3d392_are_found() {
         let found = differences("33a606b", &read("33a606b"), &read("2e3d392"));
@@ -201,7 +201,7 @@ mod tests {
         assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 
-    /// No table would notice an exception that names no table.
+    /// An exception with an unknown table name would otherwise go unnoticed.
     #[test]
     fn each_exception_names_a_recorded_row_and_a_reason() {
         let steps: Vec<_> = releases().iter().flat_map(|it| read(it)).collect();

@@ -1,11 +1,11 @@
 //! Runs the steps of one row.
 //!
-//! A step is a command line as a shell would have it, without the word `distlock`. It may begin
-//! with variables. These words stand for what differs from run to run, or is too long to read:
+//! A step is a shell command line without the word `distlock`. It may begin with environment
+//! variables. These placeholders stand for values that vary between runs or are too long to read:
 //!
 //! - `$URL` is the row's URL.
-//! - `JOB [CODE]` is a program that says that it ran, and exits with 0 or that code.
-//! - `HOLD` is the same, but ends only when the row lets it.
+//! - `JOB [CODE]` is a program that prints that it ran, and exits with `CODE`, or 0 by default.
+//! - `HOLD` is similar, but keeps running until the row tells it to exit.
 
 use tokio::process::Command;
 use tokio::sync::Semaphore;
@@ -14,7 +14,8 @@ use crate::process::{Ended, HOLD, JOB, Running};
 use crate::recordings::{Step, Verdict};
 use crate::table::Table;
 
-/// All rows run at once. This keeps their commands from starving the servers and the holders.
+/// All rows run concurrently. This limit keeps their commands from starving the servers and the
+/// lock holders.
 static TURNS: Semaphore = Semaphore::const_new(6);
 
 pub(crate) struct Row<'a> {
@@ -48,13 +49,13 @@ impl<'a> Row<'a> {
         self
     }
 
-    /// Runs a command. Its outcome is the exit code, and how often its program ran.
+    /// Runs a command. The outcome consists of the exit code and how many times its program ran.
     pub(crate) async fn run(&self, line: &str) {
         let ended = self.output(line).await;
         self.push_run(line, &ended);
     }
 
-    /// Runs a command twice, whose program must not run twice.
+    /// Runs a command twice, and expects its program to run at most once.
     pub(crate) async fn run_twice(&self, line: &str) {
         let first = self.output(line).await;
         let second = self.output(line).await;
@@ -67,7 +68,7 @@ impl<'a> Row<'a> {
         self.push(&format!("twice: {line}"), verdict, outcome, &second.stderr);
     }
 
-    /// Runs a command that must write nothing to stderr, because cron would send that as a mail.
+    /// Runs a command that must not write to stderr, because cron would email that output.
     pub(crate) async fn run_silently(&self, line: &str) {
         let ended = self.output(line).await;
         let (verdict, stderr) = match &*ended.stderr {
@@ -78,7 +79,7 @@ impl<'a> Row<'a> {
         self.push(line, verdict, outcome, &ended.stderr);
     }
 
-    /// Runs a command that prints a report. Its outcome says whether the report has this text.
+    /// Runs a command that prints a report. The outcome records whether the report contains `text`.
     pub(crate) async fn look_for(&self, line: &str, text: &str) {
         let ended = self.output(line).await;
         let has_text = ended.stdout.contains(text);
@@ -87,7 +88,7 @@ impl<'a> Row<'a> {
         self.push(line, ended.verdict(), outcome, &ended.stderr);
     }
 
-    /// Runs `doctor`, which refuses a set-up with the exit code 1.
+    /// Runs `doctor`, which exits with 1 if it rejects the setup.
     pub(crate) async fn doctor(&self) {
         let ended = self.output("doctor").await;
         let verdict = Verdict::of(ended.code == Some(0));
@@ -107,26 +108,26 @@ impl<'a> Row<'a> {
         self.push(line, verdict, outcome, &ended.stderr);
     }
 
-    /// Starts a command, and returns when its program runs, or the command has ended.
+    /// Starts a command, and waits until its program is running or the command has exited.
     pub(crate) async fn start(&self, line: &str) -> Running {
         let mut running = self.spawn(line);
         running.until_program_runs().await;
         running
     }
 
-    /// Lets `HOLD` end, and takes the outcome as [`Self::run`] does.
+    /// Lets `HOLD` exit, and records the outcome like [`Self::run`].
     pub(crate) async fn end(&self, running: Running) {
         let line = running.line.clone();
         let ended = running.end().await;
         self.push_run(&line, &ended);
     }
 
-    /// Adds a fact that the row has read in the store, such as the names of its records.
+    /// Records a fact that the row read from the store, such as the names of its records.
     pub(crate) fn observe(&self, name: &str, fact: &[String]) {
         self.push(name, Verdict::Works, format!("{fact:?}"), "");
     }
 
-    /// Starts a command, and returns at once.
+    /// Starts a command without waiting for it.
     pub(crate) fn spawn(&self, line: &str) -> Running {
         let expanded = line.replace("JOB", JOB).replace("HOLD", HOLD);
         let words = shlex::split(&expanded).unwrap().into_iter();

@@ -1,4 +1,4 @@
-//! The series of steps that the rows of all stores share.
+//! Step sequences that are shared by the rows of all stores.
 
 use std::time::Duration;
 
@@ -6,13 +6,13 @@ use harness::dns::MovingName;
 
 use crate::row::Row;
 
-/// The interval between two lookups of a name, the `ttl` of the holder, and some room.
+/// The interval between two DNS lookups, plus the holder's `ttl`, plus a margin.
 const AFTER_A_MOVE: Duration = Duration::from_secs(5 + 9 + 3);
 
 const PAY: &str = "run paid --idempotent 1h JOB";
 
 impl Row<'_> {
-    /// Uses each feature. This is for a set-up that may break only one of them.
+    /// Exercises every feature. Use this for a setup that might break only one of them.
     pub(crate) async fn use_everything(&self) {
         self.lock().await;
         self.run("run shared --read JOB").await;
@@ -20,18 +20,18 @@ impl Row<'_> {
         self.save_and_forget().await;
         self.mark_and_resolve().await;
         self.doctor().await;
-        // Soon after `schedule` has ended, its job is overdue, and `status` says so.
+        // Run `status` first, because it reports the job as overdue soon after `schedule` exits.
         self.run("status").await;
         self.schedule("schedule report --every 1s JOB").await;
         self.look_for("list --jobs", "report").await;
     }
 
-    /// Acquires a lock, saves a result and replays it. This is for a name or a URL.
+    /// Acquires a lock, saves a result and replays it. Use this to test a name or a URL.
     pub(crate) async fn use_briefly(&self) {
         self.run_twice(PAY).await;
     }
 
-    /// Holds a lock, while other commands find it busy, wait for it and look at it.
+    /// Holds a lock while other commands find it busy, wait for it and list it.
     pub(crate) async fn lock(&self) {
         let holder = self.start("run held HOLD").await;
         self.run("run held JOB").await;
@@ -58,8 +58,7 @@ impl Row<'_> {
         self.run(decline).await;
     }
 
-    /// Reads what [`Self::use_briefly`] has saved. This is for a full store, or a user who may only
-    /// read.
+    /// Reads what [`Self::use_briefly`] saved. Use this for a full store or a read-only user.
     pub(crate) async fn inspect(&self) {
         self.run("list").await;
         self.run("list --in-doubt").await;
@@ -68,15 +67,15 @@ impl Row<'_> {
         self.run("status").await;
     }
 
-    /// Holds a lock while the name in the URL moves to a read-only replica. The old primary stays
-    /// healthy, and a replica grants no lock.
+    /// Holds a lock while the URL's host name moves to a read-only replica. The old primary stays
+    /// healthy, and the replica can't grant locks.
     pub(crate) async fn hold_during_move(mut self, name: &MovingName) {
         for (variable, value) in name.environment() {
             self = self.env(variable, &value);
         }
         let holder = self.start("run moved --ttl 9s HOLD").await;
         name.move_to_second();
-        // No event shows that a holder keeps its lock.
+        // There is no event to wait for when a holder keeps its lock, so sleep.
         tokio::time::sleep(AFTER_A_MOVE).await;
         self.end(holder).await;
     }

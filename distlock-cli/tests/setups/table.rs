@@ -8,7 +8,7 @@ use crate::exceptions::{EXCEPTIONS, apply};
 use crate::recordings::{self, Step, Verdict};
 use crate::row::Row;
 
-/// The rows that run together, or are skipped together on a machine that lacks something.
+/// A group of rows that run together, or are all skipped if the machine is missing a dependency.
 pub(crate) struct Table {
     name: &'static str,
     steps: RefCell<Vec<Step>>,
@@ -22,12 +22,13 @@ impl Table {
         }
     }
 
-    /// Begins a row whose steps get this `DISTLOCK_URL`.
+    /// Starts a row whose steps use this `DISTLOCK_URL`.
     pub(crate) fn row(&self, name: &str, url: impl Into<String>) -> Row<'_> {
         Row::new(self, format!("{}: {name}", self.name), url.into())
     }
 
-    /// A command line that comes again in its row gets a number, so that each step has one name.
+    /// Adds a step. If a command line repeats within a row, it is numbered to keep step names
+    /// unique.
     pub(crate) fn push(&self, mut step: Step) {
         let mut steps = self.steps.borrow_mut();
         let line = step.name.clone();
@@ -39,7 +40,8 @@ impl Table {
         steps.push(step);
     }
 
-    /// Ends the test. It fails if today's command differs from a release without an exception.
+    /// Finishes the test. Fails if the current command differs from a release and no exception
+    /// covers the difference.
     pub(crate) fn finish(&self) {
         let mut steps = self.steps.take();
         steps.sort_by(|one, other| one.row.cmp(&other.row));
@@ -50,7 +52,8 @@ impl Table {
     }
 
     fn record(&self, release: &str, steps: Vec<Step>) {
-        // A mistake in a set-up also looks like a refusal, so the author needs to see the reasons.
+        // A mistake in the setup also looks like a rejection, so show the reasons to the row's
+        // author.
         for step in steps.iter().filter(|step| step.verdict != Verdict::Works) {
             let _ = writeln!(std::io::stderr(), "{step}\n    {}", step.message);
         }
@@ -76,7 +79,7 @@ impl Table {
             stale.concat(),
             recordings::releases().join(" ")
         );
-        // `--nocapture` shows today's outcomes.
+        // Use `--nocapture` to see the current outcomes.
         for step in today {
             println!("{step}");
         }

@@ -21,7 +21,7 @@ use super::{parse, portable};
 const START: i64 = 1_798_761_599;
 const YEAR_SECS: i64 = 365 * 86_400;
 
-/// The number of due times that a random expression is compared by.
+/// How many due times to compare for each random expression.
 const COMPARED: usize = 20;
 
 fn times(pattern: croner::Cron, after: i64) -> impl Iterator<Item = i64> {
@@ -43,14 +43,15 @@ fn runs_in_2027(text: &str) -> usize {
     times.take_while(|time| *time <= START + YEAR_SECS).count()
 }
 
-/// Returns each expression of an error message, with the words that explain it.
+/// Returns each expression that an error message suggests, along with its explanation.
 fn forms(error: &str) -> Vec<(&str, &str)> {
     let (_, choices) = error.split_once("differently; write `").expect(error);
     let choices = choices.split("; or `");
     choices.map(|it| it.split_once('`').unwrap()).collect()
 }
 
-/// Returns the expression that a user of `scheduler` ends up with: `text`, or the form in its error.
+/// Returns the expression that a user of `scheduler` ends up with: either `text`, or the form that
+/// the error suggests.
 fn followed(text: &str, scheduler: &str) -> String {
     let Err(error) = parse(text) else {
         return text.to_owned();
@@ -89,7 +90,7 @@ fn the_saved_text_has_five_fields_unless_it_needs_seconds() {
 
 /// Older versions give the saved text to `croner`, configured without seconds.
 #[test]
-fn an_older_version_reads_the_saved_text_alike_or_not_at_all() {
+fn an_older_version_reads_the_saved_text_the_same_way_or_rejects_it() {
     let older = CronParser::builder().seconds(Seconds::Disallowed);
     let older = older.sloppy_ranges(true).build();
     for days in ["* July Monday", "1-7 * +Mon", "1/9 * |Mon", "L * ? *"] {
@@ -104,13 +105,13 @@ fn an_older_version_reads_the_saved_text_alike_or_not_at_all() {
 }
 
 #[test]
-fn a_step_of_seconds_counts_from_its_start() {
+fn a_seconds_step_counts_from_its_start_value() {
     let times = due_times("1/5 * * * * *", START + 50).map(|time| time - START - 1);
     assert_eq!(times.take(4).collect::<Vec<_>>(), [51, 56, 61, 66]);
 }
 
 #[test]
-fn a_day_with_a_weekday_gets_a_form_for_both_and_for_either() {
+fn the_error_for_a_day_and_a_weekday_suggests_both_interpretations() {
     assert_eq!(
         parse("0 0 9 1-7 * Mon").unwrap_err(),
         "is ambiguous because schedulers interpret its day and weekday fields differently; write \
@@ -135,9 +136,9 @@ fn a_day_with_a_weekday_gets_a_form_for_both_and_for_either() {
     }
 }
 
-/// Spring and Quartz can't run here, so the table has the days that their rules give.
+/// Spring and Quartz can't run here, so the table lists the days that follow from their rules.
 #[test]
-fn an_ambiguous_weekday_gets_a_form_for_each_scheduler() {
+fn the_error_for_an_ambiguous_weekday_suggests_a_form_per_scheduler() {
     for (weekday, in_quartz, in_spring, in_croner) in [
         ("1", "SUN", "MON", "MON"),
         ("7", "SAT", "SUN", "SUN"),
@@ -171,7 +172,7 @@ fn an_ambiguous_weekday_gets_a_form_for_each_scheduler() {
     }
 }
 
-/// Some version of `croner` reads each of these in another way, or refuses it.
+/// Each of these is interpreted differently, or rejected, by some version of `croner`.
 #[test]
 fn a_weekday_means_the_same_with_each_version_of_croner() {
     for (weekday, days) in [
@@ -198,9 +199,10 @@ fn a_weekday_means_the_same_with_each_version_of_croner() {
     }
 }
 
-/// Unlike the due times, this shows a missing rewrite with the version in our lock file, too.
+/// Unlike comparing due times, this detects a missing rewrite even with the `croner` version in our
+/// lock file.
 #[test]
-fn croner_gets_no_weekday_that_its_versions_read_differently() {
+fn weekdays_that_croner_versions_disagree_on_are_rewritten() {
     for (weekday, rewritten) in [
         ("MON/2,5/2#1", "MON-7/2,5-7/2#1"),
         ("+1/1", "+1-7/1"),
@@ -213,7 +215,7 @@ fn croner_gets_no_weekday_that_its_versions_read_differently() {
 }
 
 #[test]
-fn a_misplaced_l_is_refused() {
+fn a_misplaced_l_is_rejected() {
     for weekday in ["L", "*L", "5L-6L", "1-5L/2", "5L#2", "5#-L", "1-5#2-3L"] {
         let error = parse(&format!("0 9 * * {weekday}")).unwrap_err();
         assert!(error.contains("as its weekday"), "`{weekday}` {error}");
@@ -221,7 +223,7 @@ fn a_misplaced_l_is_refused() {
 }
 
 #[test]
-fn the_advice_for_a_bare_l_is_accepted() {
+fn the_forms_suggested_for_a_bare_l_are_accepted() {
     for weekday in ["SAT", "FRIL"] {
         let expression = parse(&format!("0 0 2 ? * {weekday}")).unwrap();
         assert_eq!(expression.text, format!("0 2 ? * {weekday}"));
@@ -229,7 +231,7 @@ fn the_advice_for_a_bare_l_is_accepted() {
 }
 
 #[test]
-fn a_mistake_beside_seconds_is_named() {
+fn errors_in_expressions_with_extra_fields_name_the_cause() {
     for (text, cause) in [
         ("0 2 * * ? *", "remove the year field"),
         ("0 18 ? * MON-FRI *", "remove the year field"),
@@ -263,7 +265,7 @@ fn a_mistake_beside_seconds_is_named() {
 }
 
 #[test]
-fn a_trailing_time_zone_is_pointed_to_tz() {
+fn the_error_for_an_embedded_time_zone_suggests_tz() {
     for text in [
         "0 9 * * * America/New_York",
         "0 9 * * ? America/New_York",
@@ -282,7 +284,7 @@ fn a_trailing_time_zone_is_pointed_to_tz() {
 }
 
 #[test]
-fn a_surprising_field_gets_a_warning() {
+fn a_surprising_field_triggers_a_warning() {
     for (text, advice) in [
         ("*/90 * * * * *", "the step of its second is too long"),
         ("0 0 9 31W * ?", "unlike in Spring"),
@@ -292,7 +294,8 @@ fn a_surprising_field_gets_a_warning() {
     }
 }
 
-/// Returns a field with values from `min` to `max`. `names` are those from `min` on.
+/// Returns a field with values from `min` to `max`. `names` has the name of each value, starting at
+/// `min`.
 fn random_field(rng: &mut Rng, min: usize, max: usize, names: &[&str]) -> String {
     let entry = |rng: &mut Rng| {
         let from = rng.usize(min..=max);
@@ -318,7 +321,7 @@ fn random_field(rng: &mut Rng, min: usize, max: usize, names: &[&str]) -> String
     }
 }
 
-/// Returns an expression that the crate `cron` accepts, with names from the two lists.
+/// Returns an expression that the `cron` crate accepts, with names from the two lists.
 fn random_expression(rng: &mut Rng, months: &[&str], weekdays: &[&str]) -> String {
     let mut fields = vec![
         random_field(rng, 0, 59, &[]),
@@ -329,7 +332,7 @@ fn random_expression(rng: &mut Rng, months: &[&str], weekdays: &[&str]) -> Strin
         random_field(rng, 1, 7, weekdays),
     ];
 
-    // With one due time a day, the compared times cover enough dates.
+    // Use one due time per day, so that the comparison covers enough dates.
     if rng.u8(..3) > 0 {
         fields[0] = rng.choice(["0", "30"]).unwrap().to_owned();
         fields[1] = rng.u8(..60).to_string();
@@ -344,7 +347,8 @@ fn random_expression(rng: &mut Rng, months: &[&str], weekdays: &[&str]) -> Strin
     fields.join(" ")
 }
 
-/// Compares the due times of random expressions with those that `expected` gets from `scheduler`.
+/// Compares our due times for random expressions with those of `scheduler`, which `expected`
+/// computes.
 fn compare(
     scheduler: &str,
     [months, weekdays]: [&[&str]; 2],
@@ -369,12 +373,12 @@ fn compare(
         seen.insert((form == text, saved.split(' ').count()));
     }
 
-    // Accepted and refused expressions have both occurred, with and without seconds.
+    // The run must include both accepted and rejected expressions, with and without seconds.
     assert_eq!(seen, [(false, 5), (false, 6), (true, 5), (true, 6)].into());
 }
 
 #[test]
-fn due_times_are_those_of_the_crate_cron() {
+fn due_times_match_the_cron_crate() {
     let months = "January February March April May June July August September October November \
                   December";
     let weekdays = "Sunday Monday Tuesday Wednesday Thursday Friday Saturday";
@@ -388,10 +392,11 @@ fn due_times_are_those_of_the_crate_cron() {
 }
 
 #[test]
-fn due_times_are_those_of_croner() {
+fn due_times_match_croner() {
     let parser = CronParser::builder().sloppy_ranges(true).build();
     compare("`croner`", [&[], &WEEKDAYS], |text, after| {
-        // The versions of `croner` differ on a step from one weekday, so its end is spelled out.
+        // Versions of `croner` disagree about a step from a single weekday, so spell out where the
+        // range ends.
         let mut fields: Vec<_> = text.split(' ').collect();
         let year = fields.split_off(6).concat();
         let text = portable::rewrite(&fields.join(" ")).unwrap();

@@ -77,7 +77,7 @@ mod tests {
     use quote::quote;
 
     #[test]
-    fn futures_that_are_not_known_are_refused_with_what_to_do() {
+    fn unsupported_future_types_are_rejected_with_advice() {
         let types = [
             quote!(Pin<&'static mut dyn Future<Output = ()>>),
             quote!(FutureOf<u8>),

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn visible_borrows_are_found() -> syn::Result<()> {
+    fn borrows_in_the_signature_are_detected() -> syn::Result<()> {
         let functions = [
             "async fn f(&self) {}",
             "async fn f(self: Pin<&mut Self>) {}",
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_future_that_may_be_static_counts_as_owning() -> syn::Result<()> {
+    fn a_future_that_may_be_static_is_treated_as_owning() -> syn::Result<()> {
         let functions = [
             "async fn f(self: Arc<Self>, id: u64) {}",
             "async fn f(&'static self, id: &'static str) {}",

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_has_from_1_to_10_000_permits() {
+    fn permits_must_be_between_1_and_10_000() {
         assert_eq!(judged(&parse_quote!(1)), Ok(1));
         assert_eq!(judged(&parse_quote!(10_000u32)), Ok(10_000));
         for beyond in [parse_quote!(10_001), parse_quote!(5_000_000_000)] {

@@ -141,7 +141,7 @@ mod tests {
     use super::check;
     use crate::errors::Errors;
 
-    /// What to write in place of each literal that is refused.
+    /// Returns the suggested replacement for each rejected literal.
     fn told(key: &str) -> syn::Result<Vec<String>> {
         let function = syn::parse2(quote!(
             async fn pay(&self, id: u64, kind: &str, order: Order, r#type: u8) {}
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_is_found_wherever_it_stands() -> syn::Result<()> {
+    fn an_unfilled_template_is_detected_anywhere_in_the_expression() -> syn::Result<()> {
         let whole = "the whole key as one template, or use `distlock::key!(..)?`";
         let table = [
             (r#"format!("order:<id>")"#, whole),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_filled_in_or_names_no_parameter_is_left_alone() -> syn::Result<()> {
+    fn filled_placeholders_and_unknown_names_are_ignored() -> syn::Result<()> {
         let keys = [
             r#"format!("order:{id}")"#,
             r#"format!("{kind} <{id}>")"#,

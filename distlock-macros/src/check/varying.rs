@@ -102,7 +102,7 @@ mod tests {
     use super::likely_id;
 
     #[test]
-    fn what_looks_like_an_identifier_is_found() -> syn::Result<()> {
+    fn a_parameter_that_looks_like_an_id_is_detected() -> syn::Result<()> {
         let table = [
             (quote!(pool: &Pool, id: Key), Some("id")),
             (quote!(amount: u64, order_id: u64), Some("order_id")),

@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn values_may_hold_commas_of_their_own() {
+    fn values_may_contain_commas() {
         let tokens = quote!(
             key = join::<A, B>(a, b),
             or_else = |error| error,
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn every_mistake_is_reported_and_the_rest_is_read() {
+    fn every_mistake_is_reported_and_parsing_continues() {
         let tokens = quote!(key = "a", key = "b", timeout = "3s", retry, ttl = 1 2, global = true);
         assert_eq!(
             messages(tokens),
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_raw_spelling_is_the_name() {
+    fn raw_identifiers_are_accepted_as_argument_names() {
         let args = Args::read(quote!(r#key = "a", r#global));
         assert!(args.value("key").is_some() && args.name("global").is_some());
         assert_eq!(
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_may_come_through_macros() -> syn::Result<()> {
+    fn a_value_may_be_passed_through_macros() -> syn::Result<()> {
         let grouped = |tokens| TokenTree::from(Group::new(Delimiter::None, tokens));
         let path = grouped(quote!(my::distlock));
         let again = grouped(path.clone().into());
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn what_brackets_hold_too_much_is_told_and_the_rest_is_read() {
+    fn extra_tokens_in_brackets_are_reported_and_parsing_continues() {
         let args = Args::read(quote!(key = "a", or_else = |_| f(3 4), ttl = "1s"));
         assert!(args.value("key").is_some() && args.value("ttl").is_some());
         let told = messages(quote!(key = "a", or_else = |_| f(3 4), ttl = "1s"));
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_from_a_macro_stays_one() {
+    fn an_expression_from_a_macro_keeps_its_precedence() {
         let sum = TokenTree::from(Group::new(Delimiter::None, quote!(id + 1)));
         let args = Args::read(quote!(key = #sum * 2));
         assert!(
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_without_its_name_is_not_also_missing() {
+    fn a_positional_key_is_not_also_reported_as_missing() {
         let args = Args::read(quote!("order:<id>"));
         assert!(args.is_present("key"));
         assert_eq!(

@@ -50,7 +50,7 @@ mod tests {
     use super::{DAY_MILLIS, delays, millis};
 
     #[test]
-    fn durations_are_sums_of_units() {
+    fn valid_durations_are_parsed_to_milliseconds() {
         let table = [
             ("30s", 30_000),
             ("1m 30s", 90_000),
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_are_two_durations_in_order() {
+    fn delays_must_be_a_range_of_two_ordered_durations() {
         assert_eq!(delays("50ms..800ms"), Ok((50, 800)));
         assert_eq!(delays("1s .. 1s"), Ok((1000, 1000)));
         let table = [

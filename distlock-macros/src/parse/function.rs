@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_locked_is_refused_with_what_to_do() {
+    fn unsupported_items_are_rejected_with_an_explanation() {
         let table = [
             (
                 quote!(
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mock_is_told_from_the_method_that_it_copies() {
+    fn generated_mock_items_are_distinguished_from_real_methods() {
         let mocks = [
             quote!(
                 pub fn expect_pay(&mut self) -> &mut __mock_MockShop::__pay::Expectation {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_inside_the_body_become_the_functions_own() -> syn::Result<()> {
+    fn inner_attributes_are_moved_to_the_function() -> syn::Result<()> {
         let item = quote!(
             #[doc = "out"]
             pub(crate) async unsafe fn f() {
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_that_the_patterns_bind() -> syn::Result<()> {
+    fn parameter_names_include_every_pattern_binding() -> syn::Result<()> {
         let item = quote!(
             async fn f(
                 &self,

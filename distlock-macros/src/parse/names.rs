@@ -299,7 +299,7 @@ mod tests {
     use super::{JOB, LOCK, MODE};
 
     #[test]
-    fn an_argument_is_guessed_from_what_others_call_it() {
+    fn aliases_and_typos_suggest_the_right_argument() {
         let table = [
             ("timeout", Some("wait")),
             ("px", Some("ttl")),
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_in_place_of_a_name_is_told_with_its_name() {
+    fn a_mode_used_as_an_argument_name_suggests_the_mode_argument() {
         assert_eq!(
             LOCK.unknown("shared"),
             "unknown argument `shared`; did you mean `mode = read`?"
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_means_an_argument_and_is_none_itself() {
+    fn every_alias_maps_to_an_argument_and_is_not_one_itself() {
         for names in [LOCK, JOB] {
             for (argument, aliases) in names.aliases {
                 assert!(names.has(argument), "`{argument}`");

@@ -23,7 +23,7 @@ mod tests {
     use super::nearest;
 
     #[test]
-    fn a_slip_of_the_fingers_is_guessed() {
+    fn a_typo_suggests_the_closest_name() {
         for (name, meant) in [
             ("tlt", "ttl"),
             ("kye", "key"),
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_of_one_letter_is_no_guess_for_another() {
+    fn one_letter_names_are_not_suggested_for_each_other() {
         assert_eq!(nearest("x", ["y", "id"].into_iter()), None);
     }
 }

@@ -149,7 +149,7 @@ mod tests {
     use super::{MODE, ON_LOST, RELEASE, Word};
 
     #[test]
-    fn a_word_stands_for_itself() {
+    fn each_keyword_is_parsed() {
         assert_eq!(ON_LOST.parse(&parse_quote!(cancel)), Ok(Word::Cancel));
         assert_eq!(ON_LOST.parse(&parse_quote!(finish)), Ok(Word::Finish));
         assert_eq!(RELEASE.parse(&parse_quote!(confirmed)), Ok(Word::Confirmed));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_is_guessed_from_how_others_write_it() {
+    fn other_spellings_of_a_mode_suggest_the_right_one() {
         let table: [(syn::Expr, _); 12] = [
             (parse_quote!("read"), "read"),
             (parse_quote!(Mode::Read), "read"),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_like_no_word_is_not_guessed() {
+    fn unrelated_values_produce_no_suggestion() {
         for written in [
             parse_quote!(3),
             parse_quote!(true),

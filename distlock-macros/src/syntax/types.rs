@@ -363,7 +363,7 @@ mod tests {
     };
 
     #[test]
-    fn impl_traits_are_erased_wherever_they_stand() -> syn::Result<()> {
+    fn impl_trait_is_erased_in_any_position() -> syn::Result<()> {
         let table = [
             (quote!(impl Iterator<Item = u8>), quote!(_)),
             (quote!(Result<impl Display, E>), quote!(Result<_, E>)),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_of_a_database_is_told_from_a_payment() -> syn::Result<()> {
+    fn database_transactions_are_distinguished_from_similarly_named_types() -> syn::Result<()> {
         let of_databases = [
             quote!(&mut sqlx::Transaction<'_, Postgres>),
             quote!(&Transaction<'a>),
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn work_that_is_not_finished_is_found_wherever_it_stands() -> syn::Result<()> {
+    fn futures_and_streams_are_found_anywhere_in_a_type() -> syn::Result<()> {
         let table = [
             (quote!(tokio::task::JoinHandle<()>), Some("JoinHandle")),
             (

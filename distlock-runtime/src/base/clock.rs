@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_clock_never_goes_back() {
+    fn the_clock_never_goes_backwards() {
         let mut last = Time::now();
         for _ in 0..10_000 {
             let now = Time::now();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic_saturates_in_place_of_wrapping() {
+    fn arithmetic_saturates_instead_of_wrapping() {
         let late = Time::from_nanos(u64::MAX - 1);
         assert_eq!(late.saturating_add(Duration::MAX), Time::FAR_FUTURE);
         assert_eq!(

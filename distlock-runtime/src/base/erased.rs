@@ -112,7 +112,7 @@ mod tests {
     use super::{join_all, sort_by_key};
 
     #[test]
-    fn the_sort_agrees_with_the_standard_one() {
+    fn the_sort_matches_the_standard_library() {
         let mut random = fastrand::Rng::with_seed(1);
         for count in 0..200 {
             let mut ours: Vec<_> = (0..count).map(|index| (random.u8(..20), index)).collect();

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_mebibyte_is_read_at_a_time() {
+    async fn concurrent_downloads_are_limited_to_one_mebibyte() {
         for (bytes, seconds) in [(1 << 10, 1), (500 << 10, 10), (2 << 20, 20)] {
             let downloads = Downloads::default();
             let begin = Instant::now();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stalled_read_delays_others_once() {
+    async fn a_stalled_read_delays_other_reads_only_once() {
         let downloads = Downloads::default();
         let mut stalled = Box::pin(read(&downloads, 1 << 20));
         assert!((&mut stalled).now_or_never().is_none());
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_short_timeout_lifts_no_limit() {
+    async fn a_short_timeout_does_not_lift_the_limit_for_other_reads() {
         let downloads = Downloads::default();
         let begin = Instant::now();
         let others = try_join_all((0..10).map(|_| read(&downloads, 1 << 20)));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_queue_fails_with_a_silent_store() {
+    async fn queued_reads_fail_quickly_when_the_store_is_silent() {
         let downloads = Downloads::default();
         let begin = Instant::now();
         let silent = || async {

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_read_as_people_paste_them() {
+    fn common_url_forms_are_parsed() {
         for (url, expected) in [
             ("etcd://a", "etcd at a:2379 false lock:"),
             (
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_fix() {
+    fn url_errors_explain_the_fix() {
         for (url, expected) in [
             ("etcd://a/locks", "`?prefix=`"),
             ("etcd://a?timeout=1", "`timeout`"),

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_server_gets_nothing_of_the_pod() {
+    fn an_explicit_server_does_not_use_the_pods_settings() {
         assert_eq!(
             described("kubernetes://shop/?server=https://api/k8s/c-1/", true),
             "Kubernetes at api:443/k8s/c-1 shop None"
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_its_account() {
+    fn a_pod_uses_its_service_account() {
         let files = harness::certificates::Certificates::new();
         for (name, text) in [
             ("token", Vec::new()),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_their_fix() {
+    fn url_errors_explain_the_fix() {
         for (url, is_in_pod, expected) in [
             ("kubernetes://shop", false, "not running in a pod"),
             ("kubernetes://shop", true, "`/no/account/token` is missing"),

@@ -386,12 +386,12 @@ mod tests {
 
     #[cfg(feature = "conformance")]
     #[tokio::test]
-    async fn the_memory_store_keeps_the_rules() {
+    async fn the_memory_store_passes_the_conformance_tests() {
         crate::conformance::check(Arc::new(MemoryStore::new())).await;
     }
 
     #[test]
-    fn callers_without_a_runtime_get_the_lock_in_their_order() {
+    fn waiters_acquire_the_lock_in_order_without_a_runtime() {
         let store = MemoryStore::new();
         let acquire = |token| {
             store

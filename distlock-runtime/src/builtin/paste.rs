@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_accident_is_refused_with_its_encoding() {
+    fn a_paste_error_is_rejected_and_its_encoded_form_is_suggested() {
         for (prefix, cause, encoded) in [
             ("\"shop:", "a quote", "%22"),
             ("'shop:'", "a quote", "%27"),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_doubtful_name_is_only_a_warning() {
+    fn a_suspicious_name_is_only_a_warning() {
         for (name, cause) in [
             ("shop:\t# billing", "a comment"),
             ("shop: ; billing", "a comment"),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn spaces_apostrophes_and_other_scripts_are_names() {
+    fn names_may_contain_spaces_apostrophes_and_non_latin_scripts() {
         for name in [
             "Acme Corp:",
             "bob's:",

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_writes_earn_a_sweep() {
+    async fn only_writes_trigger_a_sweep() {
         let sweeping = Sweeping::default();
         for (rest, writes) in [(MAX_REST / 2, 3), (MAX_REST / 2, 3), (MAX_REST * 2, 1)] {
             let mut earned = pin!(sweeping.earned(3));

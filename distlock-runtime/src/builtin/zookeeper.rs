@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_connect_strings() {
+    fn urls_are_parsed_as_connect_strings() {
         for (url, expected) in [
             ("zookeeper://a", "ZooKeeper at a:2181 /distlock 40s"),
             (

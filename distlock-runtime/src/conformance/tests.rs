@@ -1,4 +1,4 @@
-//! Stores with mistakes, which the rules must find.
+//! Deliberately flawed stores, which the conformance checks must detect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,24 +16,24 @@ use crate::store::{
 
 #[derive(Clone, Copy, Debug)]
 enum Flaw {
-    /// Looks whether a lock is free, and sets it in a second step.
+    /// Checks whether a lock is free, and sets it in a separate step.
     TwoSteps,
-    /// Cuts each ttl to whole seconds.
+    /// Rounds each `ttl` down to whole seconds.
     WholeSeconds,
-    /// Goes on with a dropped `acquire`.
+    /// Keeps running an `acquire` after its future is dropped.
     Spawns,
-    /// Uses keys as names of files.
+    /// Uses keys as file names.
     Files,
     ChangesKeys(fn(&str) -> String),
     /// Accepts all options, and ignores them.
     NoOptions,
     RenewsAll,
-    /// Has an error for a lock that isn't held.
+    /// Returns an error when releasing a lock that isn't held.
     CantRelease,
     MigratesOnce,
 }
 
-/// Flaws, each with a part of the text that explains it.
+/// Each flaw, with a substring of the failure message that should explain it.
 const FLAWS: &[(Flaw, &str)] = &[
     (Flaw::TwoSteps, "check and set the lock atomically"),
     (Flaw::WholeSeconds, "don't round the ttl down"),
@@ -93,7 +93,7 @@ struct Flawed {
 }
 
 impl Flawed {
-    /// The locks as this store understands them. They are few, so their texts may stay in memory.
+    /// Returns the locks as this store sees them. There are few, so leaking their strings is fine.
     fn read(&self, locks: &[Lock<'_>]) -> Vec<Lock<'static>> {
         let read = |lock: &Lock<'_>| {
             let key = if let Flaw::ChangesKeys(change) = self.flaw {
@@ -217,7 +217,7 @@ async fn one_by_one_is_unsettled_after_a_failed_rollback() {
     let refusal = Acquired::Refused(Refusal::by("another", Duration::from_secs(1)));
 
     for second in [Ok(refusal), Err(StoreError::transient("no connection"))] {
-        // The store never gets the first lock, so it has an error for its release.
+        // The first lock never reaches the store, so releasing it fails.
         let acquired = crate::store::one_by_one(&store, &locks, |lock| async {
             match lock.key {
                 "a" => Ok(Acquired::Granted(Grant::default())),

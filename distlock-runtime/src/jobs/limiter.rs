@@ -339,18 +339,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_follows_the_time_of_writes() {
+    fn the_limit_adapts_to_write_latency() {
         let mut limit = Limit::new(192);
         let mut steps_after = |writes, millis| {
             (0..writes).for_each(|_| limit.observe(Duration::from_millis(millis)));
             limit.steps()
         };
-        // A distant store isn't a slow one.
+        // High latency alone only means that the store is far away, not that it is overloaded.
         assert_eq!(steps_after(16, 200), 32);
         assert_eq!(steps_after(500, 300), 192);
         assert_eq!(steps_after(192, 900), 96);
         assert_eq!(steps_after(96, 300), 120);
-        // If the smallest limit doesn't help, the store has moved further away.
+        // If even the smallest limit doesn't reduce latency, the store must have moved further
+        // away.
         assert_eq!(steps_after(232, 900), MIN_STEPS);
         assert_eq!(steps_after(1_000, 900), 192);
     }

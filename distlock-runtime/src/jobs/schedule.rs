@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_due_time_is_left() {
+    fn latest_returns_the_most_recent_due_time() {
         for (now, expected) in [
             (30, 60),
             (60, 60),
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pauses_double_and_fit_into_the_period() {
+    fn retry_delays_double_and_fit_within_the_period() {
         let pauses = |schedule: Schedule| {
             [1, 2, 3].map(|attempt| {
                 schedule

@@ -457,8 +457,8 @@ mod tests {
     use super::*;
     use crate::jobs::value::Format;
 
-    /// Records the runs of a job with a period of 4 s in this order, and returns its skips, each with
-    /// its last due time and its count.
+    /// Records these runs, in order, for a job with a period of 4 s. Returns the last due time and
+    /// the count of each skip entry.
     fn skips_after(runs: &[(u64, JobOutcome)]) -> Vec<(u64, u64)> {
         let mut state = State::parse(serde_json::Value::Null);
         "every 4s".clone_into(&mut state.schedule);

@@ -544,7 +544,8 @@ impl fmt::Debug for Lease {
 mod tests {
     use super::*;
 
-    /// `is_held` may have returned `false` already, although nobody has marked the lease as lost.
+    /// `is_held` may already have returned `false`, even though the lease hasn't been marked as
+    /// lost.
     #[test]
     fn a_late_renewal_does_not_revive_a_lease() {
         let now = Time::now();

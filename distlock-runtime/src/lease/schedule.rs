@@ -250,7 +250,7 @@ mod tests {
     use crate::types::options::Settings;
 
     #[test]
-    fn a_lease_that_nobody_watches_keeps_no_other_one_from_being_renewed() {
+    fn an_unwatched_lease_does_not_block_the_renewal_of_others() {
         let (now, settings) = (
             Time::now(),
             Settings {

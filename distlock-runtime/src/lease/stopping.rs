@@ -75,7 +75,7 @@ mod tests {
 
     /// Users put these futures into streams that have to be `Sync`, so their types can't be erased.
     #[tokio::test]
-    async fn the_waits_for_a_lease_are_sync() {
+    async fn the_lost_and_stopping_futures_are_sync() {
         fn assert_sync(_: impl Future + Sync) {}
 
         let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();

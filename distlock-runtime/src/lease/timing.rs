@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deadline_lies_before_the_servers_by_the_drift() {
+    fn the_deadline_is_earlier_than_the_servers_by_the_drift_margin() {
         let table = [
             (100, 97),
             (3_000, 2_968),
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn an_extension_counts_from_the_request_and_never_shortens() {
+    fn a_renewal_counts_from_its_request_and_never_shortens_the_lease() {
         let settings = settings(Options::new());
         let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_answer_is_no_loss_and_is_tried_again_until_the_deadline() {
+    fn a_renewal_with_an_unknown_outcome_is_retried_until_the_deadline() {
         let settings = settings(Options::new());
         let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.sent(after(1_000));
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overtaken_renewal_is_retried_without_a_pause() {
+    fn an_overtaken_renewal_is_retried_immediately() {
         let mut progress = RenewalState::start(SENT, &settings(Options::new()), 1.0);
         progress.sent(after(1_000));
         progress.answered(Verdict::Overtaken, after(1_000), after(2_500), 1.0);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_is_due_is_not_sent_for_a_lease_that_is_over() {
+    fn an_expired_lease_is_not_renewed() {
         let settings = settings(Options::new());
         let progress = RenewalState::start(SENT, &settings, 1.0);
         assert_eq!(
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn without_the_watchdog_only_the_deadline_is_left() {
+    fn without_the_watchdog_only_the_deadline_is_scheduled() {
         let settings = settings(Options::new().watchdog(false));
         let progress = RenewalState::start(SENT, &settings, 0.5);
         assert_eq!(progress.next(), after(2_968));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_whose_renewals_have_an_end_runs_out_behind_it() {
+    fn a_lease_runs_out_after_its_renewals_stop() {
         let settings = settings(Options::new());
         let mut progress = RenewalState::start(SENT, &settings, 1.0).renewed_until(after(1_500));
         assert_eq!(progress.action(after(1_000)), Some(Action::Renew));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn max_hold_ends_a_lease_that_is_renewed() {
+    fn max_hold_applies_even_if_the_lease_is_renewed() {
         let settings = settings(Options::new().max_hold(Duration::from_secs(4)));
         let mut progress = RenewalState::start(SENT, &settings, 1.0);
         progress.answered(Verdict::Extended, after(3_500), after(3_500), 0.0);

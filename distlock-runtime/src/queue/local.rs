@@ -484,9 +484,9 @@ impl HandOvers {
 mod tests {
     use super::*;
 
-    /// Otherwise, callers that come later would overtake those in the new one.
+    /// Otherwise, later callers would overtake those in the new queue.
     #[test]
-    fn a_queue_that_ends_late_leaves_the_new_one_where_it_is() {
+    fn dropping_an_old_queue_does_not_remove_its_replacement() {
         let (queues, key) = (
             Arc::new(LocalQueues::default()),
             Key::new("order:1".to_owned()).unwrap(),

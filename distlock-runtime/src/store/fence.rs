@@ -137,7 +137,7 @@ mod tests {
     use super::FencingToken;
 
     #[test]
-    fn every_token_is_the_same_number_signed_and_unsigned() {
+    fn a_token_has_the_same_value_as_i64_and_u64() {
         for number in [0, 1, 1_700_000_000_000_000, FencingToken::MAX.get()] {
             let token = FencingToken::new(number).unwrap();
             assert_eq!(

@@ -245,7 +245,7 @@ mod tests {
 
     #[cfg(feature = "kubernetes")]
     #[test]
-    fn versions_compare_by_their_numbers() {
+    fn versions_are_compared_numerically() {
         for (version, oldest, expected) in [
             ("v1.24.17-eks-5e0fdde", "1.25", Severity::Error),
             ("v1.25.0+k3s1", "1.25", Severity::Ok),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_text_is_fine_only_within_the_machine() {
+    fn unencrypted_connections_are_ok_only_to_local_hosts() {
         let severity = |is_tls, hosts: &[&str]| {
             Finding::of_transport(is_tls, hosts.iter().copied(), "").severity
         };

@@ -56,7 +56,7 @@ mod tests {
     use super::HolderKind::{Revoked, Transaction, Waiter};
 
     #[test]
-    fn the_servers_write_the_same_suffixes() {
+    fn server_side_scripts_use_the_same_suffixes() {
         let schema = include_str!("../builtin/postgres/schema.sql");
         let heartbeat = include_str!("../builtin/postgres/sql/heartbeat.sql");
         let queue = include_str!("../builtin/redis/protocol/scripts/parts/queue.lua");

@@ -76,7 +76,7 @@ mod tests {
     use super::Token;
 
     #[test]
-    fn tokens_are_not_counted() {
+    fn tokens_are_not_sequential() {
         let [one, next] = [Token::new(), Token::new()];
         assert_ne!(one.as_str().get(..13), next.as_str().get(..13));
     }

@@ -439,12 +439,12 @@ mod tests {
 
     #[cfg(feature = "conformance")]
     #[tokio::test]
-    async fn without_faults_it_keeps_the_rules() {
+    async fn the_test_store_passes_the_conformance_tests_without_faults() {
         crate::conformance::check(Arc::new(TestStore::new())).await;
     }
 
     #[tokio::test]
-    async fn each_fault_strikes_as_often_as_it_was_told() {
+    async fn each_fault_is_injected_the_requested_number_of_times() {
         let store = TestStore::new();
         store.refuse(1);
         assert!(
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_waiting_caller_outlasts_all_faults() {
+    async fn a_waiting_caller_survives_all_faults() {
         let store = TestStore::new();
         store.fail(1);
         store.refuse(1);
@@ -490,7 +490,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lost_lock_is_free_and_its_lock_manager_knows() {
+    async fn lose_frees_the_lock_and_notifies_its_lock_manager() {
         let (store, told) = (TestStore::new(), Arc::new(Mutex::new(Vec::new())));
         let tokens = told.clone();
         let attending =

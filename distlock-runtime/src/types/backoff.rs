@@ -154,11 +154,11 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn pauses_double_to_the_longest_and_stay_there() {
+    fn pauses_double_until_they_reach_the_maximum() {
         let mut pauses = Backoff::from_millis(50, 800).pauses();
         for expected in [50, 100, 200, 400, 800, 800, 800] {
             let pause = pauses.next(None);
-            // The schedule counts in single-precision seconds, hence the microsecond.
+            // Allow an extra microsecond, because the schedule uses single-precision seconds.
             let low = pause + Duration::from_micros(1);
             assert!(
                 low >= expected * MS && pause <= (expected + 51) * MS,
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn no_pause_is_longer_than_what_is_told_beforehand() {
+    fn pauses_never_exceed_max_pause_after() {
         for (first, longest) in [(1, 1), (50, 800), (300, 1_000)] {
             let backoff = Backoff::from_millis(first, longest);
             let mut pauses = backoff.pauses();
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_outlasts_the_holders_lease_by_no_more_than_the_jitter() {
+    fn a_pause_exceeds_the_holders_remaining_lease_by_at_most_the_jitter() {
         let mut pauses = Backoff::from_millis(400, 800).pauses();
         for _ in 0..100 {
             assert!(pauses.next(Some(30 * MS)) <= 80 * MS);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_that_start_together_do_not_go_on_together() {
+    fn jitter_spreads_out_callers_that_start_together() {
         let first = |_| Backoff::default().pauses().next(None).as_micros();
         let distinct: std::collections::HashSet<_> = (0..100).map(first).collect();
         assert!(
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_that_make_no_sense_are_refused() {
+    fn invalid_bounds_are_rejected() {
         for (first, longest) in [(0, 5), (10, 5), (1, 86_400_001)] {
             let error = Backoff::new(first * MS, longest * MS).unwrap_err();
             assert!(

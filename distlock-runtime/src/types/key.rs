@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn values_that_contain_the_separator_do_not_run_together() {
+    fn values_that_contain_the_separator_do_not_collide() {
         assert_eq!(pair("x", "y").unwrap().as_str(), "p:x:y");
         assert_eq!(pair("x:y", "z").unwrap().as_str(), "p:x%3Ay:z");
         assert_ne!(pair("x:y", "z").unwrap(), pair("x", "y:z").unwrap());
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn a_percent_sign_as_the_separator_is_none_of_a_value() {
+    fn a_percent_sign_separator_does_not_collide_with_escaped_values() {
         let key = |a: &str, b: &str| {
             let key = KeyBuilder::new().value("a", a, '%').literal("%");
             key.last_value("b", b).finish().unwrap().key
@@ -441,12 +441,12 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_never_reach_the_key() {
+    fn control_characters_are_percent_encoded() {
         assert_eq!(pair("a\r\nb", "\u{7f}").unwrap().as_str(), "p:a%0D%0Ab:%7F");
     }
 
     #[test]
-    fn an_empty_or_blank_value_is_refused_by_its_placeholders_name() {
+    fn the_error_for_a_blank_value_names_its_placeholder() {
         for value in ["", " ", "\u{a0}", "\t\n"] {
             let error = pair("x", value).unwrap_err().to_string();
             assert!(error.contains("`<b>` is empty or blank"), "{error}");
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_1_to_1024_bytes() {
+    fn a_key_must_be_1_to_1024_bytes_long() {
         assert!(Key::new(String::new()).is_err());
         assert!(Key::new("x".repeat(1_024)).is_ok());
         let error = Key::new("é".repeat(513)).unwrap_err().to_string();
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_tag_keeps_different_keys_apart() {
+    fn hash_tag_encoding_keeps_different_keys_distinct() {
         assert_eq!(encode_hash_tag("order:42"), "order:42");
         assert_eq!(encode_hash_tag("a}b"), "a%7Db");
         assert_eq!(encode_hash_tag("a%7Db"), "a%257Db");

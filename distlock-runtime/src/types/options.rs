@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_has_from_100_ms_to_24_h() {
+    fn the_ttl_must_be_between_100_ms_and_24_h() {
         for bad in [
             Duration::ZERO,
             Duration::from_micros(500),
@@ -547,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_may_take_a_third_of_the_ttl_at_most() {
+    fn the_command_timeout_is_at_most_a_third_of_the_ttl() {
         assert_eq!(
             ttl_of(Duration::from_millis(300)).unwrap().command_timeout,
             Duration::from_millis(100)
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_of_zero_is_no_wait() {
+    fn a_zero_wait_disables_waiting() {
         let defaults = Defaults {
             wait: Some(Duration::from_secs(1)),
             ..Defaults::default()
@@ -575,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn max_hold_is_not_below_the_ttl() {
+    fn max_hold_cannot_be_shorter_than_the_ttl() {
         let options = Options::new()
             .ttl(Duration::from_secs(2))
             .max_hold(Duration::from_secs(1));

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_names_of_job_records_have_a_job() {
+    fn only_job_record_keys_map_to_a_job() {
         for (key, due) in [
             ("a@b@status", None),
             ("a@b%distlock.job", None),

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn awkward_values_are_read_back() {
+    fn values_with_special_characters_round_trip() {
         let values = [
             "7", "a:b", "50%", "%3A", "%%", "é→", "a\nb", " x ", "2A", "<{}>", "-",
         ];
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_value_that_gives_the_key_is_returned() {
+    fn a_value_is_returned_only_if_it_reproduces_the_key() {
         for (key, template, expected) in [
             ("order:7", "order:<id>", Some(7)),
             ("order:7:refund", "order:{id}:refund", Some(7)),

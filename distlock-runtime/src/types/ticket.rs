@@ -78,13 +78,13 @@ mod tests {
     const TICKET: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
     #[test]
-    fn the_token_of_a_ticket_never_changes() {
+    fn the_token_derived_from_a_ticket_is_stable() {
         let token = Ticket::token(TICKET, "seat:12A").unwrap();
         assert_eq!(token.as_str(), "307eda14-1afb-8d15-865f-4511e31b2fc7");
     }
 
     #[test]
-    fn a_pasted_ticket_is_understood() {
+    fn a_pasted_ticket_is_normalized() {
         let token = Ticket::token(TICKET, "k");
         for pasted in [format!(" \"{TICKET}\"\n"), TICKET.to_uppercase()] {
             assert_eq!(Ticket::token(&pasted, "k"), token, "{pasted}");

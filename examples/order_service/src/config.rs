@@ -150,7 +150,7 @@ mod tests {
     /// A request can be in transit for almost the whole timeout, and the provider then needs more
     /// time to process it.
     #[test]
-    fn a_payment_is_settled_after_two_time_outs() {
+    fn settle_after_defaults_to_twice_the_provider_timeout() {
         let arguments = ["order-service", "serve", "--provider-timeout", "7s"];
         let Role::Serve(config) = Cli::parse_from(arguments).role else {
             panic!("expected the `serve` subcommand")
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delay_is_one_duration_or_two() {
+    fn a_delay_is_a_duration_or_a_range() {
         assert_eq!(
             delay("1s"),
             Ok(Delay(Duration::from_secs(1)..=Duration::from_secs(1)))

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_busy_file_is_503_and_a_mistake_is_500() {
+    async fn a_busy_database_returns_503_and_invalid_sql_returns_500() {
         sqlx::any::install_default_drivers();
         let folder = tempfile::tempdir().unwrap();
         let url = format!(
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_is_not_told_who_holds_a_lock_or_where_it_is_kept() {
+    async fn client_errors_hide_the_lock_holder_and_the_store_address() {
         let locks = distlock::LockManager::builder()
             .url("memory://")
             .owner("web-1/3121")

@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_do_better_in_a_while_is_told_from_what_may_not() {
+    fn transient_database_errors_are_distinguished_from_permanent_ones() {
         let shutdown_crash_start_connection_too_many_and_deadlock =
             ["57P01", "57P02", "57P03", "08006", "53300", "40P01"];
         let busy_busy_snapshot_and_locked = ["5", "517", "6"];

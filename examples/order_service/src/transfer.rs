@@ -197,7 +197,7 @@ mod tests {
     /// distlock checks the lease each time before it polls a function. This test covers a lease
     /// that expires after that check, during the poll.
     #[tokio::test]
-    async fn money_is_not_moved_under_a_lease_that_is_over() {
+    async fn money_is_not_moved_after_the_lease_has_ended() {
         let folder = tempfile::tempdir().unwrap();
         let app = App::in_folder(&folder).await;
         let (from, to) = (

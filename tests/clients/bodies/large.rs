@@ -1,4 +1,4 @@
-//! A body that holds 128 KB while it makes an HTTP request.
+//! A body that keeps 128 KB alive while it makes an HTTP request.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! The body in `AtMostOnceRequest::recover`.
+//! `AtMostOnceRequest::recover`, with the body in the callback.
 
 use std::time::Duration;
 

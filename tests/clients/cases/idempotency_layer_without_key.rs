@@ -1,4 +1,4 @@
-//! A request that `IdempotencyLayer` passes on.
+//! A request without a key, which `IdempotencyLayer` passes through.
 
 use axum::body::Body;
 use axum::http::{Request, Response};

@@ -1,4 +1,4 @@
-//! `#[once]` on a function that borrows, so that its future isn't boxed to be spawned.
+//! `#[once]` on a function that borrows, so its future isn't boxed for spawning.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

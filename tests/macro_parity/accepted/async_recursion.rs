@@ -1,4 +1,4 @@
-//! `#[async_recursion]` makes a boxed future of the function, before it is locked or after.
+//! `#[async_recursion]` boxes the function's future, either before or after the lock is added.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

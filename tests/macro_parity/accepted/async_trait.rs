@@ -1,4 +1,4 @@
-//! `#[async_trait]` above ours has made a boxed future of the method before it is locked.
+//! `#[async_trait]` is expanded first, so the method already returns a boxed future.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -72,7 +72,7 @@ fn boxed(key: u64, call: u64) -> ::std::pin::Pin<::std::boxed::Box<dyn ::core::f
     })
 }
 
-/// A pattern may also be one of these.
+/// A name in a pattern can also resolve to one of these items.
 #[allow(non_upper_case_globals, non_camel_case_types)]
 mod items {
     use ::distlock::{LockError, distributed_lock};

@@ -1,4 +1,4 @@
-//! A plain return type that has no name.
+//! A non-`Result` return type that can't be named.
 
 use distlock::distributed_lock;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! Keys whose operators, parentheses and ranges must stay what they are.
+//! Keys whose operators, parentheses and ranges must keep their meaning.
 
 use std::future::Future;
 use std::pin::Pin;

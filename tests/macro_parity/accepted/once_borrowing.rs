@@ -1,4 +1,4 @@
-//! `#[once]` on functions that borrow, with the signatures that they have without it.
+//! `#[once]` on functions that borrow, without any changes to their signatures.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! What is meant to be one lock for all arguments, or one for each object.
+//! Functions that deliberately use one lock for all arguments, or one per object.
 
 use distlock::{LockError, distributed_lock};
 

@@ -1,4 +1,4 @@
-//! What `or_else` returns is what the function returns, coerced and inferred as there.
+//! The value of `or_else` is coerced and inferred like the function's own return value.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

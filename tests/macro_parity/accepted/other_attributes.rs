@@ -1,4 +1,4 @@
-//! With attributes of others: what stands above ours is expanded before it, and is inside the lock.
+//! Other attributes: one that is above ours is expanded first, so it runs inside the lock.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 
@@ -30,14 +30,14 @@ async fn span_around_two(id: u64, name: &str) -> Result<usize> {
     Ok(name.len())
 }
 
-/// The body does not use what the span records.
+/// The span records parameters that the body doesn't use.
 #[distributed_lock(key = "order:<id>")]
 #[instrument(fields(first))]
 async fn unused_by_the_body(id: u64, request_id: &str, (first, second): (u8, u8)) -> Result<u64> {
     Ok(id)
 }
 
-/// What stands below knows the parameters by their names.
+/// An attribute below ours can still refer to the parameters by name.
 #[distributed_lock(key = "order:<id>", lease = lease)]
 #[instrument(skip(_context), fields(tenant = %_tenant))]
 #[allow(clippy::used_underscore_binding)]
@@ -96,7 +96,7 @@ fn parameters_on_condition(
     async move { Ok(id) }
 }
 
-/// What web frameworks ask of a handler.
+/// The bounds that web frameworks require of a handler.
 fn handler<F: Fn(A) -> R + Clone + Send + Sync + 'static, A, R: Future<Output = O> + Send + 'static, O>(_: F) {}
 
 mod tests {

@@ -68,7 +68,7 @@ async fn unnamed(id: u64, _: String, _unused: String) -> Result {
     Ok(())
 }
 
-/// To drop it at once would be a mistake, of which clippy speaks.
+/// Dropping a guard immediately would be a bug, and Clippy would warn about it.
 #[distributed_lock(key = "account:<id>")]
 async fn unnamed_guard(id: u64, _: MutexGuard<'_, u64>, _guard: MutexGuard<'_, u64>) -> Result {
     Ok(())

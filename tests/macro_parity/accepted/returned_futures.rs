@@ -38,7 +38,7 @@ pub fn in_a_loop(id: u64) -> impl Future<Output = Result> {
     }
 }
 
-/// The key may name what the future doesn't capture.
+/// The key may use a parameter that the future doesn't capture.
 #[distributed_lock(key = "order:<name>:<0>", or_else = move |_| name.len())]
 pub fn captures_nothing(name: &'static str) -> impl Future<Output = usize> + Send + 'static {
     std::future::ready(1)
@@ -144,7 +144,7 @@ impl Shop {
     }
 }
 
-/// What a `tower::Service` has.
+/// A trait with the same shape as `tower::Service`.
 pub trait Service {
     type Future: Future<Output = Result>;
 

@@ -21,7 +21,7 @@ pub async fn import(shop: u64) -> Result<FencingToken> {
     Ok(token)
 }
 
-// A word is none of the function's names.
+// An option's keyword isn't confused with a parameter of the same name.
 #[distributed_lock(key = "prices:<exclusive>", mode = exclusive, fencing_token = token)]
 pub async fn drop_all(exclusive: u64) -> Result<u64> {
     Ok(token.get() + exclusive)

@@ -38,7 +38,7 @@ async fn moved_in_the_body(order: Order) -> Result<Vec<u8>, LockError> {
     Ok(order.lines)
 }
 
-/// What clippy would have to say of these, it would write over the template.
+/// If Clippy linted these expressions, its fixes would overwrite the template.
 #[distributed_lock(
     key = "{id as u64}/{(id)}/{id.clone()}/{*&id}/{id + 0}/{list.len() == 0}/{flag == true}/{if flag { true } else { false }}"
 )]
@@ -53,7 +53,7 @@ async fn calls(name: String, order: Order) -> Result<(), LockError> {
     Ok(())
 }
 
-/// In the edition of the attribute, the method's name is a keyword.
+/// The method's name is a keyword in the macro crate's edition.
 #[distributed_lock(key = "{order.gen()}/{order.lines.iter().map(|line| line.clone()).collect::<Vec<_>>().len() as u64 as u64}")]
 async fn closures(order: &Order) -> Result<(), LockError> {
     Ok(())

@@ -1,4 +1,4 @@
-//! Two locks on one function: the upper one is the outer one, and both bind what they are told to.
+//! Two locks on one function. The upper one is the outer lock, and each binds its own variables.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

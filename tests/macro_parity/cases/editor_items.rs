@@ -1,4 +1,4 @@
-// The items that the functions in the tests of the editor use.
+// Items that are used by the functions in the editor tests.
 
 use std::pin::Pin;
 use std::sync::Arc;

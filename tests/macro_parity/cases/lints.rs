@@ -1,4 +1,4 @@
-//! Functions of which the compiler or clippy has something to say. The attribute stands alone on its line, on top.
+//! Functions that trigger compiler or Clippy lints. Our attribute comes first, on its own line.
 
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -19,7 +19,8 @@ async fn important(id: u64) -> Result<u64, LockError> {
     Ok(next(id).await)
 }
 
-// Not a lint: what is left of the last expression goes before the parameters in every edition, or `m` would be borrowed.
+// Not a lint: in every edition, temporaries in the tail expression must be dropped before the
+// parameters, or `m` would still be borrowed.
 #[distributed_lock(key = "k", global)]
 async fn temporary_at_the_end(m: std::sync::Mutex<u64>) -> Result<u64, LockError> {
     next(1).await;

@@ -1,4 +1,4 @@
-//! A client of rust-analyzer, for a crate of one file that depends on distlock.
+//! A rust-analyzer client for a single-file crate that depends on distlock.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::compiler::root;
 use crate::tools;
 
-/// The errors `ContentModified` and `ServerCancelled`, after which a client repeats its request.
+/// The error codes `ContentModified` and `ServerCancelled`, after which a client should retry.
 const OUTDATED: [i64; 2] = [-32801, -32802];
 
 pub(super) struct Editor {
@@ -18,7 +18,7 @@ pub(super) struct Editor {
     messages: BufReader<ChildStdout>,
     uri: String,
     text: String,
-    /// The last number that a request or a version of the text has got.
+    /// The last number that was used as a request ID or document version.
     counter: u64,
 }
 
@@ -70,7 +70,7 @@ impl Editor {
         self.notify("textDocument/didChange", &change);
     }
 
-    /// Returns the names that are offered at this offset.
+    /// Returns the completions at this offset.
     pub(super) fn completions(&mut self, offset: usize) -> Vec<String> {
         let list = self.request("textDocument/completion", &self.place(offset));
         let items = list["items"].as_array().into_iter().flatten();
@@ -82,7 +82,7 @@ impl Editor {
         text(&hover["contents"]["value"])
     }
 
-    /// Returns how many places a renaming of the name at this offset would change.
+    /// Returns how many places would change if the name at this offset were renamed.
     pub(super) fn renamed_places(&mut self, offset: usize) -> usize {
         let mut params = self.place(offset);
         params["newName"] = json!("renamed");
@@ -99,7 +99,7 @@ impl Editor {
         items.map(|item| text(&item["message"])).collect()
     }
 
-    /// Returns the protocol's form of an offset. The text has to be ASCII.
+    /// Converts an offset to an LSP position. The text must be ASCII.
     fn place(&self, offset: usize) -> Value {
         let before = &self.text[..offset];
         let line = before.matches('\n').count();

@@ -1,4 +1,4 @@
-//! A webhook or a top-up adds its money exactly once.
+//! A webhook or a top-up credits the account exactly once.
 
 use axum::http::{Request, request::Parts};
 use axum::routing::{MethodRouter, post};
@@ -26,7 +26,7 @@ scenarios! {
 }
 
 #[tokio::test]
-async fn flawed_the_leases_own_key_is_too_long() {
+async fn flawed_lease_key_is_too_long_for_the_provider() {
     let handler = async |lease: Extension<Lease>| {
         let error = provider::charge(1, 100, lease.key()).await.unwrap_err();
         assert!(error.to_string().contains("key_length"), "{error}");

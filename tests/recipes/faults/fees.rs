@@ -1,6 +1,6 @@
 //! A job bills each day exactly once, and a repeated run succeeds.
 //!
-//! The scenarios call the job's body under a plain lock, so that they decide when a run repeats.
+//! The scenarios call the job's body under a plain lock, so that they control when a run repeats.
 
 use harness::eventually::{SOON, eventually};
 use harness::postgres::Database;

@@ -47,7 +47,7 @@ async fn new_intent() -> anyhow::Result<String> {
 }
 
 #[tokio::test]
-async fn a_tab_that_was_declined_cant_pay_a_second_time() {
+async fn a_declined_tab_cannot_pay_a_second_time() {
     with_tables(SETUP, async {
         let first_tab = intent_for(42, 1200).await.unwrap();
         confirm(&first_tab, "declined").await.unwrap();

@@ -1,4 +1,5 @@
-//! `#[once]` protects a payment as far as the page says, if the provider has no idempotency keys.
+//! Checks that `#[once]` protects a payment as well as the page claims when the provider has no
+//! idempotency keys.
 
 use std::time::UNIX_EPOCH;
 
@@ -67,7 +68,7 @@ mod claim {
 
 const CLAIMS: &[&str] = &[TABLES, tables!("if-you-cant-query-the-provider")];
 
-/// Charges appear after `settle` has passed, instead of after the default of 50 s.
+/// Makes charges appear only after `settle` has passed, instead of after the default 50 s.
 const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
 
 scenarios! {
@@ -91,20 +92,20 @@ async fn checkout(order: u64, card: &str) -> Result<String, PayError> {
     pay(order, 1200, card.to_owned()).await
 }
 
-/// Retries when the saved result is gone.
+/// Retries after the saved result is gone.
 async fn pay_days_later() -> anyhow::Result<String> {
     run("UPDATE clock SET now = now + 2 * 86400").await?;
     locks().forget("order:42").await?;
     Ok(checkout(42, "good").await?)
 }
 
-/// A refusal is a valid response here, so only the number of charges is checked.
+/// An error is a valid response here, so only the number of charges is checked.
 async fn pay_or_leave_to_an_operator() -> anyhow::Result<()> {
     _ = claim::checkout("good").await;
     Ok(())
 }
 
-/// Panics after a second charge, because even a crash may only leave the order unpaid.
+/// Panics if there is a second charge. Even a crash may at worst leave the order unpaid.
 async fn assert_at_most_one_charge() -> anyhow::Result<()> {
     assert!(count("charges").await <= 1);
     Ok(())
@@ -166,7 +167,7 @@ async fn the_job_recovers_payments_and_skips_other_keys() {
 }
 
 #[tokio::test]
-async fn a_decline_gives_up_the_claim() {
+async fn a_decline_releases_the_claim() {
     with_tables(CLAIMS, async {
         claim::checkout("declined").await.unwrap_err();
         assert_eq!(claim::checkout("good").await.unwrap(), "paid 1200 #1");

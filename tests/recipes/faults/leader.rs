@@ -1,4 +1,4 @@
-//! The leaders lose no price change, and a former leader doesn't restore an old price.
+//! No price change is lost between leaders, and a former leader doesn't restore an old price.
 //!
 //! The scenarios run the leader's task under a plain lock, because `lead` first waits for a second.
 
@@ -98,7 +98,7 @@ async fn lead_until_the_last_change(database: &Database) {
 }
 
 #[tokio::test]
-async fn an_invalid_change_is_set_aside() {
+async fn an_invalid_change_goes_to_the_dead_letter_table() {
     let (_store, database, _replica) = start(
         "CREATE TABLE dead_letters (id BIGINT);
          INSERT INTO queue VALUES (2, 'tea', -1), (3, 'tea', 20)",
@@ -128,7 +128,7 @@ async fn a_database_error_is_retried() {
 }
 
 #[tokio::test]
-async fn a_rejection_by_the_fence_ends_the_leader() {
+async fn a_fencing_rejection_stops_the_leader() {
     let later_leader = format!("INSERT INTO fences VALUES ('prices', {})", i64::MAX);
     let (_store, database, _replica) = start(&later_leader).await;
 
@@ -146,7 +146,7 @@ mod queue {
         pub(super) cents: i64,
     }
 
-    /// Ends `apply_changes`, where a real queue would wait for the next change.
+    /// Makes `apply_changes` return at the point where a real queue would wait for the next change.
     #[derive(Debug, thiserror::Error)]
     #[error("the queue is empty")]
     pub(super) struct Empty;

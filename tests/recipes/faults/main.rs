@@ -1,4 +1,4 @@
-//! Checks that the code in the manual keeps the user's own invariant, such as a total balance,
+//! Checks that the code in the manual preserves the user's own invariant, such as a total balance,
 //! when a fault hits any of its statements or requests. `scenario.rs` describes the schedule.
 //!
 //! Each module runs a page's code and tables, along with flawed variants that the same checks must
@@ -18,7 +18,7 @@ macro_rules! sample {
     };
 }
 
-/// Returns the SQL blocks of a recipe or page, which is named as in `sample!`.
+/// Returns the SQL blocks of a recipe or page. Names work as in `sample!`.
 macro_rules! tables {
     ($name:literal) => {
         include_str!(concat!(std::env!("OUT_DIR"), "/", $name, ".sql"))
@@ -32,7 +32,7 @@ macro_rules! call {
     };
 }
 
-/// Defines a module's tests. Each line has a scenario, the stores for its locks, and exactly those
+/// Defines a module's tests. Each line lists a scenario, the stores to run it on, and exactly the
 /// faults that break its invariant.
 macro_rules! scenarios {
     ($($name:ident: $scenario:expr, on $($store:ident)and+, broken by $faults:tt;)+) => {

@@ -1,4 +1,4 @@
-//! The saved attempt charges an order exactly once.
+//! Checks that the saved-attempt recipe charges an order exactly once.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ const ORDER: &str = "order:42";
 const SETUP: &[&str] = &[TABLES, tables!("charge-a-card-once")];
 const SLOW: &[&str] = &[SETUP[0], SETUP[1], "UPDATE provider SET is_slow = true"];
 
-/// The requests for this order only reach the provider when `while_sending` lets them.
+/// Requests for this order don't reach the provider until `while_sending` releases them.
 const DELAYED: &str = "order:7";
 
 thread_local! {
@@ -56,7 +56,8 @@ scenarios! {
     without_the_lock: Scenario { finishes_on_drop: false, ..payment(SLOW, call!(pay_without_lock())) }, on redis,
         broken by [];
 
-    // After the other faults, the holder still saves its receipt, which undoes the wrong refusal.
+    // After the other faults, the holder still saves its receipt, which overrides the incorrect
+    // refusal.
     flawed_key_in_use_as_refusal: payment(SLOW, call!(refuse_after_any_error())), on redis, broken by [Crash];
     flawed_order_as_key: second_card(call!(pay_with_fixed_key("unknown")), call!(pay_with_fixed_key("good"))), on redis,
         broken by [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores];
@@ -73,7 +74,7 @@ async fn checkout(cents: i64, card: &str) -> Result<String, PayError> {
     pay(ORDER.to_owned(), cents, card.to_owned()).await
 }
 
-/// Lets the provider forget its keys before `call`.
+/// Expires the provider's idempotency keys, and then runs `call`.
 async fn days_later<T>(call: impl Future<Output = T>) -> T {
     let sql = "UPDATE clock SET now = now + 2 * 86400;
                UPDATE attempts SET began = began - interval '2 days'";
@@ -81,7 +82,7 @@ async fn days_later<T>(call: impl Future<Output = T>) -> T {
     call.await
 }
 
-/// Fails if the caller receives a receipt for another amount.
+/// Fails if the caller receives a receipt for a different amount.
 async fn pay_unless_different(cents: i64) -> anyhow::Result<()> {
     match checkout(cents, "good").await {
         Err(PayError::DifferentAmount) => {}
@@ -109,14 +110,14 @@ async fn pay_with_fixed_key(card: &'static str) -> Result<String, PayError> {
     provider::charge(ORDER, 1200, card, Some(ORDER)).await
 }
 
-/// Leaves an attempt as if its process had crashed before saving the provider's answer.
+/// Leaves an attempt open, as if its process had crashed before saving the provider's response.
 async fn lose_answer(reference: &str, card: &str) -> Attempt {
     let attempt = shop::begin_attempt(reference, 1200, card).await.unwrap();
     _ = shop::charge(&attempt).await;
     attempt
 }
 
-/// Runs the job, and does `work` while the job's request for `DELAYED` is on its way.
+/// Runs the job, and runs `work` while the job's request for `DELAYED` is in flight.
 async fn while_sending(work: impl Future<Output = ()>) {
     let barrier = DELAY.with(Arc::clone);
     let job = run_job("finish-payments", finish_payments());
@@ -178,7 +179,7 @@ async fn a_caller_is_not_told_that_another_card_was_declined() {
 }
 
 #[tokio::test]
-async fn a_stuck_attempt_stays_open_until_someone_refuses_it() {
+async fn a_stuck_attempt_stays_open_until_it_is_marked_refused() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "server error").await;
         let outcome = checkout(1200, "good").await;
@@ -206,7 +207,7 @@ async fn a_receipt_wins_over_a_refusal_in_either_order() {
 }
 
 #[tokio::test]
-async fn an_attempt_is_not_sent_after_its_key_is_forgotten() {
+async fn an_attempt_is_not_resent_after_the_provider_forgets_its_key() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         let sql = "UPDATE clock SET now = now + 6 * 3600;
@@ -258,7 +259,7 @@ async fn the_job_skips_an_attempt_that_was_refused_after_it_was_listed() {
 }
 
 #[tokio::test]
-async fn an_operator_cant_lock_a_reference_while_the_job_sends_it() {
+async fn an_operator_cannot_lock_a_payment_while_the_job_sends_it() {
     with_tables(SETUP, async {
         shop::begin_attempt(DELAYED, 500, "good").await.unwrap();
         while_sending(async {

@@ -1,4 +1,4 @@
-//! The client of the mock provider in `provider.sql`.
+//! The client for the mock provider in `provider.sql`.
 
 use std::io;
 
@@ -39,7 +39,7 @@ pub(crate) const fn payment(setup: &'static [&'static str], pay: Call) -> Scenar
     }
 }
 
-/// Sends a charge, and interprets the answer as the manual says.
+/// Sends a charge, and interprets the response as the manual describes.
 pub(crate) async fn charge(
     reference: &str,
     cents: i64,
@@ -57,7 +57,7 @@ pub(crate) async fn charge(
     }
 }
 
-/// Returns the receipt of a charge that was made since this Unix time.
+/// Returns the receipt of a charge that was made at or after this Unix time.
 pub(crate) async fn search(reference: &str, since: f64) -> anyhow::Result<Option<String>> {
     let sql = "SELECT is_search_down, (
                    SELECT min(format('paid %s #%s', cents, id)) FROM searchable

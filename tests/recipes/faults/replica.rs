@@ -23,7 +23,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Connects, and makes this the replica that [`locks`] and [`pool`] return.
+    /// Connects, and makes [`locks`] and [`pool`] return this replica's lock manager and pool.
     pub(crate) async fn connect(store: &str, database: &str, name: &str) -> Replica {
         let builder = LockManager::builder()
             .url(store)
@@ -47,8 +47,8 @@ impl Replica {
         self.locks.scope(call()).await
     }
 
-    /// Waits for the calls and statements that are still running. Returns whether they have left
-    /// the pool's connection inside a transaction.
+    /// Waits for running calls and statements to finish. Returns whether they left the pool's
+    /// connection inside a transaction.
     pub(crate) async fn close(&self) -> bool {
         self.locks.shutdown(SOON).await;
 
@@ -66,7 +66,7 @@ impl Drop for Replica {
     }
 }
 
-/// Runs a test that injects no fault, on these tables and with locks in memory.
+/// Runs a test without fault injection, using these tables and in-memory locks.
 pub(crate) fn with_tables<'a>(
     tables: &'a [&str],
     test: impl Future<Output = ()> + 'a,
@@ -80,7 +80,7 @@ pub(crate) fn with_tables<'a>(
     })
 }
 
-/// Returns the SQL that replaces all tables with these, and with the mock providers' clock.
+/// Returns SQL that drops all tables, and then creates `tables` and the mock providers' clock.
 pub(crate) fn reset(tables: &[&str]) -> String {
     format!(
         "DROP SCHEMA public CASCADE; CREATE SCHEMA public;
@@ -99,7 +99,7 @@ pub(crate) async fn run_job(key: &str, job: impl Future<Output: Send> + Send + '
     assert_eq!(run.unwrap().outcome, JobOutcome::Succeeded);
 }
 
-/// Counts the rows of a table, which a `WHERE` clause may follow.
+/// Counts the rows in a table. The table name may be followed by a `WHERE` clause.
 pub(crate) async fn count(rows: &str) -> i64 {
     let sql = format!("SELECT count(*) FROM {rows}");
     sqlx::query_scalar(&sql).fetch_one(&pool()).await.unwrap()

@@ -1,4 +1,4 @@
-//! The holder's process. It makes one call, which a line on its standard input can cancel.
+//! The holder's process. It makes one call, and cancels it if it reads a line from standard input.
 
 use harness::process::{emit, role};
 use tokio::sync::mpsc;
@@ -10,7 +10,7 @@ async fn child_entry() {
     let Some((name, urls)) = role() else {
         return;
     };
-    // End the line that libtest has begun with `test ... `.
+    // Finish the line that libtest started with `test ... `.
     println!();
 
     let (sender, mut commands) = mpsc::unbounded_channel();

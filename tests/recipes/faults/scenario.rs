@@ -1,4 +1,4 @@
-//! Stages one fault at one step of a recipe:
+//! Injects one fault at one step of a recipe:
 //!
 //! 1. A child process, the *holder*, makes a call. A proxy holds back one of its statements, or the
 //!    reply to it. The mock providers live in the database, so their requests count too.
@@ -35,11 +35,11 @@ pub(crate) struct Scenario {
     pub(crate) retry: Option<Call>,
     /// A query that describes the final state.
     pub(crate) state: &'static str,
-    /// The result of `state` if all work was done, and done once.
+    /// The result of `state` if all work was done exactly once.
     pub(crate) expected: &'static str,
     /// Whether a dropped call keeps its lock and finishes, so that the rival can only run later.
     pub(crate) finishes_on_drop: bool,
-    /// If set, the holder continues when the rival has run this many statements.
+    /// If set, the holder resumes after the rival has run this many statements.
     pub(crate) rival_stops_after: Option<u32>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) enum Fault {
     TwoStores,
 }
 
-/// The statement, counted from zero, whose request or reply is held back.
+/// The zero-based index of the statement whose request or reply is held back.
 #[derive(Clone, Copy, Debug)]
 struct Step(u32, Way);
 
@@ -96,7 +96,8 @@ pub(crate) async fn breaking_faults(name: &'static str, store: Store) -> Vec<Fau
     breaking
 }
 
-/// Returns the steps at which to try a fault. The last come first, because flaws tend to show there.
+/// Returns the steps at which to try a fault. Later steps come first, because flaws tend to show up
+/// there.
 fn steps(fault: Fault, statements: u32) -> Vec<Step> {
     let mut steps = vec![Step(statements - 1, Way::Replies)];
     if fault != Fault::Nothing {
@@ -175,7 +176,7 @@ impl Stage {
         }
         call.as_mut().await;
 
-        // A fault may fail a call, but then its retry must succeed.
+        // A fault may make a call fail, but then the retry must succeed.
         if call.take_output().unwrap().is_err() {
             rival.call(self.scenario.rival).await?;
         }
@@ -213,7 +214,8 @@ impl Stage {
                 self.let_time_pass().await;
             }
             Fault::LostWrites => {
-                // On a slow machine, a running holder would have time to write its mark again.
+                // Pause the holder first, or on a slow machine it would have time to write its mark
+                // again.
                 holder.stop();
                 self.store.erase().await;
             }

@@ -1,4 +1,4 @@
-//! The last carton of milk is sold exactly once, and a rejected order takes nothing.
+//! The last carton of milk is sold exactly once, and a rejected order doesn't reduce the stock.
 
 use crate::begin;
 use crate::replica::{pool, run};

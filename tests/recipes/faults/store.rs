@@ -1,4 +1,5 @@
-//! The server for the locks. It has its own clock, so the tests can use the recipes' real durations.
+//! The server that stores the locks. Its clock can be advanced, so the tests can use the recipes'
+//! real durations.
 
 use std::cell::Cell;
 
@@ -44,7 +45,8 @@ impl Store {
         }
     }
 
-    /// Returns a URL. Two prefixes share no locks or results, just like two primaries.
+    /// Returns the store's URL with this prefix. Like two primaries, two prefixes don't share locks
+    /// or results.
     pub(crate) fn url(&self, prefix: &str) -> String {
         let url = match &self.server {
             Server::Redis(server) => server.url(),

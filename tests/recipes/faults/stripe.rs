@@ -1,6 +1,6 @@
-//! Runs the payment recipes over HTTP, against two fakes of Stripe that others wrote. Locks are on
-//! Redis with the default `ttl` of 30 s, and all time is real. `cargo xtask full stripe` installs
-//! the fakes and runs these tests.
+//! Runs the payment recipes over HTTP, against two third-party fakes of Stripe. Locks are on Redis
+//! with the default `ttl` of 30 s, and the tests run in real time. `cargo xtask full stripe`
+//! installs the fakes and runs these tests.
 //!
 //! Each test prints a row with the order's successful charges and the time until it was paid.
 
@@ -31,7 +31,7 @@ pub(crate) fn holder(address: &str) -> Call {
     call!(attempts::checkout("tok_visa"))
 }
 
-/// The servers of one test.
+/// The servers that one test uses.
 struct Shop {
     fake: Fake,
     /// This process reaches the fake through this proxy.

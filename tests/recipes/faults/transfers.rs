@@ -87,7 +87,8 @@ async fn rely_on_the_saved_result() -> anyhow::Result<()> {
     read_then_write(1, 2, 10).await
 }
 
-/// If this no longer fails, sqlx has made `begin` cancel safe and the manual can drop its own.
+/// If this stops failing, sqlx has made `begin` cancel-safe, and the manual no longer needs its own
+/// version.
 async fn begin_without_a_task() -> anyhow::Result<()> {
     let mut transaction = pool().begin().await?;
     let update = query("UPDATE accounts SET balance = 80 + 10 * id");

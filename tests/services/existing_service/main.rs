@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use distlock::LockManager;
 
-/// A time limit that only turns a hang into a failure.
+/// A generous timeout. Its only purpose is to turn a hang into a failure.
 const LONG: Duration = Duration::from_secs(60);
 
-/// The query of a URL whose locks are exactly at their keys.
+/// A URL query string that stores each lock under its exact key, without a prefix.
 const BARE: &str = "?keys=bare&prefix=";
 
 async fn connect(url: &str) -> LockManager {

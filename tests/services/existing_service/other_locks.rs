@@ -1,4 +1,4 @@
-//! The real rslock and redis-py exclude a lock with a bare key, and are excluded by it.
+//! A lock with a bare key is mutually exclusive with the real rslock and redis-py.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -69,12 +69,12 @@ async fn redis_py_in_a_cluster() {
 
 async fn excludes_redis_py(url: &str, topology: &str, address: &str) {
     let ours = connect(url).await;
-    // By default, a lock of redis-py has no expiry.
+    // By default, a redis-py lock never expires.
     for timeout in ["600", "none"] {
         let (mut python, outcome) = redis_py([topology, address, timeout]).await;
         assert_eq!(outcome, "acquired");
         assert_busy(&ours).await;
-        // `wait` closes the input first, which makes Python release its lock.
+        // `wait` closes Python's standard input first, which makes it release its lock.
         let (guard, ended) = tokio::join!(ours.lock(KEY).wait(LONG).acquire(), python.wait());
         assert!(ended.unwrap().success());
 
@@ -83,7 +83,7 @@ async fn excludes_redis_py(url: &str, topology: &str, address: &str) {
     }
 }
 
-/// Starts `redis_py.py` with Debian's Python, and returns its first line.
+/// Starts `redis_py.py` with Debian's Python, and returns its first line of output.
 async fn redis_py(arguments: [&str; 3]) -> (Child, String) {
     let mut python = Command::from(tied("/usr/bin/python3"))
         .args(["-c", include_str!("redis_py.py")])

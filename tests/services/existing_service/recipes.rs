@@ -1,4 +1,4 @@
-//! The guide's switch from an advisory lock and from a cron crate.
+//! Tests the guide's recipes for migrating from an advisory lock and from a cron crate.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,9 +12,9 @@ use sqlx::PgPool;
 
 use crate::{BARE, LONG, connect};
 
-/// A recipe that isn't in the sources would be neither compiled nor run.
+/// A recipe that isn't in the package's source code would never be compiled or run.
 #[test]
-fn the_guide_quotes_this_package() {
+fn the_guides_code_is_copied_from_this_package() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let sources = [
         include_str!("../../../examples/existing_service/src/after.rs"),
@@ -49,7 +49,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn both_locks_exclude_the_old_and_the_next_version() {
+async fn holding_both_locks_excludes_the_old_and_the_next_version() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;
@@ -59,7 +59,7 @@ async fn both_locks_exclude_the_old_and_the_next_version() {
     let advisory = "pg_locks WHERE locktype = 'advisory' AND objid = 7 \
                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
 
-    // The test's own session stands for an old replica.
+    // The test's own session plays the role of an old replica.
     database.run("SELECT pg_advisory_lock(7)").await;
     let importing = tokio::spawn(locks.scope(import(pool.clone(), 7)));
     eventually("the wait for the old replica", async || {
@@ -68,7 +68,7 @@ async fn both_locks_exclude_the_old_and_the_next_version() {
     .await;
     assert_eq!(count("imports").await, 0);
 
-    // This keeps the import running, so that the other versions find its locks.
+    // Block the import, so that it still holds its locks when the other versions try them.
     let mut blocker = pool.begin().await.unwrap();
     let block = sqlx::query("LOCK TABLE imports");
     block.execute(&mut *blocker).await.unwrap();

@@ -1,4 +1,4 @@
-//! A replica of the service, as a process.
+//! Runs a replica of the service as a child process.
 
 use std::process::Stdio;
 
@@ -7,15 +7,15 @@ use harness::server::Server;
 use harness::tied::tied;
 use reqwest::{Client, StatusCode};
 
-/// A running replica. It is killed when this is dropped.
+/// A running replica, which is killed on drop.
 pub(crate) struct Replica {
     pub(crate) url: String,
     process: Program,
 }
 
 impl Replica {
-    /// Starts the version `before` or `after`, and waits until it serves. `query` goes into the URL
-    /// of distlock.
+    /// Starts the `before` or `after` version, and waits until it accepts requests. `query` is
+    /// appended to distlock's URL.
     pub(crate) async fn start(version: &str, redis: &Server, query: &str) -> Replica {
         let mut command = tied(env!("CARGO_BIN_EXE_existing-service"));
         command
@@ -37,7 +37,7 @@ impl Replica {
         self.process.terminate();
     }
 
-    /// Waits until the process has ended without an error.
+    /// Waits for the process to exit, and asserts that it succeeded.
     pub(crate) async fn ended(self) {
         assert!(self.process.ended().await.success());
     }

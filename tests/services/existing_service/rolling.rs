@@ -11,7 +11,7 @@ use reqwest::StatusCode;
 use crate::replica::{Replica, post};
 use crate::{BARE, LONG};
 
-/// The clients of each replica. All ask for the same order without a pause, so its lock is never
+/// The number of clients per replica. They all request the same order nonstop, so its lock is never
 /// idle.
 const CLIENTS: usize = 2;
 
@@ -20,13 +20,13 @@ const REQUESTS: usize = 20;
 
 /// One of the load balancer's three targets.
 struct Target {
-    /// A request in flight has a clone, so an old replica can be drained.
+    /// Each in-flight request holds a clone, which lets the test drain an old replica.
     replica: RefCell<Rc<Replica>>,
     served: Cell<usize>,
 }
 
 #[tokio::test]
-async fn with_bare_keys_no_handlers_overlap() {
+async fn with_bare_keys_handlers_never_overlap() {
     assert_eq!(overlaps_of_deployment(BARE).await, 0);
 }
 
@@ -35,7 +35,7 @@ async fn without_bare_keys_old_and_new_handlers_overlap() {
     assert!(overlaps_of_deployment("").await > 0);
 }
 
-/// Deploys and rolls back, and returns how many handlers have overlapped. No request may fail.
+/// Deploys and rolls back, and returns how many handlers overlapped. Every request must succeed.
 async fn overlaps_of_deployment(query: &str) -> u64 {
     let redis = Server::start().await;
     let targets = join_all((0..3).map(async |_| Target {
@@ -72,7 +72,7 @@ async fn send_requests(target: &Target, is_over: &Cell<bool>) {
     }
 }
 
-/// Routes new requests to `new`, and stops the old replica once its requests have ended.
+/// Routes new requests to `new`, and stops the old replica once its requests have finished.
 async fn replace(target: &Target, new: Replica) {
     let old = target.replica.replace(Rc::new(new));
     let is_drained = async || Rc::strong_count(&old) == 1;
@@ -81,7 +81,8 @@ async fn replace(target: &Target, new: Replica) {
     Rc::into_inner(old).unwrap().ended().await;
 }
 
-/// Waits until each replica has had its turns, so neither version starves the other.
+/// Waits until each replica has served more requests, which shows that neither version starves the
+/// other.
 async fn until_all_have_served(targets: &[Target]) {
     let goals: Vec<_> = targets
         .iter()

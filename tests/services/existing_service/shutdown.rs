@@ -1,4 +1,4 @@
-//! SIGTERM lets requests drain, and lets a payment finish whose request has ended.
+//! After SIGTERM, requests are drained, and a payment that has outlived its request can finish.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use crate::BARE;
 use crate::replica::{Replica, post};
 
 #[tokio::test]
-async fn a_request_gets_its_lock_just_after_sigterm() {
+async fn a_request_acquires_its_lock_just_after_sigterm() {
     let redis = Server::start().await;
     let replica = Replica::start("after", &redis, BARE).await;
 
     replica.terminate();
-    // Nothing shows that the replica has handled the signal, so give it a moment.
+    // We can't observe when the replica has handled the signal, so give it a moment.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(post(&replica.url, "/orders/7/ship").await.0, StatusCode::OK);
     replica.ended().await;

@@ -1,5 +1,4 @@
-//! The lock and what can stand in its place, side by side in the same test: thirty reservations of
-//! a stock of ten.
+//! Compares the lock with its alternatives in one test: thirty reservations compete for ten items.
 
 use distlock::FencingToken;
 use futures_util::future::join_all;
@@ -14,7 +13,7 @@ use crate::harness::{Kind, SOON, World};
 
 const SKU: &str = "socks";
 
-/// Runs thirty at once, and shows that ten get one each.
+/// Makes thirty concurrent reservations, and asserts that exactly ten of them get one item each.
 async fn ten_of_thirty_get_one(reserve: impl AsyncFn() -> Result<i64, Error>) {
     let outcomes = join_all((0..30).map(|_| reserve())).await;
     let mut left: Vec<i64> = outcomes
@@ -94,7 +93,7 @@ async fn stock_is_never_oversold() {
 }
 
 #[tokio::test]
-async fn a_new_number_waits_for_who_reserves() {
+async fn setting_the_stock_requires_the_same_lock_as_reserving() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("--wait 1s").await;
     let locks = world.locks().await;

@@ -1,4 +1,4 @@
-//! What is said over HTTP, and when.
+//! Tests which HTTP response the service returns in each situation.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::harness::{Kind, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn a_hundred_payments_at_once_get_one_receipt() {
+async fn a_hundred_concurrent_payments_return_the_same_receipt() {
     let world = World::new(Kind::Servers, "--delay 500ms --failure-rate 0").await;
     let instances = join_all([world.serve(""), world.serve("")]).await;
     let order = instances[0].order(1_200).await;
@@ -63,7 +63,7 @@ async fn a_paid_order_keeps_its_amount_and_its_receipt() {
 }
 
 #[tokio::test]
-async fn a_payment_needs_an_order_and_its_amount() {
+async fn a_payment_requires_an_existing_order_and_the_right_amount() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
@@ -80,7 +80,7 @@ async fn a_payment_needs_an_order_and_its_amount() {
 }
 
 #[tokio::test]
-async fn a_lock_that_somebody_holds_is_409_with_a_short_pause() {
+async fn a_held_lock_returns_409_with_a_short_retry_after() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
@@ -101,7 +101,7 @@ async fn a_lock_that_somebody_holds_is_409_with_a_short_pause() {
 }
 
 #[tokio::test]
-async fn a_provider_that_makes_no_charge_is_502_and_the_same_payment_may_come_again() {
+async fn a_failed_charge_returns_502_and_can_be_retried() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let failing = world
         .another_provider("--delay 10ms --failure-rate 1")
@@ -122,7 +122,7 @@ async fn a_provider_that_makes_no_charge_is_502_and_the_same_payment_may_come_ag
 }
 
 #[tokio::test]
-async fn a_redis_that_is_down_is_503_and_nobody_is_charged() {
+async fn a_redis_outage_returns_503_without_charging() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;

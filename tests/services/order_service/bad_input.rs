@@ -1,4 +1,5 @@
-//! What can't be meant is refused, as JSON with a kind, before it comes to a lock or the database.
+//! Invalid input is rejected with a JSON error that has a `kind`, before it reaches a lock or the
+//! database.
 
 use serde_json::json;
 
@@ -7,7 +8,7 @@ use crate::harness::{Kind, Reply, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn names_that_cannot_be_are_refused() {
+async fn invalid_names_are_rejected() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let long = "x".repeat(2_000);
@@ -63,7 +64,7 @@ async fn names_that_cannot_be_are_refused() {
 }
 
 #[tokio::test]
-async fn bodies_that_cannot_be_read_are_refused() {
+async fn invalid_request_bodies_are_rejected() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("").await;
     for body in [
@@ -112,9 +113,9 @@ async fn bodies_that_cannot_be_read_are_refused() {
     );
 }
 
-/// A payment is not where one should hear of it.
+/// A bad flag should be reported at startup rather than during a payment.
 #[tokio::test]
-async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
+async fn invalid_flags_stop_the_service_at_startup() {
     let world = World::new(Kind::Local, PROVIDER).await;
     for (flag, length) in [("--ttl", "10ms"), ("--ttl", "25h"), ("--wait", "48h")] {
         let why = world.refuses(&format!("{flag} {length}")).await;
@@ -134,7 +135,7 @@ async fn flags_that_the_locks_would_refuse_end_the_service_at_its_start() {
 }
 
 #[tokio::test]
-async fn risky_flags_are_warned_of_at_the_start() {
+async fn risky_flags_log_a_warning_at_startup() {
     let world = World::new(Kind::Local, PROVIDER).await;
     for (settle, is_too_early) in [("1999ms", true), ("2s", false)] {
         let log = world

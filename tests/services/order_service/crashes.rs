@@ -1,4 +1,4 @@
-//! An instance is killed while the provider is being asked.
+//! Stops an instance while its request to the provider is in flight.
 
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -6,10 +6,11 @@ use tokio::net::TcpStream;
 
 use crate::harness::{Customer, Kind, Process, World, eventually, is_asked_for};
 
-/// Longer than the ttl, so that somebody else has the lock while the dead one's charge is still to
-/// come.
+/// The delay is longer than the `ttl`, so another instance holds the lock while the dead instance's
+/// charge is still pending.
 const PROVIDER: &str = "--delay 5s --failure-rate 0";
-/// Longer than the provider takes, so that its list is the truth when it is asked.
+/// `--settle-after` is longer than the provider's delay, so the list of charges is complete by the
+/// time it is queried.
 const MORTAL: &str = "--ttl 1s --settle-after 16s";
 
 #[tokio::test]
@@ -18,7 +19,7 @@ async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     let customer = world.serve(MORTAL).await;
     let order = killed_in_mid_payment(&world.provider, &customer).await;
     let customer = world.serve("--settle-after 16s").await;
-    // Several at once, of which one finds out what became of the payment.
+    // Retry concurrently. One of these requests looks up what happened to the payment.
     let replies = join_all((0..8).map(|_| customer.pay_at_last(&order))).await;
     world.is_idle().await;
     assert!(
@@ -38,9 +39,9 @@ async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     );
 }
 
-/// It is told to end, as for a deployment: that is no crash, and nothing has to be settled.
+/// SIGTERM during a deployment isn't a crash, so nothing needs to be settled afterwards.
 #[tokio::test]
-async fn an_instance_that_is_told_to_end_finishes_its_payment() {
+async fn an_instance_finishes_its_payment_after_sigterm() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let (one, other) = tokio::join!(world.serve(""), world.serve(""));
     let order = one.order(1_200).await;
@@ -54,7 +55,7 @@ async fn an_instance_that_is_told_to_end_finishes_its_payment() {
 }
 
 #[tokio::test]
-async fn an_accepted_request_gets_its_lock_after_sigterm() {
+async fn an_accepted_request_acquires_its_lock_after_sigterm() {
     let world = World::new(Kind::Local, "--delay 1ms --failure-rate 0").await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
@@ -84,10 +85,10 @@ async fn an_accepted_request_gets_its_lock_after_sigterm() {
     assert!(response.contains("HTTP/1.1 200"), "{response}");
 }
 
-/// A client that never ends its request holds it up no longer than a provider that never ends its
-/// answer.
+/// A client that never finishes its request delays the shutdown no longer than a provider that
+/// never finishes its response.
 #[tokio::test]
-async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
+async fn shutdown_does_not_wait_forever_for_an_incomplete_request() {
     let world = World::new(Kind::Local, PROVIDER).await;
     let customer = world.serve("--provider-timeout 100ms").await;
     let address = customer.service.url.trim_start_matches("http://");
@@ -95,7 +96,7 @@ async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
     half.write_all(b"POST /orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n")
         .await
         .unwrap();
-    // The service has accepted it, since it has answered one that came later.
+    // Once a later request has been answered, the service must have accepted the incomplete one.
     customer.order(1_200).await;
     assert!(
         customer.service.terminate().await,
@@ -113,7 +114,7 @@ async fn an_instance_that_is_told_to_end_waits_for_no_half_request() {
 }
 
 #[tokio::test]
-async fn the_reconciliation_ends_a_doubt_without_charging() {
+async fn reconciliation_clears_an_in_doubt_key_without_charging() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let elsewhere = world.another_provider(PROVIDER).await;
     let (one, other) = tokio::join!(
@@ -146,15 +147,15 @@ async fn the_reconciliation_ends_a_doubt_without_charging() {
     );
 }
 
-/// Makes an order, and kills the instance while the provider is being asked to charge for it.
+/// Creates an order, and kills the instance while the provider is processing the charge.
 async fn killed_in_mid_payment(provider: &Process, customer: &Customer) -> String {
     let order = customer.order(1_200).await;
     let kill = async {
         is_asked_for(provider, &order).await;
         customer.service.kill();
     };
-    // Again and again, since on a machine that is slow the first may lose its short lease before it
-    // has asked.
+    // Keep retrying, because on a slow machine the first attempt may lose its short lease before it
+    // contacts the provider.
     let taps = async {
         while let Ok(reply) = customer.try_to_pay(&order).await {
             assert_ne!(

@@ -1,4 +1,4 @@
-//! The database refuses the writes of a holder that has lost its lock.
+//! The database rejects writes from a holder that has lost its lock.
 
 use distlock::FencingToken;
 use order_service::error::Error;
@@ -9,7 +9,7 @@ use sqlx::Connection as _;
 use crate::harness::{Kind, World};
 
 #[tokio::test]
-async fn the_database_refuses_a_second_transfer_with_the_same_key() {
+async fn the_database_rejects_a_second_transfer_with_the_same_key() {
     let world = World::new(Kind::Servers, "").await;
     let store = Store::open(&world.database()).await.unwrap();
     let mut connection = sqlx::AnyConnection::connect(&world.database())
@@ -27,13 +27,13 @@ async fn the_database_refuses_a_second_transfer_with_the_same_key() {
 }
 
 #[tokio::test]
-async fn stock_and_accounts_refuse_who_is_late() {
+async fn stock_and_accounts_reject_a_stale_fencing_token() {
     let world = World::new(Kind::Servers, "").await;
     let store = Store::open(&world.database()).await.unwrap();
     let [late, later] = [7, 8].map(|number| FencingToken::new(number).unwrap());
     store.set_stock("socks", 10, late).await.unwrap();
     let account = store.add_account(10).await.unwrap();
-    // Both have read; the later one has then raised the fence.
+    // Both holders read the row, and the later one raises the fence.
     assert_eq!(store.enter_stock("socks", late).await.unwrap(), 10);
     assert_eq!(store.enter_stock("socks", later).await.unwrap(), 10);
     assert_eq!(store.enter_account(&account, late).await.unwrap(), 10);

@@ -1,4 +1,4 @@
-//! The database goes down, or hangs.
+//! Tests the service when the database goes down or hangs.
 
 use futures_util::future::join_all;
 use sqlx::Connection as _;
@@ -8,7 +8,7 @@ use crate::harness::{Gate, Kind, Reply, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn a_database_that_goes_down_in_mid_payment_is_503() {
+async fn a_database_failure_during_a_payment_returns_503() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
@@ -29,7 +29,7 @@ async fn a_database_that_goes_down_in_mid_payment_is_503() {
 }
 
 #[tokio::test]
-async fn a_payment_that_was_stopped_keeps_nobody_from_the_order() {
+async fn a_cancelled_payment_does_not_block_the_order() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world
         .serve("--ttl 1s --wait 1s --provider-timeout 1s --settle-after 10s")
@@ -46,12 +46,12 @@ async fn a_payment_that_was_stopped_keeps_nobody_from_the_order() {
     );
 }
 
-/// The first requests are stopped. Others get no connection to the database, and fail sooner.
+/// The first requests are cancelled. The rest can't get a database connection, and fail sooner.
 #[tokio::test]
-async fn a_database_that_hangs_is_503_and_keeps_no_lock() {
+async fn a_hanging_database_returns_503_and_releases_the_lock() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let flags = "--ttl 1s --wait 1s --provider-timeout 500ms";
-    // Two instances, so that the reads don't take the connections that the payment needs.
+    // Use two instances, so that the reads don't take the connections that the payment needs.
     let (customer, reader) = tokio::join!(world.serve(flags), world.serve(flags));
     let order = customer.order(1_200).await;
     let hanging = Hanging::begin(&world.database()).await;
@@ -92,7 +92,7 @@ fn assert_is_503(reply: &Reply, kind: &str) {
     );
 }
 
-/// Statements on the table of orders are not answered until it is ended.
+/// Blocks all statements on the `orders` table until `end` is called.
 struct Hanging(sqlx::AnyConnection);
 
 impl Hanging {

@@ -1,4 +1,4 @@
-//! The service over HTTP, as real processes. What distlock itself guarantees is tested in the
+//! Tests the service over HTTP, using real processes. distlock's own guarantees are tested in the
 //! library.
 
 #![allow(

@@ -3,7 +3,7 @@
 use crate::harness::{Kind, World};
 
 #[tokio::test]
-async fn metrics_tell_of_requests_payments_and_locks() {
+async fn metrics_cover_requests_payments_and_locks() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     // Otherwise the database would answer the second payment, and distlock would replay nothing.
     let customer = world.serve("--protection recover").await;

@@ -1,11 +1,11 @@
-//! The nightly job runs on one instance, and finds what is wrong.
+//! The nightly job runs on one instance, and finds mismatches between orders and charges.
 
 use serde_json::{Value, json};
 
 use crate::harness::{Customer, Kind, SOON, SlowList, World, eventually};
 
 #[tokio::test]
-async fn while_one_instance_reconciles_another_skips_it() {
+async fn reconciliation_is_skipped_while_another_instance_runs_it() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("").await;
     let another = world.locks().await;
@@ -36,7 +36,7 @@ async fn while_one_instance_reconciles_another_skips_it() {
 async fn a_run_whose_lock_is_lost_is_repeated() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
-    // A loss is noticed after a third of the ttl.
+    // The holder notices a lost lock after a third of the `ttl`.
     let customer = world
         .serve_with(&slow.url, "--ttl 3s --reconcile-every 1s")
         .await;
@@ -55,7 +55,7 @@ async fn a_run_whose_lock_is_lost_is_repeated() {
 }
 
 #[tokio::test]
-async fn an_order_that_is_paid_while_it_runs_is_not_reported() {
+async fn an_order_paid_during_reconciliation_is_not_reported() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let slow = SlowList::before(&world.provider.url).await;
     let customer = world.serve_with(&slow.url, "").await;
@@ -69,7 +69,8 @@ async fn an_order_that_is_paid_while_it_runs_is_not_reported() {
     assert_eq!(report["not_charged"], json!([]), "{report}");
 }
 
-/// Again where it is being done, as at midnight.
+/// Triggers a reconciliation and returns its report. Retries if one is already running, as happens
+/// at midnight.
 async fn by_hand(customer: &Customer) -> Value {
     eventually("it runs by hand", async || {
         let report = customer.post("/reconcile", &Value::Null).await.body;
@@ -79,7 +80,7 @@ async fn by_hand(customer: &Customer) -> Value {
 }
 
 #[tokio::test]
-async fn what_is_paid_without_a_charge_is_found() {
+async fn a_paid_order_without_a_charge_is_reported() {
     let world = World::new(Kind::Local, "").await;
     let elsewhere = world
         .another_provider("--delay 10ms --failure-rate 0")
@@ -95,7 +96,7 @@ async fn what_is_paid_without_a_charge_is_found() {
 }
 
 #[tokio::test]
-async fn what_the_provider_charged_twice_is_found() {
+async fn a_double_charge_is_reported() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let customer = world.serve("").await;
     let (once, twice) = (customer.order(1_200).await, customer.order(1_200).await);
@@ -118,8 +119,8 @@ async fn what_the_provider_charged_twice_is_found() {
 }
 
 #[tokio::test]
-async fn what_nobody_comes_back_for_is_settled_at_its_time_by_one_of_all_instances() {
-    // Charged, and never answered.
+async fn an_abandoned_payment_is_settled_by_the_scheduled_job() {
+    // The provider makes the charge, but never responds.
     let world = World::new(Kind::Servers, "--delay 10ms --failure-rate 0 --lose-rate 1").await;
     let flags = "--provider-timeout 5s --settle-after 6s --reconcile-every 1s";
     let (one, other) = tokio::join!(world.serve(flags), world.serve(flags));

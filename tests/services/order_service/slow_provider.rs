@@ -1,11 +1,11 @@
-//! The provider is slow, or its answer never arrives.
+//! Tests the service when the provider is slow or its response never arrives.
 
 use futures_util::future::join_all;
 
 use crate::harness::{Gateway, Kind, Own, World, eventually};
 
 #[tokio::test]
-async fn a_customer_who_hangs_up_has_paid_nevertheless() {
+async fn a_payment_completes_after_the_customer_disconnects() {
     let world = World::new(Kind::Local, "--delay 6s --failure-rate 0").await;
     let customer = world.serve("--settle-after 24h").await;
     let order = customer.order(1_200).await;
@@ -29,9 +29,9 @@ async fn a_customer_who_hangs_up_has_paid_nevertheless() {
     .await;
 }
 
-/// While it is uncertain whether the order is being charged, nobody charges it.
+/// While it is unknown whether the order is being charged, no other request may charge it.
 #[tokio::test]
-async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
+async fn an_in_doubt_order_is_not_charged_again() {
     let world = World::new(Kind::Local, "--delay 1h --failure-rate 0").await;
     let customer = world
         .serve("--provider-timeout 5s --wait 1s --settle-after 5m")
@@ -61,9 +61,9 @@ async fn an_order_whose_charge_is_uncertain_is_not_charged_for_anybody() {
     );
 }
 
-/// Whoever stands before the provider does not know what it does.
+/// A gateway in front of the provider can't know whether the provider made the charge.
 #[tokio::test]
-async fn what_the_provider_does_not_say_itself_is_no_answer() {
+async fn a_response_from_a_gateway_is_treated_as_no_answer() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let all = [
         Own {

@@ -1,4 +1,4 @@
-//! The example that pays in one transaction.
+//! Tests the example that pays in a single transaction.
 
 #[path = "../../../examples/order_service/examples/transaction.rs"]
 mod example;
@@ -6,7 +6,7 @@ mod example;
 use harness::postgres::Database;
 
 #[tokio::test]
-async fn three_taps_pay_once() {
+async fn three_requests_pay_only_once() {
     let database = Database::create().await;
     let receipts = example::tap_three_times(&database.url()).await.unwrap();
     assert_eq!(receipts, ["receipt 1"; 3]);

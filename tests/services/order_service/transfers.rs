@@ -1,4 +1,4 @@
-//! Money that moves between accounts is neither made nor lost.
+//! Transfers between accounts never create or lose money.
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::harness::{Customer, Kind, World, eventually};
 
 #[tokio::test]
-async fn transfers_both_ways_keep_the_sum() {
+async fn transfers_in_both_directions_preserve_the_total_balance() {
     let world = World::new(Kind::Servers, "").await;
     let instances = join_all([world.serve(""), world.serve("")]).await;
     let (one, other) = (
@@ -54,7 +54,7 @@ async fn transfers_both_ways_keep_the_sum() {
 }
 
 #[tokio::test]
-async fn nothing_is_moved_that_is_not_there() {
+async fn invalid_or_unfunded_transfers_move_no_money() {
     let world = World::new(Kind::Local, "").await;
     let customer = world.serve("").await;
     let (one, other) = (account(&customer, 10).await, account(&customer, 0).await);
@@ -81,7 +81,7 @@ async fn nothing_is_moved_that_is_not_there() {
 }
 
 #[tokio::test]
-async fn a_transfer_that_is_sent_again_with_its_key_is_made_once() {
+async fn a_transfer_retried_with_the_same_key_is_made_once() {
     let world = World::new(Kind::Servers, "").await;
     let instances = join_all([world.serve(""), world.serve("")]).await;
     let (one, other) = (
@@ -128,7 +128,7 @@ async fn a_transfer_that_is_sent_again_with_its_key_is_made_once() {
 }
 
 #[tokio::test]
-async fn a_transfer_needs_a_key() {
+async fn a_transfer_requires_an_idempotency_key() {
     let world = World::new(Kind::Local, "").await;
     let customer = world.serve("").await;
     let (one, other) = (account(&customer, 10).await, account(&customer, 0).await);

@@ -1,4 +1,4 @@
-//! A round-robin load balancer with one request on each connection.
+//! A round-robin load balancer that sends one request per connection.
 //!
 //! It tries the next replica only if a replica hasn't read the request, so it never hides a failure
 //! of an accepted request.
@@ -27,7 +27,7 @@ pub(crate) struct Balancer {
 }
 
 impl Balancer {
-    /// Serves until the test's runtime ends.
+    /// Starts the balancer, which runs until the test's runtime shuts down.
     pub(crate) async fn start(replicas: [String; 2]) -> Arc<Balancer> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let balancer = Arc::new(Balancer {
@@ -45,7 +45,7 @@ impl Balancer {
         balancer
     }
 
-    /// Sends all further requests to the first replica, as long as it listens.
+    /// Sends all later requests to the first replica, as long as it is listening.
     pub(crate) fn prefer_first(&self) {
         self.prefers_first.store(true, Relaxed);
     }
@@ -74,7 +74,8 @@ impl Balancer {
             self.turn.fetch_add(1, Relaxed)
         };
 
-        // In a rolling restart, the first replica may be back when the second one refuses.
+        // In a rolling restart, the first replica may be back by the time the second one refuses
+        // the connection.
         for replica in self.replicas.iter().cycle().skip(first % 2).take(3) {
             match exchange(replica, request).await {
                 Ok(response) if response.is_empty() => break,
@@ -109,7 +110,8 @@ async fn read_request(client: &mut TcpStream) -> io::Result<String> {
 /// Returns a replica's response, which is empty if the replica has read the request and hung up.
 ///
 /// An error means that the replica hasn't read the request, because the kernel resets a connection
-/// that is closed with unread data. That happens in the backlog of a listener that closes.
+/// that is closed with unread data. That happens to connections in a listener's backlog when the
+/// listener closes.
 async fn exchange(replica: &str, request: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(replica).await?;
     stream.write_all(request.as_bytes()).await?;

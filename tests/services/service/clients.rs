@@ -1,4 +1,4 @@
-//! Real HTTP clients that retry a payment by their own rules.
+//! Real HTTP clients that retry a payment with their own retry logic.
 
 use std::process::Command;
 use std::time::Instant;
@@ -16,14 +16,14 @@ enum Program {
     Curl,
 }
 
-/// A client's process, which pays one order.
+/// A client process that pays one order.
 pub(crate) struct Payment {
     client: String,
     order: u64,
     process: JoinHandle<(String, Instant)>,
 }
 
-/// A payment that has got its receipt.
+/// A payment that has received its receipt.
 pub(crate) struct Paid {
     /// The client, and the status of each attempt.
     pub(crate) summary: String,
@@ -38,7 +38,7 @@ pub(crate) fn start(deployment: &Deployment) -> Vec<Payment> {
     pairs.into_iter().flatten().collect()
 }
 
-/// Like [`start`], for other orders. Returns while the provider is charging them.
+/// Like [`start`], but for different orders. Returns while the provider is charging them.
 pub(crate) async fn start_charges(deployment: &Deployment) -> Vec<Payment> {
     let mut payments = Vec::new();
 
@@ -53,7 +53,7 @@ pub(crate) async fn start_charges(deployment: &Deployment) -> Vec<Payment> {
 }
 
 impl Payment {
-    /// Waits for the client's end, and checks that it has the receipt of a charge.
+    /// Waits for the client to exit, and checks that it received the receipt for a charge.
     pub(crate) async fn paid(self, deployment: &Deployment) -> Paid {
         let ended = timeout(3 * SOON, self.process).await;
         let statuses = deployment.balancer.statuses(&path(self.order));

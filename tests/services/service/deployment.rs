@@ -26,7 +26,8 @@ pub(crate) struct Deployment {
 
 impl Deployment {
     /// Starts both replicas, and waits until they have created the tables. On a slow machine, that
-    /// takes longer than a webhook waits. `REPLICAS_FULL` has an idle machine, and skips this wait.
+    /// takes longer than a webhook waits. `REPLICAS_FULL` assumes an idle machine, and skips this
+    /// wait.
     pub(crate) async fn start(store: Store) -> Deployment {
         let deployment = Deployment::start_replicas(store).await;
         if !is_full() {
@@ -37,7 +38,7 @@ impl Deployment {
         deployment
     }
 
-    /// Starts both replicas at once, and waits until their readiness probes pass.
+    /// Starts both replicas concurrently, and waits until their readiness probes pass.
     pub(crate) async fn start_replicas(store: Store) -> Deployment {
         let folder = tempfile::tempdir().unwrap();
         let addresses = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
@@ -55,7 +56,7 @@ impl Deployment {
         }
     }
 
-    /// Replaces a replica that has ended.
+    /// Restarts a replica that has exited.
     pub(crate) async fn relaunch(&mut self, index: usize) {
         self.replicas[index] =
             launch(self.folder.path(), &self.addresses[index], &self.store).await;
@@ -65,12 +66,13 @@ impl Deployment {
         replica::log(self.folder.path())
     }
 
-    /// Returns how often a replica has become the leader.
+    /// Returns how many times a replica has become the leader.
     pub(crate) fn elections(&self) -> usize {
         self.log().matches("this replica is now the leader").count()
     }
 
-    /// Waits until the provider has charged an order. It answers the replica a second later.
+    /// Waits until the provider has charged an order. The provider responds to the replica a second
+    /// later.
     pub(crate) async fn charged(&self, order: u64) {
         eventually("the charge", async || {
             self.charges().contains(&receipt(order))

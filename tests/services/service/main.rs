@@ -1,7 +1,7 @@
 //! Runs `examples/service` as two replicas behind a load balancer, under steady requests.
 //!
-//! `REPLICAS_FULL=true` selects the full form. It has more restarts and a longer outage, and it
-//! asserts time limits, so it needs an idle machine. `--show-output` prints the measurements.
+//! `REPLICAS_FULL=true` selects the full version, which has more restarts and a longer outage. It
+//! also asserts time limits, so it needs an idle machine. `--show-output` prints the measurements.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
@@ -43,7 +43,7 @@ fn is_full() -> bool {
     std::env::var("REPLICAS_FULL").is_ok_and(|full| full == "true")
 }
 
-/// Prints a measured time. Only the full form fails if it exceeds the limit.
+/// Prints a measured time. Exceeding the limit only fails the test with `REPLICAS_FULL`.
 fn check_time(what: &str, time: Duration, limit: Duration) {
     println!("{what}: {time:.1?}");
     assert!(

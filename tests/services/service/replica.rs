@@ -1,4 +1,4 @@
-//! A replica of the service, as a process.
+//! Runs a replica of the service as a child process.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,8 @@ use harness::tied::tied;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Starts the binary in `folder`, with only these variables. It may not listen yet.
+/// Starts the binary in `folder`, with only these variables. It may not be listening yet when this
+/// returns.
 pub(crate) async fn spawn(folder: &Path, variables: &[(&str, &str)]) -> Program {
     let log = File::options()
         .create(true)
@@ -37,7 +38,7 @@ fn log_path(folder: &Path) -> PathBuf {
     folder.join("replicas.log")
 }
 
-/// A webhook that a replica has accepted, and whose body hasn't ended.
+/// A webhook request that a replica has accepted, but whose body is still incomplete.
 pub(crate) struct OpenRequest(TcpStream);
 
 impl OpenRequest {

@@ -1,4 +1,4 @@
-//! curl and urllib3 outlast an outage or a crash, and get the receipt of one charge.
+//! curl and urllib3 retry through an outage or a crash, receive a receipt, and are charged once.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ on_both_stores![
 ];
 
 async fn clients_outlast_a_long_outage(store: Store) {
-    // The short form's outage is still longer than the service's `ttl` and `wait`.
+    // Even without `REPLICAS_FULL`, the outage is longer than the service's `ttl` and `wait`.
     let length = Duration::from_secs(if is_full() { 30 } else { 13 });
     outage(store, length, Duration::from_secs(20)).await;
 }
@@ -33,7 +33,7 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
 
     deployment.store.kill();
     payments.extend(clients::start(&deployment));
-    // This pause is the outage.
+    // The outage lasts as long as this sleep.
     sleep(length).await;
     deployment.store.relaunch().await;
     let returned = Instant::now();
@@ -48,8 +48,8 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
         );
     }
 
-    // The first four charges have ended while the store was down. Paying those orders again must
-    // not charge them again.
+    // The first four charges finished while the store was down. Paying those orders again must not
+    // charge them again.
     for repeat in clients::start_charges(&deployment).await {
         println!("repeated: {}", repeat.paid(&deployment).await.summary);
     }
@@ -78,7 +78,7 @@ async fn clients_outlast_a_crash_during_the_charge(store: Store) {
             Duration::from_secs(15),
         );
 
-        // On a slow machine, a charge may end before the crash.
+        // On a slow machine, a charge may finish before the crash.
         assert!(
             !is_full() || paid.first_status == 502,
             "{what}: not interrupted"

@@ -1,4 +1,4 @@
-//! SIGTERM fails no accepted request, and ends a replica in time.
+//! After SIGTERM, a replica completes every accepted request and exits in time.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ async fn rolling_restarts_fail_no_request(store: Store) {
 
     let restarts = if is_full() { 12 } else { 2 };
     for round in 0..restarts {
-        // A charge takes a second, so after this pause the replica has payments in every phase.
+        // A charge takes a second, so after this sleep the replica has payments in every phase.
         sleep(Duration::from_millis(1_200)).await;
         restart(&mut deployment, round).await;
     }
@@ -51,7 +51,8 @@ async fn rolling_restarts_fail_no_request(store: Store) {
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
-/// Restarts a replica that has accepted a request, which asks for its lock only after SIGTERM.
+/// Restarts a replica that has accepted a request. The request only acquires its lock after
+/// SIGTERM.
 async fn restart(deployment: &mut Deployment, round: usize) {
     let index = round % 2;
     let address = &deployment.addresses[index];

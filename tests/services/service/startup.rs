@@ -1,4 +1,4 @@
-//! The service starts while its store is down, but not without a store's URL.
+//! The service starts even if its store is down, but refuses to start without a store URL.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +40,8 @@ async fn replicas_start_in_an_outage(store: Store) {
     assert_replicas_share_their_work(&deployment).await;
 }
 
-/// Checks the stand-ins' files, on a deployment that is already running.
+/// Checks, on a running deployment, that the replicas don't duplicate each other's work. The
+/// evidence is in the files that the fake providers write.
 async fn assert_replicas_share_their_work(deployment: &Deployment) {
     let post = async |replica: usize, path: &str, body: &'static str, status: u16| {
         let url = format!("http://{}/orders/7/{path}", deployment.addresses[replica]);
@@ -68,7 +69,7 @@ async fn a_url_is_required_outside_of_cargo_run() {
 }
 
 #[tokio::test]
-async fn a_url_is_required_with_an_address() {
+async fn a_url_is_required_when_an_address_is_set() {
     assert_refuses(&[("CARGO", "cargo"), ("ADDRESS", "127.0.0.1:0")]).await;
 }
 

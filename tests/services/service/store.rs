@@ -1,4 +1,4 @@
-//! A new, empty store that keeps its data over a crash.
+//! A new, empty store whose data survives a crash.
 
 use distlock::{Doubt, LockManager};
 use harness::eventually::SOON;

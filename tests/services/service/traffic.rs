@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::deployment::Deployment;
 
-/// The traffic's first order. Tests use lower numbers for their own orders.
+/// The first order number that this traffic uses. Tests use lower numbers for their own orders.
 pub(crate) const FIRST_ORDER: u64 = 1_000;
 
 /// The number of responses for each kind of request and each status.

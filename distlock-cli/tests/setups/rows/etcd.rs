@@ -1,4 +1,4 @@
-//! etcd, with one server for URLs, one for logins, and one that is full.
+//! Setups on etcd. One server tests URLs, one tests logins, and one is out of space.
 
 use futures_util::future::join_all;
 use harness::etcd::{Etcd, Options};
@@ -19,8 +19,8 @@ const URLS: &[&str] = &[
     "etcd://{}?prefix=/app$prod/",
 ];
 
-/// The guides of 33a606b and 2e3d392 give the role `app`. If a later guide names other rights, add
-/// a row. The role `narrow` may use one key, with its result.
+/// The role `app` comes from the guides of 33a606b and 2e3d392. If a later guide lists different
+/// permissions, add a row. The role `narrow` may use only one key and its result.
 const LOGINS: &[&str] = &[
     "user add root:root",
     "user add app:secret",
@@ -75,7 +75,7 @@ async fn member_down(table: &Table, server: &Etcd) {
 }
 
 async fn roles(table: &Table) {
-    // At the default cost, each login computes for a tenth of a second.
+    // At the default bcrypt cost, each login takes 100 ms of CPU time.
     let server = Options::single("--bcrypt-cost 4").start().await;
     for line in LOGINS {
         assert!(succeeds(server.etcdctl(line)).await, "{line}");
@@ -85,7 +85,7 @@ async fn roles(table: &Table) {
     row.use_everything().await;
     let row = table.row("a role for one key", url("narrow") + "?prefix=narrow:");
     row.use_briefly().await;
-    // The job of the first row is overdue by now, or will be.
+    // Don't run `status`, because the first row's job is overdue by now, or soon will be.
     let row = table.row("a role that may only read", url("reader"));
     row.run("list").await;
     row.look_for("show paid --result --json", "record").await;

@@ -1,4 +1,4 @@
-//! Folders: their names, their rights, and file systems that are full.
+//! Setups on the file store: folder names, permissions and full file systems.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
@@ -12,7 +12,7 @@ use harness::tmpfs::Tmpfs;
 
 use crate::table::Table;
 
-/// Each folder's name, and the same with percent-encoding.
+/// Each folder name, with its percent-encoded form.
 const NAMES: &[[&str; 2]] = &[
     ["my shop", "my%20shop"],
     ["bob's locks", "bob%27s%20locks"],
@@ -30,7 +30,7 @@ const NAMES: &[[&str; 2]] = &[
 const OWNER: u32 = 7_001;
 const GROUP: u32 = 7_000;
 
-/// Root without its capabilities is an ordinary user, who can still reach the command's file.
+/// Without its capabilities, root acts like an ordinary user but can still access the binary.
 const MEMBER: &str = "setpriv --groups=7000 --bounding-set=-all --inh-caps=-all";
 
 #[tokio::test]
@@ -105,7 +105,7 @@ async fn other_paths(table: &Table) {
     row.observe("the folders", &children(&folder.root()));
 }
 
-/// Both spellings of a name reach the same folder.
+/// Both spellings of a name refer to the same folder.
 async fn name(table: &Table, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let folder = Folder::new();
@@ -141,7 +141,7 @@ async fn limited(table: &Table, name: &str, limit: fn(&Tmpfs)) {
     row.run("forget paid").await;
 }
 
-/// Creates the folder of another user, as `install -d -m 2770 -g GROUP` does.
+/// Creates a folder owned by another user, like `install -d -m 2770 -g GROUP`.
 fn shared() -> Folder {
     let folder = Folder::new();
     fs::create_dir(folder.root()).unwrap();

@@ -130,7 +130,7 @@ async fn quiet(table: &Table) {
     row.end(holder).await;
 
     let row = table.row("--quiet beside variables of the application", server.url());
-    // An empty `DISTLOCK_URL` would still be set.
+    // Unset `DISTLOCK_URL`, because an empty value would still count as set.
     let row = row.under(words("env -u DISTLOCK_URL"));
     for start in [
         "DISTLOCK_REDIS_URL=$URL --url $URL",

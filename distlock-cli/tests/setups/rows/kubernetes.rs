@@ -1,4 +1,4 @@
-//! Kubernetes. Each row has a namespace of its own.
+//! Setups on Kubernetes. Each row has its own namespace.
 
 use harness::eventually::eventually;
 use harness::kubernetes::{self, Kubernetes, leases_path};
@@ -9,7 +9,8 @@ use serde_json::json;
 
 use crate::table::Table;
 
-/// The verbs in the guides of 33a606b and 2e3d392. If a later guide names others, add a row.
+/// The verbs from the guides of 33a606b and 2e3d392. If a later guide lists different ones, add a
+/// row.
 const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 #[tokio::test]
@@ -37,7 +38,7 @@ async fn role_of_the_guide(table: &Table, cluster: &Kubernetes) {
     row.use_everything().await;
 }
 
-/// The guides call these verbs optional.
+/// The guides describe these verbs as optional.
 async fn without(table: &Table, cluster: &Kubernetes, verb: &str) {
     let namespace = format!("no-{verb}");
     let verbs: Vec<_> = VERBS.into_iter().filter(|it| *it != verb).collect();
@@ -48,7 +49,7 @@ async fn without(table: &Table, cluster: &Kubernetes, verb: &str) {
     row.mark_and_resolve().await;
 }
 
-/// The guides put `create` and `list` into a rule of their own, and name the Leases in another.
+/// The guides put `create` and `list` in one rule, and name the individual Leases in another.
 async fn named_leases(table: &Table, cluster: &Kubernetes) {
     cluster
         .create_namespace_with("named", &["create", "list"])

@@ -1,4 +1,4 @@
-//! MariaDB. Each row has a database of its own, and a user of the same name.
+//! Setups on MariaDB. Each row has its own database, and a user with the same name.
 
 use futures_util::future::join_all;
 use harness::dns::MovingName;
@@ -9,7 +9,8 @@ use harness::server::free_port;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The rights in the guides of 33a606b and 2e3d392. If a later guide names others, add a row.
+/// The privileges from the guides of 33a606b and 2e3d392. If a later guide lists different ones,
+/// add a row.
 const GRANTS: &str = "SELECT, INSERT, UPDATE, DELETE";
 
 /// `{}` is the server's address.
@@ -44,7 +45,8 @@ async fn mysql() {
     table.finish();
 }
 
-/// Creates a database, and a user who has migrated it and now has only the rights of the guide.
+/// Creates a database and a user, runs the migration, and leaves the user with only the privileges
+/// from the guide.
 async fn granted<'a>(
     table: &'a Table,
     server: &Mysql,
@@ -75,7 +77,7 @@ async fn least_rights(table: &Table, server: &Mysql) {
     let setup = ["the grants of the guide", "guide", &server.address()];
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // A service migrates at each start, with the user that it has.
+    // A service migrates on every startup, as its regular user.
     row.run("migrate").await;
 }
 

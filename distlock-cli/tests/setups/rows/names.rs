@@ -1,4 +1,4 @@
-//! Prefixes and keys. They run on Redis, whose keys show a name as it is.
+//! Prefixes and keys. These rows use Redis, because its keys contain the names verbatim.
 
 use futures_util::future::join_all;
 use harness::server::Server;
@@ -18,7 +18,8 @@ const PREFIXES: &[[&str; 2]] = &[
     ["läden:", "l%C3%A4den:"],
     ["本\u{3000}店:", "%E6%9C%AC%E3%80%80%E5%BA%97:"],
     ["app$prod:", "app%24prod:"],
-    // Only a URL is decoded, so in a variable or a flag, this is another prefix than `Acme Corp:`.
+    // Only URLs are percent-decoded, so in a variable or a flag, this prefix differs from
+    // `Acme Corp:`.
     ["Acme%20Corp:", "Acme%2520Corp:"],
 ];
 
@@ -44,7 +45,7 @@ async fn names() {
     table.finish();
 }
 
-/// Each spelling of a prefix reaches the same records, and these have the names that they had.
+/// Every spelling of a prefix refers to the same records, and the records' names haven't changed.
 async fn prefix(table: &Table, [prefix, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let server = durable().start().await;

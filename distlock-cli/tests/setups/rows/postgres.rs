@@ -1,4 +1,4 @@
-//! PostgreSQL. Each row has a database of its own, or a schema.
+//! Setups on PostgreSQL. Each row has its own database or schema.
 
 use futures_util::future::join_all;
 use harness::dns::MovingName;
@@ -8,12 +8,13 @@ use harness::proxy::Proxy;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The rights in the guides of 33a606b and 2e3d392. If a later guide names others, add a row.
+/// The privileges from the guides of 33a606b and 2e3d392. If a later guide lists different ones,
+/// add a row.
 const GRANTS: &str = "REVOKE ALL ON SCHEMA public FROM PUBLIC;
     GRANT USAGE ON SCHEMA public TO app;
     GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app";
 
-/// A row's name, its database, and what an administrator does after the grants.
+/// A row's name, its database, and the SQL that an administrator runs after the grants.
 const RIGHTS: &[[&str; 3]] = &[
     ["the grants of the guide", "guide", ""],
     [
@@ -55,7 +56,7 @@ const RIGHTS: &[[&str; 3]] = &[
     ],
 ];
 
-/// Each schema, and the same with percent-encoding.
+/// Each schema name, with its percent-encoded form.
 const SCHEMAS: &[[&str; 2]] = &[
     ["billing_2", "billing%5F2"],
     ["app$prod", "app%24prod"],
@@ -76,7 +77,7 @@ const URLS: &[&str] = &[
 #[tokio::test]
 async fn postgres() {
     let table = Table::new("postgres");
-    // Without `fsync`, `doctor` would refuse each row.
+    // Without `fsync`, `doctor` would reject every row.
     let server = Postgres::options().setting("fsync", "on").start().await;
     server.run("CREATE ROLE app LOGIN").await;
     tokio::join!(
@@ -111,7 +112,7 @@ fn url(user: &str, address: &str, database: &str) -> String {
 async fn rights(table: &Table, server: &Postgres, setup: &[&str; 3]) {
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // A service migrates at each start, with the role that it has.
+    // A service migrates on every startup, with its regular role.
     row.run("migrate").await;
 }
 
@@ -131,7 +132,7 @@ async fn missing_rights(table: &Table, server: &Postgres) {
     row.inspect().await;
 }
 
-/// Both spellings of a name reach the same schema.
+/// Both spellings of a name refer to the same schema.
 async fn schema(table: &Table, server: &Postgres, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let url = format!("{}?schema=", server.url());

@@ -1,5 +1,4 @@
-//! The set-ups on a single Redis server. A server starts within milliseconds, so each row has its
-//! own.
+//! Setups on a single Redis server. A server starts within milliseconds, so each row has its own.
 
 use futures_util::future::join_all;
 use harness::certificates::Certificates;
@@ -12,12 +11,13 @@ use redis::cmd;
 
 use crate::table::Table;
 
-/// The user in the guides of 33a606b and 2e3d392. If a later guide names other rights, add a row.
+/// The user from the guides of 33a606b and 2e3d392. If a later guide lists different permissions,
+/// add a row.
 pub(super) const ACL: &str = "locks on >password resetkeys ~lock:* &lock:* -@all +set +get +getrange +del \
     +pexpire +pttl +eval +evalsha +time +zadd +zrem +zscore +zrange +zrangebyscore +zcard +exists \
     +publish +subscribe +wait +scan";
 
-/// A row's name, the changes to that user, and the end of the URL.
+/// A row's name, its changes to the `ACL` user, and its URL suffix.
 const RIGHTS: &[[&str; 3]] = &[
     ["the ACL of the guide", "", ""],
     ["the ACL with INFO, in database 3", " +info +select", "/3"],
@@ -46,7 +46,7 @@ const URLS: &[&str] = &[
     "redis://shop:pa$word!*(x),y;z@{}",
 ];
 
-/// Returns the options of a server of which neither `doctor` nor `connect` warns.
+/// Returns server options that cause no warnings from `doctor` or `connect`.
 pub(super) fn durable() -> Options {
     Server::options()
         .directive("appendonly", "yes")
@@ -134,7 +134,7 @@ async fn relay(table: &Table) {
     table.row("a TCP relay", proxy.url()).use_everything().await;
 }
 
-/// Managed services also remove the commands of an administrator.
+/// Managed services also disable the admin commands.
 async fn only_resp2(table: &Table) {
     let removed = ["HELLO ", "CONFIG ", "CLIENT ", "SCRIPT "].into_iter();
     let options = removed.fold(durable(), |options, command| {

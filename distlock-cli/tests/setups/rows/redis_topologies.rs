@@ -16,7 +16,8 @@ async fn topologies() {
     table.finish();
 }
 
-/// These servers have commands that release a lock without a script. The ACL lacks them.
+/// These servers have commands that release a lock without a script, but the ACL doesn't allow
+/// them.
 #[tokio::test]
 async fn newer_servers() {
     let servers = [
@@ -55,7 +56,7 @@ async fn cluster(table: &Table) {
     let url = cluster.url().replace("://", "://locks:password@");
     let row = table.row("Cluster with the ACL of the guide", url);
     row.use_everything().await;
-    // Some managed services run a cluster of one shard, and hand out a plain URL.
+    // Some managed services run a single-shard cluster, and provide a plain `redis://` URL.
     let single = Cluster::start_with(1, 0, durable()).await;
     let url = single.url().replace("redis-cluster://", "redis://");
     let row = table.row("a plain URL for a cluster of one shard", url);

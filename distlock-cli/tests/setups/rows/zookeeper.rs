@@ -1,4 +1,4 @@
-//! ZooKeeper. Each row has a root of its own.
+//! Setups on ZooKeeper. Each row has its own root znode.
 
 use futures_util::future::join_all;
 use harness::proxy::Proxy;
@@ -48,7 +48,7 @@ async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permissi
     row.use_everything().await;
 }
 
-/// The guides of 33a606b and 2e3d392 ask for no rights above a root that exists.
+/// The guides of 33a606b and 2e3d392 don't require any permissions above an existing root.
 async fn closed_parent(table: &Table, server: &ZooKeeper) {
     create(server, "/closed", Permission::CREATE).await;
     create(server, "/closed/locks", Permission::ALL).await;

@@ -120,7 +120,7 @@ mod tests {
     use crate::parse::template;
 
     #[test]
-    fn a_placeholder_is_judged_by_its_last_name() {
+    fn only_the_last_name_in_a_placeholder_is_checked() {
         for (key, is_found) in [
             ("order:<id>:<request_id>", true),
             ("order:{id}:{request_id:x}", true),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_request_id_after_another_value_is_found() -> syn::Result<()> {
+    fn a_request_id_is_flagged_only_after_another_value() -> syn::Result<()> {
         let function = syn::parse_str("async fn f(&self, id: u64, request_id: u64, req: Req) {}")?;
         let table = [
             (r#"format!("order:{id}:{request_id}")"#, true),

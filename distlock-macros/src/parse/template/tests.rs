@@ -22,7 +22,7 @@ fn shown(template: &str) -> Result<String, Vec<String>> {
 }
 
 #[test]
-fn templates_are_read_as_documented() {
+fn templates_are_parsed_as_documented() {
     let table = [
         ("nightly", "nightly"),
         ("order:<id>", "order:[id|]"),
@@ -52,7 +52,7 @@ fn templates_are_read_as_documented() {
 }
 
 #[test]
-fn what_is_wrong_with_a_template_is_named() {
+fn template_errors_explain_the_mistake() {
     let table = [
         ("order:<>", "`<>` in the key is empty"),
         ("order:{ }", "`{ }` in the key is empty"),
@@ -87,7 +87,7 @@ fn what_is_wrong_with_a_template_is_named() {
 }
 
 #[test]
-fn all_problems_of_a_template_are_reported() {
+fn all_problems_in_a_template_are_reported() {
     assert_eq!(
         shown("<>:<a><b>:}").map_err(|problems| problems.len()),
         Err(3)
@@ -95,7 +95,7 @@ fn all_problems_of_a_template_are_reported() {
 }
 
 #[test]
-fn formats_are_those_of_the_standard_library() {
+fn format_specifiers_follow_the_standard_library() {
     for format in [
         "?", "04", "#?", "x?", "*^8", "<", "<<4", ".2", "+8.3e", "é>3", "#010x",
     ] {
@@ -107,7 +107,7 @@ fn formats_are_those_of_the_standard_library() {
 }
 
 #[test]
-fn variables_are_the_names_that_only_a_parameter_can_stand_for() {
+fn only_names_that_must_be_parameters_are_treated_as_variables() {
     let table: [(&str, &[&str]); 9] = [
         ("{id}", &["id"]),
         ("{order.lines[n].id(x)}", &["order", "n", "x"]),

@@ -10,7 +10,7 @@ fn mentions_id(tokens: TokenStream) -> bool {
 }
 
 #[test]
-fn a_variable_is_mentioned_wherever_it_stands() {
+fn a_variable_is_detected_in_any_position() {
     let group: TokenTree = Group::new(Delimiter::None, quote!(id)).into();
     let table = [
         quote!(id),
@@ -68,7 +68,7 @@ fn a_variable_is_mentioned_wherever_it_stands() {
 }
 
 #[test]
-fn what_is_spelled_like_a_variable_and_is_none_is_not_mentioned() {
+fn fields_strings_and_shadowed_names_are_not_mentions() {
     let table = [
         quote!(CONFIG.id + a.id()),
         quote!(hash("id")),

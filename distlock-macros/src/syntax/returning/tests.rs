@@ -13,7 +13,7 @@ fn shown(sig: TokenStream) -> syn::Result<Option<(Shape, String)>> {
 }
 
 #[test]
-fn futures_are_known_by_their_types() -> syn::Result<()> {
+fn futures_are_recognized_by_their_return_type() -> syn::Result<()> {
     let table = [
         (quote!(async fn f() -> T), Some(Shape::Async)),
         (
@@ -122,7 +122,7 @@ fn the_lease_is_bound_in_the_outermost_async_blocks_that_mention_it() {
 }
 
 #[test]
-fn the_patterns_of_async_trait_are_found_in_the_body() -> syn::Result<()> {
+fn patterns_that_async_trait_moved_into_the_body_are_found() -> syn::Result<()> {
     let sig: Signature = syn::parse2(quote!(fn f(a: A, __arg1: B, __arg2: C, __arg3: D) -> E))?;
     let inner = quote! {
         let a = a;

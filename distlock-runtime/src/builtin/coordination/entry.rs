@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revoked_node_has_another_token() {
+    fn a_revoked_entry_is_encoded_with_a_different_token() {
         let entry = Entry {
             is_revoked: true,
             ..Entry::holding(&Lock::new("k", "t", Duration::ZERO))
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn other_data_is_foreign() {
+    fn unrecognized_data_is_not_decoded() {
         let later = Entry::holding(&Lock::new("k", "t", Duration::ZERO))
             .encode()
             .replace(":1,", ":2,");

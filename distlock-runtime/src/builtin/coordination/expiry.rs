@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_starts_the_ttl_again() {
+    fn a_renewal_restarts_the_ttl() {
         let seen = Observations::default();
         for (revision, at, expected) in [(1, 100, 30), (1, 129, 1), (2, 130, 30), (2, 160, 0)] {
             assert_eq!(remaining(&seen, &[&holder(revision)], at), [expected]);
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn patience_counts_from_the_waiters_turn() {
+    fn a_waiters_patience_starts_when_its_turn_comes() {
         let (seen, lock) = (Observations::default(), Lock::new("k", "u", SECOND));
         let waiter = Node::new(
             "b".to_owned(),

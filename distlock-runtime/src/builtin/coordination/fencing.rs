@@ -190,7 +190,7 @@ mod tests {
     const NANOSECONDS: i64 = 1_768_821_682_186_527_019;
 
     #[test]
-    fn a_revision_makes_a_token_or_starts_the_counter() {
+    fn the_next_token_comes_from_the_revision_or_a_counter() {
         let base = |value, last| Some(Base { value, last });
         let first = NOW + 1_000_016;
         for (old, revision, has_counter, expected) in [

@@ -268,7 +268,7 @@ mod tests {
 
     /// A call with several keys acquires them again while the watchdog renews them.
     #[test]
-    fn an_attempt_and_a_renewal_keep_each_others_grant() {
+    fn an_attempt_and_a_renewal_do_not_undo_each_others_grant() {
         let node = |created| {
             Node::new(
                 "a".to_owned(),

@@ -105,7 +105,7 @@ mod tests {
     use crate::store::Lock;
 
     #[test]
-    fn the_front_is_alike_and_within_every_limit() {
+    fn leading_callers_are_admitted_while_modes_and_limits_allow() {
         let table: [(&[LockMode], usize); 8] = [
             (&[], 0),
             (&[Exclusive, Exclusive], 1),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_names_a_holder_before_a_waiter() {
+    fn a_refusal_names_a_holder_in_preference_to_a_waiter() {
         let second = Duration::from_secs(1);
         let lock = |owner, mode| Lock {
             mode,

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_passes_new_callers_of_its_key() {
+    fn a_renewal_overtakes_new_callers_for_its_key() {
         let requests = [
             Scope::new_node("a"),
             Scope::new_node("a"),
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_bounded() {
+    fn batches_are_limited_by_count_and_size() {
         let sizes = |count, bytes| {
             let requests: Vec<_> = (0..count).map(|_| (Scope::read("a"), bytes)).collect();
             batches(&requests, &[])

@@ -393,8 +393,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_learner_is_no_permanent_error() {
-        // etcd 3.4 has the code 14, and 3.6 the code 9.
+    fn an_error_from_a_learner_is_transient() {
+        // etcd 3.4 returns code 14, and etcd 3.6 returns code 9.
         for code in [9, 14] {
             let refusal = Failure::Status {
                 code,

@@ -137,7 +137,7 @@ mod tests {
     use crate::store::StoreError;
 
     #[test]
-    fn only_a_denied_request_is_left_to_an_administrator() {
+    fn only_a_denied_request_refers_the_user_to_an_administrator() {
         let denied = StoreError::permanent("grant `readwrite`").because(Cause::Forbidden);
         let finding = or_forbidden(Err(denied), "version", "endpoint status").unwrap();
         let text = format!("{finding:?}");

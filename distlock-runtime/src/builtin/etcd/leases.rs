@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_outlasts_its_ttl_by_a_little() {
+    fn a_lease_lasts_slightly_longer_than_its_ttl() {
         for (millis, expected) in [
             (100, 1),
             (800, 2),

@@ -567,7 +567,7 @@ mod tests {
 
     use super::*;
 
-    /// NFS 4 refuses an exclusive `flock` on any other descriptor.
+    /// NFS 4 rejects an exclusive `flock` on a descriptor that isn't writable.
     #[test]
     fn a_record_is_locked_through_a_writable_descriptor() {
         let path = std::env::temp_dir().join(temporary_name());
@@ -580,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_page_of_a_sweep_ends_early() {
+    fn only_the_first_page_of_a_sweep_is_cut_short() {
         let path = std::env::temp_dir().join(temporary_name());
         let folder = Folder::new(Tree::new(path.clone(), ""));
         folder.tree.subfolder(0, IfMissing::Create).unwrap();

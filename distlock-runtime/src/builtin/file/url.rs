@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_absolute_paths_are_taken() {
+    fn only_absolute_paths_are_accepted() {
         for (url, expected) in [
             ("file:///var/locks", Some("/var/locks")),
             ("FILE://localhost/my locks/a%3Fb@c", Some("/my locks/a?b@c")),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_takes_a_local_drive_in_each_spelling() {
+    fn windows_accepts_every_spelling_of_a_local_drive() {
         for location in [
             r"C:\my shop\locks",
             r"C:\my shop/locks",

@@ -297,7 +297,7 @@ mod tests {
     use crate::store::Lock;
 
     #[test]
-    fn only_a_dns_name_is_kept() {
+    fn keys_are_hashed_unless_they_are_valid_dns_names() {
         for key in ["job", "a.b-1", &"a".repeat(253)] {
             assert_eq!(name(key), key);
         }
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn another_holder_has_its_own_duration() {
+    fn a_foreign_holder_uses_the_duration_in_the_lease_spec() {
         let mut lease = lease();
         let entry = |lease: &Value| (node(lease, None).entry.token, node(lease, None).entry.ttl);
         assert_eq!(
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn one_clock_alone_ages_no_lease() {
+    fn a_lease_only_ages_if_all_clocks_agree() {
         let now = SystemTime::now();
         let ago =
             |seconds| humantime::format_rfc3339(now - Duration::from_secs(seconds)).to_string();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_text() {
+    fn a_resource_version_is_treated_as_an_opaque_string() {
         for version in ["340282366920938463463374607431768211455", "opaque"] {
             let mut lease = lease();
             lease["metadata"]["resourceVersion"] = version.into();

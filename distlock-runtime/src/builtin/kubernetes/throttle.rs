@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_has_seconds_or_a_date() {
+    fn retry_after_accepts_seconds_or_a_date() {
         for (header, seconds) in [
             ("8", 8),
             ("Thu, 01 Jan 1970 00:00:20 GMT", 20),

@@ -387,14 +387,15 @@ mod tests {
     use crate::builtin::mysql::url;
 
     #[tokio::test]
-    async fn a_cancelled_request_opens_no_connection() {
+    async fn a_cancelled_request_does_not_open_a_connection() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("mysql://app@{}/shop", server.local_addr().unwrap());
         let address = url::read(&StoreConfig::of(&url).unwrap()).unwrap();
         let pool = Arc::new(Pool::new(address));
         let batcher = Batcher::new(&pool, "''", 1, 1, Kind::Repeatable, sql::verbatim);
         assert!(batcher.submit(Request::default()).now_or_never().is_none());
-        // No event shows that nothing happens. A slow machine can only hide a connection.
+        // There is no event to wait for, so use a timeout. A slow machine can hide a connection,
+        // but can't make the test fail.
         let accepted = timeout(Duration::from_millis(500), server.accept()).await;
         assert!(accepted.is_err());
     }

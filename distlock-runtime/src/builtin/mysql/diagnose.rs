@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replication_is_judged() {
+    fn replication_settings_map_to_the_expected_severity() {
         for (name, value, count, expected) in [
             ("wsrep_on", "ON", Some(0), Severity::Warning),
             ("log_bin", "ON", Some(1), Severity::Warning),

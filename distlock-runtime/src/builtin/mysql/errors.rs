@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_old_server_is_blamed_for_its_version() {
+    fn a_syntax_error_blames_the_version_only_on_an_old_server() {
         for (version, cause) in [
             ((5, 7, 44), "doesn't support `SKIP LOCKED`"),
             ((10, 5, 9), "doesn't support `SKIP LOCKED`"),

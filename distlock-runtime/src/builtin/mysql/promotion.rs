@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promotion_needs_later_transactions_of_its_own() {
+    fn a_server_is_promoted_only_if_it_has_later_transactions_of_its_own() {
         let primary = server(1, "", "0-1-50");
         assert!(server(2, "0-1-40", "0-2-41").has_replaced(&primary));
 

@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_middle_separates_two_keys() {
+    fn the_midpoint_lies_between_two_keys() {
         for (first, last) in [
             ("a", "z"),
             ("az", "b"),

@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_read_as_people_paste_them() {
+    fn common_url_forms_are_parsed() {
         for (url, expected) in [
             ("mysql://u:p@a/shop", "a:3306 shop Some(Anybody) true"),
             (
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_spelling_never_turns_tls_off() {
+    fn an_alternative_option_spelling_never_turns_tls_off() {
         for (url, expected) in [
             ("mysql://a/shop?ssl=false&useSSL=true", "contradict"),
             ("mysql://a/shop?ssl=1&useSSL=true", "Some(Anybody) false"),

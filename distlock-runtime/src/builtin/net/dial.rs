@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_silent_host_costs_a_pause() {
+    async fn only_a_silent_host_delays_the_next_attempt() {
         for (hosts, time, connects, millis) in [
             ("down down silent down up", 3_000, true, 250),
             ("silent up", 100, true, 25),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_accepts_and_is_silent_is_passed_over() {
+    async fn an_address_that_accepts_but_never_responds_is_skipped() {
         let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = listeners
             .each_ref()
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_answer_has_the_whole_timeout() {
+    async fn each_handshake_reply_is_given_the_full_timeout() {
         for (answers, succeeds, seconds) in [
             (&[2, 2, 2][..], true, 6),
             (&[2, 4], false, 5),

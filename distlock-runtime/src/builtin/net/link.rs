@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_close_fails_only_unanswered_requests() {
+    async fn closing_fails_only_unanswered_requests() {
         let tolerance = Tolerance {
             command_timeout: MAX_DRAIN,
             handshake: Duration::ZERO,

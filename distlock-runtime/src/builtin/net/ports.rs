@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_port_of_another_kind_of_server_is_blamed() {
+    fn the_port_is_blamed_only_if_it_belongs_to_another_kind_of_server() {
         for (store, address, start) in [
             (
                 "Redis",

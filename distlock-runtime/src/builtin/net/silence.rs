@@ -106,7 +106,7 @@ impl Silence {
 mod tests {
     use super::*;
 
-    /// Returns whether a timeout ends a connection. All times are milliseconds.
+    /// Returns whether a timeout closes the connection. All times are in milliseconds.
     fn is_too_long(last_reply_ago: u64, timeout: u64, handshake: u64) -> bool {
         let silence = Silence::new();
         let last_reply = Time::now().saturating_sub(Duration::from_millis(last_reply_ago));
@@ -124,22 +124,22 @@ mod tests {
     }
 
     #[test]
-    fn a_short_timeout_spares_a_connection_in_use() {
+    fn a_short_timeout_does_not_close_an_active_connection() {
         assert!(!is_too_long(1_000, 500, 1));
     }
 
     #[test]
-    fn replies_to_other_requests_spare_a_connection() {
+    fn replies_to_other_requests_keep_a_connection_open() {
         assert!(!is_too_long(100, 3_000, 1));
     }
 
     #[test]
-    fn a_silence_of_the_command_timeout_ends_a_connection() {
+    fn silence_for_the_full_command_timeout_closes_a_connection() {
         assert!(is_too_long(3_000, 3_000, 5_000));
     }
 
     #[test]
-    fn a_short_timeout_ends_an_idle_connection_unless_the_server_is_slow() {
+    fn a_short_timeout_closes_an_idle_connection_unless_the_server_is_slow() {
         assert!(is_too_long(5_000, 500, 1));
         assert!(!is_too_long(5_000, 500, 900));
     }

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_known_codes_prove_a_rollback() {
+    fn only_known_error_codes_prove_a_rollback() {
         for code in ["25006", "40001", "40P01", "53100", "57014", "57P03"] {
             assert!(is_rolled_back(&SqlState::from_code(code), false), "{code}");
         }

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_record_survives_and_no_part_of_one_panics() {
+    fn records_round_trip_and_truncated_records_do_not_panic() {
         let mut random = fastrand::Rng::with_seed(1);
         for _ in 0..300 {
             let mut text = || {

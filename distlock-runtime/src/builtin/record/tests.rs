@@ -1,4 +1,4 @@
-//! Tests of the threads and the sweeps of a store.
+//! Tests a record store's threads and sweeps.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::store::{Lock, Store};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Has no records, and notes which threads read each key.
+/// An empty backend that records which threads read each key.
 #[derive(Clone, Default)]
 struct Threads(Arc<Mutex<HashMap<String, HashSet<ThreadId>>>>);
 
@@ -54,7 +54,7 @@ impl Backend for Threads {
 
 /// On another thread, a release could overtake the request that it undoes.
 #[tokio::test]
-async fn a_key_keeps_its_thread() {
+async fn a_key_always_uses_the_same_thread() {
     let threads = Threads::default();
     let store = RecordStore::new(threads.clone(), LONG).unwrap();
     for key in (0..32).map(|key: u8| key.to_string()) {
@@ -73,7 +73,7 @@ async fn a_key_keeps_its_thread() {
     assert_eq!(all.len(), 2);
 }
 
-/// Has no records, and reports each search. The first two pages name an expired key.
+/// An empty backend that reports each search. The first two pages contain an expired key.
 #[derive(Debug)]
 struct Searches(mpsc::UnboundedSender<u8>);
 
@@ -99,7 +99,7 @@ impl Backend for Searches {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sweep_follows_expired_records_and_writes() {
+async fn a_sweep_continues_after_expired_records_or_enough_writes() {
     let (sender, mut pages) = mpsc::unbounded_channel();
     let store = Arc::new(RecordStore::new(Searches(sender), LONG).unwrap());
     let sweeper = store.clone();
@@ -123,7 +123,7 @@ async fn a_sweep_follows_expired_records_and_writes() {
     assert_eq!(pages.recv().await, Some(3));
 }
 
-/// Has no records, and never answers a search.
+/// An empty backend that never responds to a search.
 #[derive(Debug)]
 struct SilentSearches;
 

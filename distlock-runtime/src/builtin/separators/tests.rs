@@ -1,10 +1,11 @@
-//! These tests open stores, which send nothing until they are used.
+//! These tests open stores but never connect, because a store sends nothing until it is used.
 
 use crate::builtin::StoreConfig;
 use crate::builtin::net::url::Url;
 use crate::builtin::registry::{Source, configure, prefix_in_use};
 
-/// A valid URL up to its query, its settings, and the text after them. `*` stands for a password.
+/// Each entry has a valid URL without its query, the query's settings, and the text that follows
+/// them. `*` stands for a password.
 const FORMS: &[(&str, &[&str], &str)] = &[
     ("memory://", &["prefix=a:"], ""),
     ("redis://u:*@h:1/2", REDIS, ""),
@@ -89,7 +90,7 @@ fn open(url: &str) -> Result<String, String> {
     assert!(!shown.contains("zq"), "{url:?} shows its password: {shown}");
     store.map_err(|error| error.to_string())?;
 
-    // Empty settings and the case of MySQL's names make no difference.
+    // Ignore empty settings, and the letter case of MySQL's option names.
     let config = configure(url, StoreConfig::default()).unwrap();
     let parts = Url::split(config.url());
     let query = parts.query.replace("&#", "#");
@@ -99,8 +100,8 @@ fn open(url: &str) -> Result<String, String> {
     Ok(meaning.to_ascii_lowercase())
 }
 
-/// Joins the settings into a query, in which `replacement` stands for the setting at `position`
-/// and its separator.
+/// Joins the settings into a query string, replacing the setting at `position` and its separator
+/// with `replacement`.
 fn query(settings: &[&str], position: usize, replacement: &str) -> String {
     let mut query = String::new();
     for (index, setting) in settings.iter().enumerate() {
@@ -115,7 +116,7 @@ fn query(settings: &[&str], position: usize, replacement: &str) -> String {
 }
 
 #[test]
-fn a_damaged_separator_changes_nothing_or_is_rejected() {
+fn a_wrong_separator_is_either_harmless_or_rejected() {
     let mut random = fastrand::Rng::with_seed(1);
     for (start, settings, end) in FORMS.iter().cycle().take(8 * FORMS.len()) {
         let mut settings = settings.to_vec();
@@ -203,7 +204,7 @@ fn a_misplaced_setting_is_rejected_with_the_correct_form() {
 }
 
 #[test]
-fn each_url_of_a_redlock_is_checked() {
+fn every_redlock_url_is_checked() {
     let urls = ["redis://h", "redis://i", "redis://j?timeout=5;ssl=true"];
     let source = Source::Redlock(urls.map(str::to_owned).into());
     let error = source.open(StoreConfig::default()).unwrap_err().to_string();
@@ -270,7 +271,7 @@ fn values_may_contain_separators() {
 }
 
 #[test]
-fn other_forms_of_a_connection_string_are_explained() {
+fn unsupported_connection_string_formats_are_explained() {
     for (url, advice) in [
         ("host=h password=zq?prefix=a:", "`name=value`"),
         ("redis-sentinel://h?timeout=5#s&prefix=a:", "before the `#`"),

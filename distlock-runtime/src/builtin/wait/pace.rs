@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polling_slows_with_position_and_time() {
+    fn polling_slows_down_with_queue_position_and_wait_time() {
         for (ahead, waited, expected) in [
             (0, 0, 1),
             (3, 0, 7),

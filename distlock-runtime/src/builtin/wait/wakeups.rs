@@ -216,7 +216,7 @@ mod tests {
     use crate::base::gauge::Gauge;
 
     #[tokio::test(start_paused = true)]
-    async fn a_subscription_lasts_while_callers_wait() {
+    async fn a_subscription_stays_open_while_callers_wait() {
         let (wakeups, open) = (Wakeups::default(), Gauge::default());
         let mut task = pin!(wakeups.keep(|| async {
             let _open = open.count();

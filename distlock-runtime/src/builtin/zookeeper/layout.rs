@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_become_single_names() {
+    fn each_key_is_encoded_as_a_single_node_name() {
         for (key, expected) in [
             ("order:42", "order:42"),
             ("a/b%", "a%2Fb%25"),

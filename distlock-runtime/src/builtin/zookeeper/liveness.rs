@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn heartbeats_keep_the_margin() {
+    fn regular_heartbeats_maintain_the_safety_margin() {
         let mut liveness = Liveness::new(at(0), Duration::from_secs(40));
         for sent in (1..30).map(|beat| beat * 1_010) {
             assert!(liveness.until() >= at(sent + 10 + 35_000), "at {sent}");
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_after_a_pause_proves_nothing_yet() {
+    fn one_reply_after_a_pause_does_not_yet_prove_liveness() {
         let mut liveness = Liveness::new(at(0), Duration::from_secs(40));
         for (sent, until) in [
             (1_000, 40_000),

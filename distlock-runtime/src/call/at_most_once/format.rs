@@ -471,7 +471,7 @@ mod tests {
         let text = mark.cleared(Tombstone::Unique).text;
         assert!(StoredMark::parse(text.clone()).is_none() && !mark.is(&text));
 
-        // Earlier versions ignore the last member, as this one ignores any unknown member.
+        // Earlier versions ignore the last JSON field, just as this version ignores unknown fields.
         let as_read_earlier = text.replace(r#""cleared""#, r#""unknown""#);
         assert!(StoredMark::parse(as_read_earlier).unwrap().is_checked);
     }

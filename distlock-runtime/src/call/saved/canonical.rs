@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_json_is_canonical() {
+    fn raw_json_is_canonicalized() {
         let json = r#"{ "b": [2.0, null, 1e2, "\u0041"], "c": null, "a": 100000000000000000001 }"#;
         assert_eq!(
             of_raw(json),

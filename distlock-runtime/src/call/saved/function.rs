@@ -171,9 +171,9 @@ mod tests {
         assert!(is_same_path(today, stored));
     }
 
-    /// What Rust 1.88 and 1.95 print for the same source.
+    /// Each pair shows what Rust 1.88 and Rust 1.95 print for the same source.
     #[test]
-    fn lifetimes_do_not_count() {
+    fn lifetimes_are_ignored() {
         let table = [
             ("n::S::p", "n::S<'_>::p"),
             ("n::W<&str, 3>::p", "n::W<'_, &str, 3>::p"),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_within_the_standard_library_do_not_count() {
+    fn moves_within_the_standard_library_are_ignored() {
         assert_eq!(
             normalize("f<std::sync::mutex::Mutex<u8>>"),
             normalize("f<std::sync::poison::mutex::Mutex<u8>>")
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn instances_of_a_generic_function_have_one_source() {
+    fn instances_of_a_generic_function_have_the_same_source() {
         assert!(is_same_source("n::pay<n::A<u8>>", "n::pay<n::B>"));
         assert!(!is_same_source("n::pay<n::A>", "n::refund<n::A>"));
         assert!(!is_same_source("<n::A as n::T>::f", "<n::B as n::T>::f"));
     }
 
     #[test]
-    fn ownership_of_a_type_argument_does_not_count() {
+    fn owned_and_borrowed_type_arguments_are_equivalent() {
         for owned in ["alloc::string::String", "alloc::borrow::Cow<'_, str>"] {
             assert!(is_same_path("n::pay<&str>", &format!("n::pay<{owned}>")));
         }
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn other_modules_and_types_count() {
+    fn different_modules_and_types_are_distinguished() {
         let table = [
             ("shop::core::a::b::pay", "shop::core::a::c::pay"),
             ("f<std::io::error::Error>", "f<core::fmt::Error>"),

@@ -78,7 +78,7 @@ fn walk(mut step: Step, path: impl IntoIterator<Item = (Event, u64, Step)>) {
 }
 
 #[test]
-fn each_event_leads_to_its_step() {
+fn each_event_leads_to_the_expected_step() {
     let sleep = || Sleep(at(1_100));
     let other = || Box::new(run(Succeeded));
     let (own, state, result) = (Source::OwnRun, Source::State, Source::Result);
@@ -166,7 +166,7 @@ fn a_trigger_during_the_backoff_keeps_the_retry() {
 }
 
 #[test]
-fn the_schedule_continues_from_a_clock_that_was_set_back() {
+fn the_schedule_continues_after_the_clock_is_set_back() {
     let (from, to) = (Seconds(1_000), Seconds(450));
     let path = [
         (Done, 450, ClockSetBack { from, to }),
@@ -177,7 +177,7 @@ fn the_schedule_continues_from_a_clock_that_was_set_back() {
 }
 
 #[test]
-fn a_new_era_registers_once_after_the_due_run() {
+fn a_new_era_registers_the_job_once_after_the_due_run() {
     let path = [
         (Done, 2_000, Start(scheduled(2_000, 1))),
         (ended(Succeeded, Source::OwnRun), 2_001, Register),

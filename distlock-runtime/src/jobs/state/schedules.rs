@@ -216,9 +216,9 @@ mod tests {
     use super::*;
     use crate::jobs::value::Format;
 
-    /// The history also knows a finished run, but only until later runs have replaced it there.
+    /// The history also records a finished run, but only until later runs push it out.
     #[test]
-    fn a_due_time_that_is_done_is_not_caught_up() {
+    fn a_completed_due_time_is_not_caught_up() {
         let hours = |count: u64| Seconds(3_600 * count);
         let missed_if_done = |done| {
             let state = State {

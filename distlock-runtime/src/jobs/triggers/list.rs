@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_leaves_no_gap_and_is_dropped_later() {
+    fn a_burst_of_triggers_is_kept_in_full_and_trimmed_later() {
         let quiet = with_entries(List::parse(Value::Null), 100, usize::MAX, 0);
         let mut burst = with_entries(quiet.clone(), 1_000, usize::MAX, 1_000);
         burst.tidy(Seconds(1_060));
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_fits_a_store_with_short_results() {
+    fn the_list_fits_a_store_with_a_small_result_limit() {
         let list = with_entries(List::parse(Value::Null), 1_000, 8_192, 1_798_761_600);
         let mut json = Vec::new();
         list.write(&mut json);

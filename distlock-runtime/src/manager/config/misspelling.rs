@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_close_name_has_a_match() {
+    fn only_similar_variable_names_produce_a_suggestion() {
         let known = [
             "DISTLOCK_URL",
             "DISTLOCK_STORE_PREFIX",

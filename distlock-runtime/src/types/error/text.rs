@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_lock_is_told_in_one_sentence() {
+    fn a_busy_error_is_formatted_as_one_sentence() {
         let error = LockError::Busy {
             held: Box::default(),
             pause: crate::types::error::RetryPause::MIN,
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_lock_is_not_called_transient() {
+    fn a_lost_lock_is_not_a_transient_error() {
         let error = LockError::Lost {
             key: "k".to_owned(),
             reason: LostReason::Gone,

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_can_be_stored_and_read() {
+    fn only_short_printable_names_are_valid() {
         for good in ["a", "socks, red", "a/b", "\u{1f600}", &"x".repeat(200)] {
             assert!(is_name(good), "{good:?}");
         }

@@ -1,4 +1,4 @@
-//! Uses locks and a `redis` of its own side by side.
+//! Uses distlock alongside the application's own `redis` dependency.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +17,7 @@ async fn pay(locks: &LockManager, id: u64) -> Result<(), LockError> {
         !WORKING.swap(true, Ordering::SeqCst),
         "two calls at once for order {id}"
     );
-    tokio::time::sleep(Duration::from_millis(5)).await; // The work.
+    tokio::time::sleep(Duration::from_millis(5)).await; // Simulate some work.
     WORKING.store(false, Ordering::SeqCst);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Checks that distlock leaves an application's TLS alone, and works with its crypto provider.
 //!
-//! A provider is installed once for each process, so each case runs in a process of its own.
+//! A provider can only be installed once per process, so each case runs in its own process.
 
 use std::error::Error;
 use std::process::{Command, ExitCode};
@@ -35,7 +35,8 @@ fn main() -> ExitCode {
 async fn run_all() -> bool {
     let files = Certificates::new();
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
-    // OpenSSL accepts a trusted self-signed certificate that is an authority, and rustls doesn't.
+    // OpenSSL accepts a trusted self-signed CA certificate as a server certificate, but rustls
+    // doesn't.
     files.openssl(
         "req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost \
          -addext subjectAltName=DNS:localhost -keyout own.key -out own.pem",
@@ -131,7 +132,7 @@ async fn run_case(case: &str, url: &str) -> Outcome {
     }
 }
 
-/// Builds a client as most crates do: with the default provider.
+/// Builds a client with the default provider, as most crates do.
 fn has_post_quantum_key_exchange() -> Outcome {
     let builder = ClientConfig::builder();
     let groups = &builder.crypto_provider().kx_groups;

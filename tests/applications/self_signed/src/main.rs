@@ -16,7 +16,7 @@ async fn main() {
     files.openssl("x509 -req -in old.csr -signkey stranger.key -days 2 -out old.pem");
     let (_unknown, url) = redis_with_tls(&files.path("cert.pem"), &files.path("key.pem")).await;
 
-    // This comes first, while the process has yet to find out what the crate `redis` can do.
+    // Run this first, before the process has detected what the `redis` crate supports.
     refused(LockManager::builder().url(&url), "`cacert`").await;
     refused(with_client(&url), "UnknownIssuer").await;
     let trusting = format!("{url}?cacert={}", files.path("ca.pem"));
@@ -32,7 +32,8 @@ async fn main() {
         assert_eq!(tls_finding(insecure()).await, Severity::Warning);
     }
 
-    // Only the crate knows a client's own certificates, so nothing else may take their place.
+    // Only the `redis` crate knows a client's custom certificates, so distlock must not substitute
+    // others.
     let certificates = TlsCertificates {
         client_tls: None,
         root_cert: Some(files.pem("ca.pem")),
@@ -56,7 +57,7 @@ fn with_client(url: &str) -> LockManagerBuilder {
     LockManager::builder().redis_client(Client::open(url).unwrap())
 }
 
-/// Sets limits that a slow machine doesn't reach.
+/// Sets timeouts that are long enough for a slow machine.
 fn patient(builder: LockManagerBuilder) -> LockManagerBuilder {
     builder.connect_timeout(SOON).command_timeout(SOON)
 }

@@ -1,4 +1,4 @@
-//! The saved attempt, with bad cards, lost replies and the four faults.
+//! Tests the saved-attempt recipe with bad cards, lost replies and the four faults.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ async fn in_shop(test: impl AsyncFnOnce(&Shop)) {
     Shop::run(Fake::with_keys(), tables!("charge-a-card-once"), test).await;
 }
 
-/// Makes a call that reaches the provider, but doesn't receive its answer.
+/// Makes a call that reaches the provider, but never receives the response.
 async fn lose_reply(shop: &Shop, call: impl Future<Output = Result<String, PayError>>) {
     shop.network
         .arm("POST /v1/", 0, Trip::LoseReply(Duration::ZERO));
@@ -61,7 +61,7 @@ async fn lose_reply(shop: &Shop, call: impl Future<Output = Result<String, PayEr
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
 async fn a_good_card_pays_after_a_bad_one() {
-    // The fake fails with a 500 if a one-time token is unknown, so this token is a saved card's.
+    // The fake returns a 500 for an unknown one-time token, so use a saved card's token instead.
     for (case, card) in [
         ("An unknown token", "card_unknown"),
         ("A declined card", "tok_chargeDeclined"),
@@ -81,7 +81,7 @@ async fn a_good_card_pays_after_a_bad_one() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_new_payment_doesnt_change_the_old_ones_key() {
+async fn a_new_payment_does_not_change_the_old_payments_key() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
@@ -107,7 +107,7 @@ async fn a_new_payment_doesnt_change_the_old_ones_key() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn another_amount_doesnt_end_the_attempt() {
+async fn a_different_amount_does_not_close_the_attempt() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
@@ -135,8 +135,9 @@ async fn another_amount_doesnt_end_the_attempt() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_429_passes_but_a_500_needs_a_person() {
-    // The fake treats such a token as the first card in one request, and as the second in the next.
+async fn a_429_is_retried_but_a_500_needs_an_operator() {
+    // For a token of the form `a|b`, the fake uses card `a` in one request and card `b` in the
+    // next.
     in_shop(async |_| {
         let begin = Instant::now();
         checkout("tok_429|tok_visa").await.unwrap_err();
@@ -161,7 +162,7 @@ async fn a_429_passes_but_a_500_needs_a_person() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_refund_whose_reply_is_lost_is_made_once() {
+async fn a_refund_with_a_lost_reply_is_made_once() {
     in_shop(async |shop| {
         let receipt = checkout("tok_visa").await.unwrap();
         let refund = |number| pay(format!("refund:42:{number}"), 500, receipt.clone());

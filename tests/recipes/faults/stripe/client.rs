@@ -1,4 +1,4 @@
-//! The provider's client, which the page leaves to its reader.
+//! The client for the payment provider, which the page leaves for the reader to write.
 
 use std::cell::RefCell;
 use std::io;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::provider::PayError;
 
-/// This is the strictest provider's limit. The fakes accept longer keys, so the client checks this.
+/// The limit of the strictest provider. The fakes accept longer keys, so the client enforces it.
 const MAX_KEY_LENGTH: usize = 38;
 
 thread_local! {
@@ -21,7 +21,7 @@ pub(super) fn connect(address: &str) {
     ADDRESS.set(address.to_owned());
 }
 
-/// Creates a charge or a refund, and returns its ID if it has succeeded.
+/// Creates a charge or a refund, and returns its ID on success.
 pub(super) async fn create(
     path: &str,
     form: String,

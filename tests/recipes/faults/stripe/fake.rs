@@ -1,4 +1,5 @@
-//! Starts a fake. Their own commands listen on every interface, so these scripts start them instead.
+//! Starts a fake of Stripe. The fakes' own commands listen on every interface, so we start them
+//! with these scripts instead.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! One saved intent for each order, with 3-D Secure and a second tab.
+//! Tests saving one payment intent per order, with 3-D Secure and a second browser tab.
 
 use std::time::Instant;
 
@@ -23,8 +23,8 @@ async fn in_shop(test: impl AsyncFnOnce(&Shop)) {
     Shop::run(Fake::with_intents(), tables!("pay-in-the-browser"), test).await;
 }
 
-/// Confirms an intent as a browser would, with a card that needs 3-D Secure. Returns whether that
-/// has paid the intent.
+/// Confirms an intent as a browser would, with a card that needs 3-D Secure. Returns whether the
+/// intent was paid as a result.
 async fn confirm(intent: &str, passes_check: bool) -> bool {
     let card = "type=card&card[number]=4000002500003155&card[exp_month]=12&card[exp_year]=2099&card[cvc]=123";
     let card = text(&post("payment_methods", card).await["id"]);
@@ -65,7 +65,7 @@ async fn pay_in_two_tabs(case: &str, open_tab: impl AsyncFn() -> String, expecte
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn an_old_tab_cant_pay_a_second_time() {
+async fn an_old_tab_cannot_pay_a_second_time() {
     let open_tab = async || intent_for(42, 1200).await.unwrap();
     in_shop(async |_| pay_in_two_tabs("One saved intent", open_tab, 1).await).await;
 }
@@ -92,7 +92,8 @@ async fn a_cancelled_intent_blocks_its_order_until_its_row_is_deleted() {
         assert_eq!(answer["status"], "canceled");
         assert!(!confirm(&intent_for(42, 1200).await.unwrap(), true).await);
 
-        // The second round is a late report of the same cancellation, which must spare the new row.
+        // The second round simulates a late report of the same cancellation, which must not delete
+        // the new row.
         let begin = Instant::now();
         for is_first in [true, false] {
             let delete = sqlx::query(sql).bind(42_i64).bind(&cancelled);

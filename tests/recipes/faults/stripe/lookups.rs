@@ -1,4 +1,4 @@
-//! `#[once]` with `recover`, while the provider's search fails and then limits its rate.
+//! Tests `#[once]` with `recover` while the provider's search is first down and then rate-limited.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -75,7 +75,7 @@ async fn customer(order: u32) -> Duration {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn failed_lookups_leave_no_order_in_doubt() {
+async fn failed_lookups_do_not_leave_orders_in_doubt() {
     Shop::run(Fake::with_keys(), "", async |_| {
         let times = join_all((0..ORDERS).map(customer)).await;
         assert!(times[0] >= OUTAGE, "the first order missed the outage");

@@ -1,4 +1,4 @@
-//! The top-up's key is short enough for every provider, and is the same in a retry.
+//! The top-up's idempotency key is short enough for every provider, and stays the same on a retry.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ mod provider {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_top_up_whose_reply_is_lost_is_charged_once() {
+async fn a_top_up_with_a_lost_reply_is_charged_once() {
     let tables = tables!("handle-the-idempotency-key-header");
     Shop::run(Fake::with_keys(), tables, async |shop| {
         shop.database

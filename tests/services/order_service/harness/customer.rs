@@ -1,4 +1,4 @@
-//! Somebody who calls an instance of the service.
+//! An HTTP client for an instance of the service.
 
 use std::time::{Duration, Instant};
 
@@ -6,17 +6,17 @@ use serde_json::{Value, json};
 
 use super::{Process, SOON, eventually};
 
-/// A customer of one instance, which ends with the customer.
+/// A customer of one instance. Dropping the customer kills the instance.
 pub(crate) struct Customer {
     pub(crate) service: Process,
     http: reqwest::Client,
 }
 
-/// What the service said.
+/// A response from the service.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Reply {
     pub(crate) status: u16,
-    /// In seconds.
+    /// The `Retry-After` header, in seconds.
     pub(crate) retry_after: Option<u64>,
     pub(crate) body: Value,
 }
@@ -35,12 +35,12 @@ impl Customer {
         made.body["id"].as_str().unwrap().to_owned()
     }
 
-    /// Taps "pay" once, for an order of 12.00.
+    /// Sends one payment request for an order of 12.00.
     pub(crate) async fn pay(&self, order: &str) -> Reply {
         self.try_to_pay(order).await.unwrap()
     }
 
-    /// The same. Returns `Err` if the instance is not there, or goes away meanwhile.
+    /// Like `pay`, but returns `Err` if the instance is down or dies during the request.
     pub(crate) async fn try_to_pay(&self, order: &str) -> reqwest::Result<Reply> {
         let request = self
             .http
@@ -48,7 +48,7 @@ impl Customer {
         reply(request.json(&json!({ "amount": 1_200 })).send().await?).await
     }
 
-    /// Taps until there is a final answer, as a patient customer's app does.
+    /// Retries the payment until the response is final, as a customer's app would.
     pub(crate) async fn pay_at_last(&self, order: &str) -> Reply {
         let begin = Instant::now();
         loop {
@@ -60,13 +60,14 @@ impl Customer {
                 begin.elapsed() < SOON,
                 "no final answer after {SOON:?}, but {reply:?}"
             );
-            // What a customer's app would do; sooner than it is told, which must do no harm.
+            // Retry sooner than `Retry-After` asks for. An app might do that, and it must be
+            // harmless.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
 
-    /// Taps until the answer is of this kind, past others on which nothing was done: on a busy
-    /// machine Redis may take too long.
+    /// Retries the payment until it fails with this `kind`. Other errors did no work and are
+    /// ignored, because Redis may time out on a busy machine.
     pub(crate) async fn pay_until(&self, order: &str, kind: &str) -> Reply {
         eventually(&format!("a payment ends as `{kind}`"), async || {
             let reply = self.pay(order).await;
@@ -76,7 +77,8 @@ impl Customer {
         .await
     }
 
-    /// Posts until the lock was to be had: without it nothing was done.
+    /// Retries the request until it acquires its lock. That is safe, because a request does nothing
+    /// without the lock.
     pub(crate) async fn post_at_last(&self, path: &str, body: &Value) -> Reply {
         eventually("the lock is to be had", async || {
             let reply = self.post(path, body).await;
@@ -100,13 +102,13 @@ impl Customer {
         .unwrap()
     }
 
-    /// Posts a request that is not a repeat of another one.
+    /// Posts a request with a new idempotency key.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Reply {
         self.post_with(&uuid::Uuid::new_v4().to_string(), path, body)
             .await
     }
 
-    /// The same with this idempotency key.
+    /// Posts a request with the given idempotency key.
     pub(crate) async fn post_with(&self, key: &str, path: &str, body: &Value) -> Reply {
         let request = self
             .http
@@ -117,7 +119,7 @@ impl Customer {
             .unwrap()
     }
 
-    /// Posts what may be no JSON, with an idempotency key.
+    /// Posts a raw body, which may not be valid JSON, with an idempotency key.
     pub(crate) async fn send(&self, path: &str, content_type: Option<&str>, body: &[u8]) -> Reply {
         let request = self
             .http

@@ -1,11 +1,11 @@
-//! A gate in the database, where payments wait right before they are saved as paid.
+//! A gate in the database that blocks payments just before they are saved as paid.
 
 use sqlx::{AnyPool, any::AnyPoolOptions};
 
 use super::eventually;
 
-/// A statement's trigger fires before it has locked any row, so that who waits here keeps nobody
-/// from the order.
+/// A statement-level trigger fires before any row is locked, so a payment that waits here doesn't
+/// block others from the order.
 const TRIGGER: &str = "
     CREATE FUNCTION wait_at_the_gate() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;
@@ -16,13 +16,13 @@ const WAITING: &str = "
     FROM pg_locks JOIN pg_database ON pg_database.oid = pg_locks.database
     WHERE locktype = 'advisory' AND NOT granted AND datname = current_database()";
 
-/// Closed until it is opened. Needs Postgres.
+/// A gate that stays closed until `open` is called. Requires Postgres.
 pub(crate) struct Gate(AnyPool);
 
 impl Gate {
     pub(crate) async fn close(database: &str) -> Gate {
         sqlx::any::install_default_drivers();
-        // One connection: the one that has the lock.
+        // Use a single connection, because that connection holds the advisory lock.
         let connection = AnyPoolOptions::new()
             .max_connections(1)
             .connect(database)
@@ -43,7 +43,7 @@ impl Gate {
         .await;
     }
 
-    /// Ends the connections of those who wait, as a server does that is going down.
+    /// Terminates the waiting connections, as a server does when it shuts down.
     pub(crate) async fn cut_off(&self) {
         sqlx::raw_sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}"))
             .execute(&self.0)

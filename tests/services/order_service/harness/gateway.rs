@@ -1,4 +1,4 @@
-//! What stands between the service and its provider, and has answers of its own, or takes its time.
+//! Proxies between the service and its provider, which replace or delay responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,15 +12,15 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// Passes everything on to the provider, but the first charge it answers itself: the provider
-/// charges, and is not heard.
+/// Forwards every request to the provider, but replaces the response to the first charge. The
+/// provider makes that charge, but the service never hears about it.
 pub(crate) struct Gateway {
     pub(crate) url: String,
     posts: Arc<AtomicUsize>,
     _server: Server,
 }
 
-/// What it says by itself.
+/// The response that the gateway sends instead of the provider's.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Own {
     pub(crate) status: u16,
@@ -43,7 +43,7 @@ impl Gateway {
         }
     }
 
-    /// How many charges it was asked for.
+    /// Returns the number of charge requests that the gateway has received.
     pub(crate) fn posts(&self) -> usize {
         self.posts.load(Ordering::Relaxed)
     }
@@ -59,7 +59,7 @@ async fn answer_first(
 ) -> Response {
     let reply = pass_on(&to, &method, &uri, body).await;
     if method == Method::POST && posts.fetch_add(1, Ordering::Relaxed) == 0 {
-        // A client that follows it would charge again.
+        // A client that follows this redirect would charge again.
         return (
             StatusCode::from_u16(own.status).unwrap(),
             [("location", "/charge")],
@@ -70,8 +70,8 @@ async fn answer_first(
     reply
 }
 
-/// Passes everything on to the provider, and keeps the list of all charges, as it is then, until it
-/// is told to let it go.
+/// Forwards every request to the provider, but holds back the list of all charges until `let_go` is
+/// called. The list may be out of date by then.
 pub(crate) struct SlowList {
     pub(crate) url: String,
     waiting: Arc<Waiting>,
@@ -100,12 +100,12 @@ impl SlowList {
         }
     }
 
-    /// Waits until there is a list that wants to go.
+    /// Waits until a list is being held back.
     pub(crate) async fn is_there(&self) {
         self.waiting.there.acquire().await.unwrap().forget();
     }
 
-    /// Lets one go.
+    /// Releases one list that is being held back.
     pub(crate) fn let_go(&self) {
         self.waiting.let_go.add_permits(1);
     }
@@ -138,7 +138,7 @@ async fn pass_on(to: &str, method: &Method, uri: &Uri, body: Bytes) -> Response 
     (reply.status(), reply.bytes().await.unwrap()).into_response()
 }
 
-/// Ends when it is dropped.
+/// A server task that is aborted on drop.
 struct Server(JoinHandle<()>);
 
 async fn serve(router: Router) -> (String, Server) {

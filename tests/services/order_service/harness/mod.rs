@@ -1,5 +1,5 @@
-//! What the tests are made of: processes that can be killed, and a customer who taps. The servers
-//! come from `tests/harness`.
+//! Test helpers: processes that can be killed, and a customer that sends requests. The servers come
+//! from `tests/harness`.
 
 mod process;
 mod world;
@@ -15,10 +15,11 @@ pub(crate) use world::{Kind, World, is_asked_for};
 
 use std::time::{Duration, Instant};
 
-/// How long anything may take that ought to happen soon: this only turns a hang into a failure.
+/// The timeout for anything that should happen soon. Its only purpose is to turn a hang into a
+/// failure.
 pub(crate) const SOON: Duration = Duration::from_secs(120);
 
-/// Polls until `check` has something, and fails with `what` after [`SOON`].
+/// Polls until `check` returns a value. Panics with `what` after [`SOON`].
 pub(crate) async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let begin = Instant::now();
     loop {
@@ -29,7 +30,7 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Op
             begin.elapsed() < SOON,
             "after {SOON:?}, still waiting for: {what}"
         );
-        // The pause between two looks at the event; nothing depends on its length.
+        // This is only the polling interval, so nothing depends on its length.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

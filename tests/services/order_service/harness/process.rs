@@ -7,7 +7,8 @@ use std::process::Stdio;
 use harness::program::Program;
 use harness::tied::tied;
 
-/// The service or its provider; killed on drop, when its log is shown if the test has failed.
+/// The service or its provider. Dropping it kills the process, and prints its log if the test has
+/// failed.
 pub(crate) struct Process {
     pub(crate) url: String,
     child: Program,
@@ -15,8 +16,8 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Starts the built binary, and waits until it listens. One that ends at its start, since a
-    /// server took too long to answer on a busy machine, is started again.
+    /// Starts the binary, and waits until it is listening. Tries again if it exits during startup,
+    /// because a server can time out on a busy machine.
     pub(crate) async fn start(folder: &Path, arguments: Vec<String>) -> Process {
         for _ in 0..5 {
             let log = folder.join(format!("{}-{}.log", arguments[0], uuid::Uuid::new_v4()));
@@ -38,7 +39,7 @@ impl Process {
         panic!("the service ends at its start, five times");
     }
 
-    /// Starts one that ends before it listens, and returns what it said.
+    /// Starts a process that is expected to exit before it listens, and returns its log.
     pub(crate) async fn refuses(folder: &Path, arguments: Vec<String>) -> String {
         let log = folder.join(format!("{}.log", uuid::Uuid::new_v4()));
         let (child, line) = launch(&log, &arguments).await;
@@ -47,12 +48,12 @@ impl Process {
         std::fs::read_to_string(log).unwrap()
     }
 
-    /// SIGKILL: it has no time for anything.
+    /// Sends SIGKILL, so the process has no chance to clean up.
     pub(crate) fn kill(&self) {
         self.child.kill();
     }
 
-    /// SIGTERM, and waits until it has ended. Says whether it ended well.
+    /// Sends SIGTERM, waits for the process to exit, and returns whether it succeeded.
     pub(crate) async fn terminate(&self) -> bool {
         self.child.terminate();
         self.child.ended().await.success()
@@ -63,10 +64,10 @@ impl Process {
     }
 }
 
-/// Starts it, and returns with its first line.
+/// Starts the binary, and returns the process and its first line of output.
 async fn launch(log: &Path, arguments: &[String]) -> (Program, String) {
     let mut command = tied(env!("CARGO_BIN_EXE_order-service"));
-    // Nothing of what the developer has set counts.
+    // Ignore the developer's environment variables.
     command
         .env_clear()
         .env("RUST_LOG", "info,sqlx=warn,distlock=debug")

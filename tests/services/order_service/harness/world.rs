@@ -1,4 +1,4 @@
-//! Where a test happens: a database, locks, a provider, and instances of the service.
+//! The test environment: a database, a lock store, a provider, and instances of the service.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use super::{Customer, Process, SOON, eventually};
 
-/// What the service stands on.
+/// Which database and lock store the service uses.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A `SQLite` file, and locks in memory: one instance at a time.
+    /// A `SQLite` file and in-memory locks. Only one instance can run at a time.
     Local,
-    /// A `SQLite` file, and locks in a folder, which outlive an instance.
+    /// A `SQLite` file and file-based locks, which outlive an instance.
     Files,
     /// Postgres and Redis.
     Servers,
@@ -26,7 +26,7 @@ pub(crate) struct World {
     locks: String,
     redis: Option<Server>,
     postgres: Option<Database>,
-    // The last to be dropped: the processes write into it.
+    // This field is dropped last, because the processes write to the folder.
     folder: tempfile::TempDir,
 }
 
@@ -57,17 +57,17 @@ impl World {
         }
     }
 
-    /// Starts an instance of the service with further flags.
+    /// Starts an instance of the service with additional flags.
     pub(crate) async fn serve(&self, flags: &str) -> Customer {
         self.serve_with(&self.provider.url, flags).await
     }
 
-    /// The same, where the payment provider is at another address.
+    /// Like `serve`, but uses the payment provider at this address.
     pub(crate) async fn serve_with(&self, provider: &str, flags: &str) -> Customer {
         Customer::of(Process::start(self.folder.path(), self.arguments(provider, flags)).await)
     }
 
-    /// Starts an instance that ends at once, and returns what it says.
+    /// Starts an instance that is expected to exit immediately, and returns its log.
     pub(crate) async fn refuses(&self, flags: &str) -> String {
         Process::refuses(
             self.folder.path(),
@@ -78,8 +78,8 @@ impl World {
 
     fn arguments(&self, provider: &str, flags: &str) -> Vec<String> {
         let mut arguments = words("serve", flags);
-        // Where a test says nothing else, leases and lines are as long as the slowest machine
-        // needs.
+        // Unless the test sets them, use a lease and a wait that are long enough for the slowest
+        // machine.
         for (flag, length) in [("--ttl", "30s"), ("--wait", "60s")] {
             if !flags.contains(flag) {
                 arguments.extend([flag.to_owned(), length.to_owned()]);
@@ -95,7 +95,7 @@ impl World {
         arguments
     }
 
-    /// Starts another payment provider, that knows nothing of the first.
+    /// Starts a second, independent payment provider.
     pub(crate) async fn another_provider(&self, flags: &str) -> Process {
         Process::start(self.folder.path(), words("provider", flags)).await
     }
@@ -111,7 +111,8 @@ impl World {
         self.redis.as_ref().expect("there is no Redis in this test")
     }
 
-    /// A lock manager for the test itself, with timeouts that a slow machine doesn't reach.
+    /// Returns a lock manager for the test itself, with timeouts that are long enough for a slow
+    /// machine.
     pub(crate) async fn locks(&self) -> LockManager {
         let builder = LockManager::builder().url(self.redis().url());
         builder
@@ -122,19 +123,19 @@ impl World {
             .unwrap()
     }
 
-    /// How often the provider has charged for an order.
+    /// Returns how many times the provider has charged an order.
     pub(crate) async fn charges(&self, order: &str) -> usize {
         let url = format!("{}/charges?order={order}", self.provider.url);
         let charges: Vec<Value> = reqwest::get(url).await.unwrap().json().await.unwrap();
         charges.len()
     }
 
-    /// Waits until the provider has been asked for a charge, and is at it.
+    /// Waits until the provider is processing a charge for this order.
     pub(crate) async fn is_asked_for(&self, order: &str) {
         is_asked_for(&self.provider, order).await;
     }
 
-    /// How many requests for an order the provider has neither charged nor refused yet.
+    /// Returns how many requests for this order the provider is still processing.
     pub(crate) async fn open_requests(&self, order: &str) -> usize {
         under_way(&self.provider)
             .await
@@ -143,7 +144,7 @@ impl World {
             .unwrap_or_default()
     }
 
-    /// Waits until the provider has nothing more to do: what it has charged then is all.
+    /// Waits until the provider has no requests in progress, so its list of charges is final.
     pub(crate) async fn is_idle(&self) {
         eventually("the provider is idle", async || {
             under_way(&self.provider).await.is_empty().then_some(())
@@ -152,7 +153,7 @@ impl World {
     }
 }
 
-/// Waits until a provider has been asked for a charge, and is at it.
+/// Waits until `provider` is processing a charge for this order.
 pub(crate) async fn is_asked_for(provider: &Process, order: &str) {
     let asked = async || under_way(provider).await.contains_key(order).then_some(());
     eventually("the provider is asked for a charge", asked).await;

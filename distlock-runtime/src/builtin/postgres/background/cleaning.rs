@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_use_after_the_period_starts_a_round() {
+    async fn cleanup_starts_only_when_the_store_is_used_after_the_period() {
         let cleaning = Cleaning::default();
         let mut due = pin!(cleaning.until_due());
         for idle in [PERIOD / 2, 100 * PERIOD] {

@@ -1,4 +1,4 @@
-//! Keeps `snapshot.sql` equal to the statements that the store sends.
+//! Checks that `snapshot.sql` matches the statements that the store sends.
 
 use std::path::Path;
 use std::{env, fs};
@@ -36,11 +36,12 @@ const CLAUSES: [&str; 14] = [
     "WHERE",
 ];
 
-/// The words after which such a keyword continues a phrase, as in `FOR UPDATE`.
+/// After these words, a clause keyword is part of a phrase and doesn't start a line, as in
+/// `FOR UPDATE`.
 const PHRASES: [&str; 6] = ["DELETE", "DISTINCT", "DO", "FOR", "KEY", "ROWS"];
 
 #[test]
-fn the_snapshot_has_the_statements_that_are_sent() {
+fn the_snapshot_matches_the_statements_that_are_sent() {
     let mut parts = vec![format!("{HEADER} {REGENERATE}\n")];
     for (name, query) in named(Queries::new("public")) {
         parts.push(describe(name, &query));
@@ -65,7 +66,7 @@ fn the_snapshot_has_the_statements_that_are_sent() {
 
 /// Two statements in one slot would run each other's SQL.
 #[test]
-fn each_prepared_statement_has_a_slot_of_its_own() {
+fn each_prepared_statement_has_its_own_slot() {
     let mut slots = Vec::new();
     for (_, query) in named(Queries::new("public")) {
         if let Some(batched) = query.batched {
@@ -124,7 +125,7 @@ fn describe(name: &str, query: &Query) -> String {
     )
 }
 
-/// Puts each clause on a line of its own, indented by the parentheses around it.
+/// Puts each clause on its own line, indented by its nesting depth.
 fn with_line_breaks(sql: &str) -> String {
     let mut text = String::new();
     let mut depth = 0;

@@ -154,7 +154,7 @@ mod tests {
     use super::{SCHEMA, VERSION};
 
     #[test]
-    fn a_changed_schema_has_a_new_version() {
+    fn changing_the_schema_requires_a_new_version() {
         let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
         assert_eq!(
             (VERSION, checksum),

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_judged_by_their_risk() {
+    fn risky_settings_map_to_the_expected_severity() {
         const GOOD: &str = "redis_version:7.2.0\nmaxmemory:0\nmaxmemory_policy:noeviction\naof_enabled:1\nconnected_slaves:0\n";
         let table = [
             (

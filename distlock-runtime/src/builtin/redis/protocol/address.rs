@@ -61,7 +61,7 @@ mod tests {
     use super::Host;
 
     #[test]
-    fn hosts_may_be_names_addresses_of_both_kinds_or_missing() {
+    fn hosts_may_be_names_ipv4_ipv6_or_empty() {
         let read = |text| Host::parse(text).map(|address| (address.to_string(), address.name));
         assert_eq!(
             read("10.0.0.1:6379"),

@@ -135,7 +135,7 @@ mod tests {
     use super::Command;
 
     #[test]
-    fn a_command_is_written_as_the_redis_crate_writes_it() {
+    fn commands_are_encoded_like_in_the_redis_crate() {
         let ours = Command::new("SET")
             .joined(&["lock:{", "ä\r\n$", "}"])
             .arg("")
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_of_any_length_are_read_back() {
+    fn arguments_of_any_length_round_trip() {
         let texts: Vec<_> = (0..300).map(|length| "1".repeat(length)).collect();
         let ours = texts
             .iter()

@@ -80,14 +80,14 @@ fn after_line_number(text: &str) -> Option<&str> {
 pub(super) mod tests {
     use super::*;
 
-    /// Returns the error for a line that a server has sent.
+    /// Parses an error line from a server.
     pub(crate) fn received(line: &str) -> RedisError {
         let reply = redis::parse_redis_value(format!("-{line}\r\n").as_bytes());
         reply.and_then(redis::Value::extract_error).unwrap_err()
     }
 
     #[test]
-    fn the_errors_of_redis_6_are_unwrapped() {
+    fn redis_6_script_errors_are_unwrapped() {
         for (wrapped, code, text) in [
             ("@user_script: 7: -OOM no memory.  ", "OOM", "no memory."),
             ("WRONGTYPE Operation", "WRONGTYPE", "Operation"),

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_connection_leads_with_its_likeliest_cause() {
+    fn a_closed_connection_error_lists_the_likeliest_cause_first() {
         let causes = [
             "PostgreSQL",
             "MySQL",

@@ -200,9 +200,9 @@ fn literal(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Measured with `CLUSTER KEYSLOT` of Redis 7.0.15, on `lock:{..}`.
+    /// The expected values come from running `CLUSTER KEYSLOT` on `lock:{..}` in Redis 7.0.15.
     #[test]
-    fn slots_are_those_of_the_server() {
+    fn slots_match_the_server() {
         let slot = |key| Name::new(KeyLayout::Tagged, "lock:", key).slot();
         assert_eq!((slot("order:42"), slot("a}b{c")), (8691, 3912));
     }

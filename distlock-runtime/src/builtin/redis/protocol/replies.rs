@@ -102,7 +102,7 @@ fn number<T: FromStr>(line: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
 
-    /// Replies of each kind, and what the `redis` crate reads there.
+    /// Replies of each kind, for comparison with the `redis` crate's parser.
     const REPLIES: &[&str] = &[
         "+OK\r\n",
         "+PONG\r\n",
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_ends_with_its_last_byte() {
+    fn a_reply_is_incomplete_until_its_last_byte() {
         let mut end = End::NEW;
         for reply in REPLIES {
             for length in 0..reply.len() {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_what_the_redis_crate_reads() {
+    fn replies_are_parsed_like_in_the_redis_crate() {
         for reply in REPLIES {
             assert_eq!(
                 parse(reply.as_bytes()).unwrap(),

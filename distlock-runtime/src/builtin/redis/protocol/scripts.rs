@@ -526,7 +526,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scripts_are_whole() {
+    fn scripts_have_no_unresolved_includes() {
         let scripts = [
             &ACQUIRE,
             &SHARE,
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn crlf_gives_the_same_script() {
+    fn crlf_line_endings_produce_the_same_script() {
         let crlf: String = ACQUIRE_ALL
             .text
             .lines()
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_names_its_command() {
+    fn a_script_line_number_maps_to_its_command() {
         let line = RELEASE
             .source
             .whole()
@@ -578,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_have_the_same_constants() {
+    fn script_constants_match_the_rust_constants() {
         let patience = format!("local PATIENCE, CLAIM = {}, ", PATIENCE.as_millis());
         assert!(WAIT.source.whole().0.contains(&patience), "{patience}");
         let step = format!("local STEP = {}\n", FencingToken::STEP);

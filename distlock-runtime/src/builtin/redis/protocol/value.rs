@@ -124,7 +124,7 @@ mod tests {
     const TOKEN: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
     #[test]
-    fn the_holder_is_named_by_its_label() {
+    fn the_owner_is_parsed_from_a_lock_value() {
         assert_eq!(
             owner("0f8fad5b-d9cb-469f-a165-70867728950e/web-1/3121"),
             "web-1/3121"
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_exclusive_lock_whose_caller_does_not_wait_has_a_slash_at_its_end() {
+    fn only_an_exclusive_non_waiting_value_ends_with_a_slash() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
         let value = |lock: Lock<'_>| parts(&lock, &mut itoa::Buffer::new()).concat();
         assert_eq!(value(lock), format!("{TOKEN}/test/"));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_tells_what_it_has() {
+    fn the_token_owner_time_and_revocation_are_parsed_from_a_value() {
         for (marks, since, is_revoked) in [
             ("", 0, false),
             ("--17", 17, false),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_recognised_by_its_token() {
+    fn a_value_is_recognized_by_its_token() {
         let lock = Lock::new("k", TOKEN, Duration::from_secs(1));
         assert!(is_value_of(&lock, &format!("{TOKEN}/test/+")));
         assert!(

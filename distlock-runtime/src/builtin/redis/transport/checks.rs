@@ -300,14 +300,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sound_server_is_not_worth_a_word() {
+    fn a_healthy_server_has_no_problems() {
         let sound = "# Server\r\nredis_version:7.0.15\r\nrole:master\r\nmaxmemory_policy:noeviction\r\naof_enabled:1\r\n";
         assert!(Info(sound).problems(false).is_empty());
         assert!(Info("").problems(false).is_empty());
     }
 
     #[test]
-    fn only_persistence_is_skipped_while_loading() {
+    fn only_the_persistence_check_is_skipped_while_loading() {
         let checks = |state: &str| -> Vec<_> {
             let info = format!("maxmemory_policy:allkeys-lru\r\n{state}\r\naof_enabled:0\r\n");
             Info(&info)
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn each_danger_is_named() {
+    fn each_risky_setting_is_reported() {
         let found =
             Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems(false);
         let told = [

@@ -34,7 +34,7 @@ fn read(url: &str) -> Result<String, LockError> {
 }
 
 #[test]
-fn urls_are_read_as_people_paste_them() {
+fn common_url_forms_are_parsed() {
     for (url, expected) in [
         (" \"VALKEY://h/1\"\r\n", "h:6379/1 - RESP3"),
         #[cfg(feature = "tls-no-provider")]
@@ -69,7 +69,7 @@ fn urls_are_read_as_people_paste_them() {
 }
 
 #[test]
-fn each_mistake_is_named_without_what_may_be_a_password() {
+fn url_errors_name_the_cause_without_showing_a_possible_password() {
     for (url, cause) in [
         ("redis://h?db=2", "`db`"),
         ("redis://h?ssl=True", "`rediss://`"),

@@ -1,7 +1,7 @@
 //! Explores every state that any sequence of events can reach, including orders that no call produces.
 //!
-//! Next to each state, the tests track the facts about what has happened. The invariants are stated in terms
-//! of those facts.
+//! Along with each state, the tests track facts about what has happened. The invariants are stated
+//! in terms of those facts.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::LazyLock;
@@ -18,7 +18,7 @@ const CHECKED: &str = r#"{"ttl":0,"state":"ended","checked":1000}"#;
 const UNIQUE_TOMBSTONE: &str =
     r#"{"mark":1,"ttl":0,"state":"ended","checked":1000,"cleared":true}"#;
 
-/// The age at which the horizon of `EARLIER` and `SETTLE` have both passed, in milliseconds.
+/// The age, in milliseconds, at which both the horizon of `EARLIER` and `SETTLE` have passed.
 const SETTLED: u64 = 90_000;
 
 const HORIZON: Horizon = Horizon {
@@ -44,13 +44,14 @@ struct Facts {
     /// Whether a request has closed the mark, or the store has reported that it did.
     is_closed: bool,
     has_earlier: bool,
-    /// The mark for which `recover` is running, if it began after `settle` or the mark is checked.
+    /// The mark that `recover` is running for, if the lookup began after `settle` or the mark is
+    /// checked.
     settled_lookup: Option<&'static str>,
     /// The value of `settled_lookup` for the latest lookup, if that lookup found nothing.
     without_effect: Option<&'static str>,
     /// Whether the attempt has found an earlier mark, and no justified write has followed.
     is_in_doubt: bool,
-    /// Whether the state has allowed an unjustified write, or refused a justified one.
+    /// Whether the state has allowed an unjustified write, or rejected a justified one.
     is_misjudged: bool,
 }
 
@@ -99,7 +100,8 @@ const EVENTS: [(&str, Event); 20] = [
         state.horizon_moved("moved".to_owned(), HORIZON);
     }),
     ("had_no_effect", |state, facts| {
-        // Only the call itself can vouch for that, so the claim is worthless once the call is over.
+        // Only the running call can know that it had no effect, so ignore this claim once the call
+        // is over.
         facts.may_have_effect &= facts.has_returned || facts.has_work_ended;
         state.had_no_effect();
     }),
@@ -236,7 +238,7 @@ fn return_result(state: &mut State, facts: &mut Facts, result_end: Option<Time>)
     let _ = state.returned_result(result_end);
 }
 
-/// A reachable state, with one of the shortest sequences of events that leads to it.
+/// A reachable state, and a shortest sequence of events that leads to it.
 #[derive(Clone, Debug, Default)]
 struct Reached {
     state: State,
@@ -265,7 +267,7 @@ static ALL_STATES: LazyLock<Vec<Reached>> = LazyLock::new(|| {
     states
 });
 
-/// Applies every event to every known state, until that finds no new one.
+/// Applies every event to every known state, until no new states appear.
 fn explore(events: &[(&'static str, Event)]) -> Vec<Reached> {
     let (mut states, mut seen) = (vec![Reached::default()], HashSet::new());
     let mut index = 0;
@@ -325,7 +327,7 @@ fn running_work_has_a_horizon_and_no_last_write() {
 }
 
 #[test]
-fn every_mark_gets_its_last_write() {
+fn every_mark_is_eventually_closed_by_a_last_write() {
     check(
         |it| it.facts.is_sent && !it.facts.is_closed,
         |it| {
@@ -358,7 +360,7 @@ fn the_last_write_replaces_the_confirmed_text() {
 }
 
 #[test]
-fn a_moved_horizon_takes_effect() {
+fn moving_the_horizon_updates_the_state() {
     check(
         |it| it.state.horizon().is_some(),
         |it| {
@@ -387,7 +389,7 @@ fn a_rerun_needs_a_lookup_that_began_after_settle() {
 }
 
 #[test]
-fn exactly_the_values_that_leave_no_doubt_are_replaced() {
+fn a_stored_value_is_replaced_exactly_when_the_key_is_not_in_doubt() {
     check(|_| true, |it| !it.facts.is_misjudged);
 }
 
@@ -409,7 +411,7 @@ fn tombstone_after_drop(mut state: State) -> Option<Tombstone> {
 }
 
 #[test]
-fn a_write_in_flight_that_expects_a_tombstone_is_blocked_by_another() {
+fn an_in_flight_write_expecting_a_tombstone_is_blocked_by_a_unique_one() {
     check(
         |it| it.facts.is_sent && !it.facts.is_confirmed && it.facts.has_expected_tombstone,
         |it| tombstone_after_drop(it.state.clone()) == Some(Tombstone::Unique),
@@ -417,7 +419,7 @@ fn a_write_in_flight_that_expects_a_tombstone_is_blocked_by_another() {
 }
 
 #[test]
-fn a_timed_out_write_that_expects_a_tombstone_is_blocked_by_another() {
+fn a_timed_out_write_expecting_a_tombstone_is_blocked_by_a_unique_one() {
     check(
         |it| it.state.is_marked() && it.facts.has_expected_tombstone,
         |it| {
@@ -438,7 +440,7 @@ fn every_other_tombstone_is_plain() {
 }
 
 #[test]
-fn no_tombstone_replaces_the_mark_of_another_attempt() {
+fn a_tombstone_never_replaces_another_attempts_mark() {
     for stored in [EARLIER, REWRITTEN, CHECKED, "unreadable"] {
         assert!(!Tombstone::Plain.replaces(stored, false), "{stored}");
         assert!(!Tombstone::Unique.replaces(stored, false), "{stored}");

@@ -1,4 +1,4 @@
-//! The due times of cron schedules.
+//! Tests the due times of cron schedules.
 
 use jiff::Timestamp;
 
@@ -10,10 +10,9 @@ fn time(text: &str) -> Seconds {
     Seconds(time.as_second().unsigned_abs())
 }
 
-/// A replica may start at any time, also within a repeated hour, and has to find the same due
-/// times.
+/// A replica may start at any time, even during a repeated hour, and must find the same due times.
 #[test]
-fn summer_time_neither_skips_nor_repeats_a_run() {
+fn daylight_saving_time_neither_skips_nor_repeats_a_run() {
     let table = [
         (
             "\u{feff}30 2-10/8 * * *",
@@ -97,9 +96,9 @@ fn summer_time_neither_skips_nor_repeats_a_run() {
     }
 }
 
-/// The second doesn't decide whether a time is fixed or follows real time.
+/// The seconds field doesn't affect whether a schedule has a fixed local time or follows real time.
 #[test]
-fn seconds_follow_their_minute_through_summer_time() {
+fn seconds_follow_their_minute_across_daylight_saving_changes() {
     // Berlin's clocks change at 01:00 UTC. Each due time is in seconds after `start`.
     for (expression, start, dues) in [
         ("*/30 30 2 * * *", "03-28T00:00", [3_600, 88_200, 88_230]),
@@ -120,7 +119,7 @@ fn seconds_follow_their_minute_through_summer_time() {
 }
 
 #[test]
-fn spelling_changes_no_schedule() {
+fn different_spellings_produce_the_same_schedule() {
     let text = |expression, tz| Schedule::cron(expression, tz).unwrap().to_string();
     assert_eq!(
         text(" 0  2 * * mon\r\n", "europe/berlin\r"),
@@ -157,7 +156,7 @@ fn days_and_weekdays_combine_as_in_a_crontab() {
 }
 
 #[test]
-fn a_date_names_its_zone() {
+fn a_formatted_date_includes_its_time_zone() {
     let schedule = Schedule::parse(
         &Schedule::cron("@daily", "Europe/Berlin")
             .unwrap()
@@ -172,7 +171,7 @@ fn a_date_names_its_zone() {
 }
 
 #[test]
-fn a_mistake_is_named() {
+fn errors_explain_the_mistake() {
     for (expression, tz, cause) in [
         ("0 0 2 * * 1", "UTC", "`0 0 2 * * MON` as in Spring"),
         ("0 2 * * ? *", "UTC", "remove the year field"),

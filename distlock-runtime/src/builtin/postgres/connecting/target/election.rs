@@ -114,7 +114,7 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Holds each row's series of elections, and compares the outcome of the last one.
+    /// Runs each row's series of elections, and checks the outcome of the last one.
     ///
     /// Each word is the answer of one address. `A2` is the writable server A on timeline 2, and `a2`
     /// is the same server while it is read-only. In `A?`, the timeline is unknown. `A2+` sends WAL,
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promotion_that_was_witnessed_needs_no_timeline() {
+    fn an_observed_promotion_does_not_need_a_timeline() {
         check(&[
             ("A?+ b?+, A? B?", "B, not A"),
             ("A?+ b?+, . B?, A? .", "A is stale"),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_primary_is_no_fallback() {
+    fn a_former_primary_is_not_used_as_a_fallback() {
         check(&[
             (". B2, A1 .", "A is stale"),
             (". B2, A1 b2", "A is stale"),
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failback_a_restore_and_a_new_cluster_are_followed() {
+    fn failbacks_restores_and_new_clusters_are_followed() {
         check(&[
             ("A1+ b1+, . B2, C3 .", "C"),
             ("A?+ b?+, . B?, C? .", "C"),

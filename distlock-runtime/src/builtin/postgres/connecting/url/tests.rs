@@ -1,4 +1,4 @@
-//! These only parse, and connect to nothing.
+//! These tests only parse URLs, and never connect.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::builtin::net::tls::Trust;
 use crate::builtin::net::url::random_password;
 use crate::builtin::postgres::connecting::target::Target;
 
-/// Reads `NAME=value .. postgres://..`.
+/// Parses a line of the form `NAME=value .. postgres://..`.
 fn read(line: &str) -> Result<Target, String> {
     let (variables, url) = line.split_at(line.to_lowercase().find("postgres").unwrap());
     let variable = |name: &str| {
@@ -24,7 +24,7 @@ fn read(line: &str) -> Result<Target, String> {
 }
 
 #[test]
-fn login_and_hosts() {
+fn credentials_and_hosts_are_parsed() {
     for (url, expected) in [
         ("POSTGRES://u:p@h/d", "u p h:5432 d"),
         ("postgres://u:a@b@h:1/d", "u a@b h:1 d"),
@@ -71,7 +71,7 @@ fn login_and_hosts() {
 }
 
 #[test]
-fn options_and_timeout() {
+fn options_and_connect_timeout_are_parsed() {
     let target = read("postgres://h?options=-ca%3D1&options[b]=2%203&connect_timeout=10").unwrap();
     assert_eq!(
         (
@@ -83,7 +83,7 @@ fn options_and_timeout() {
 }
 
 #[test]
-fn tls_is_as_strong_as_asked() {
+fn tls_is_at_least_as_strict_as_requested() {
     for (url, mode, trust) in [
         ("postgres://h", SslMode::Prefer, Trust::Anybody),
         (
@@ -137,7 +137,7 @@ fn tls_is_as_strong_as_asked() {
 }
 
 #[test]
-fn refusals_name_the_cause() {
+fn url_errors_name_the_cause() {
     for (url, cause) in [
         ("postgres://h?sslcrl=x", "`sslcrl` is not supported"),
         ("postgres://h?password=a&b", "percent-encode"),
@@ -163,7 +163,7 @@ fn refusals_name_the_cause() {
 }
 
 #[test]
-fn no_password_is_shown_or_weakens_tls() {
+fn a_password_is_never_shown_and_never_weakens_tls() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..5_000 {
         let password = random_password(&mut random);

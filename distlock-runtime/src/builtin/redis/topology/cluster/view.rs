@@ -269,7 +269,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     #[test]
-    fn an_answer_is_read() {
+    fn a_cluster_nodes_reply_is_parsed() {
         let view = View::read(ANSWER, &Value::Nil, &at("10.0.0.9:7001"));
         let claims: Vec<_> = view
             .claims
@@ -319,7 +319,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     #[test]
-    fn views_of_another_cluster_are_left_out() {
+    fn views_from_another_cluster_are_ignored() {
         let view = |ids: &str| View {
             ids: ids.chars().map(String::from).collect(),
             ..View::default()
@@ -334,25 +334,26 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
                 .collect::<Vec<_>>()
         };
         assert_eq!(left("abc", &["abc", "xyz", "abd"]), ["abc", "abd"]);
-        // The first node has left and kept its id. The second list is of a cluster that was set up
-        // again.
+        // In the first case, a node has left the cluster but kept its ID. In the second, the
+        // cluster was recreated.
         assert_eq!(left("abc", &["cxyz", "ab"]), ["ab"]);
         assert_eq!(left("abc", &["xyz", "xyz"]), [""; 0]);
-        // Nothing is known yet.
+        // No node IDs are known yet.
         assert_eq!(left("", &["xyz", "abc", "abc"]), ["abc", "abc"]);
         assert_eq!(left("", &["xyz", "abc"]), ["xyz"]);
         assert_eq!(ids_of(&[view("ab"), view("bc")]), view("abc").ids);
     }
 
     #[test]
-    fn what_makes_no_sense_is_left_out() {
+    fn malformed_lines_and_slot_ranges_are_ignored() {
         let text = "a b c\n\nid 1.1.1.1:1@2 master - 0 0 x connected 0-5\nid 1.1.1.1:1@2 master - 0 0 7 connected 9-5 16384 3\n";
         let view = View::read(text, &Value::Nil, &at("h:1"));
         assert_eq!(view.claims.len(), 1);
         assert_eq!(view.claims[0].slots, [(3, 3)]);
     }
 
-    /// One node's view: `A4:0-9 B5:5` are claims, and `+8` says that it knows eight other nodes.
+    /// Parses one node's view. `A4:0-9 B5:5` are slot claims, and `+8` means that it knows eight
+    /// other nodes.
     fn view(text: &str) -> View {
         let mut view = View::default();
         for part in text.split(' ') {
@@ -381,7 +382,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     #[test]
-    fn of_two_nodes_with_a_slot_the_later_epoch_has_it() {
+    fn the_later_epoch_wins_a_contested_slot() {
         let mut map = SlotMap::default();
         map.merge(&[view("A1:0-9 B2:10-19"), view("C3:0-9 B2:10-19")]);
         assert_eq!(owners(&map, &[0, 9, 10, 19, 20]), "CCBB-");
@@ -399,7 +400,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     #[test]
-    fn a_slot_that_nobody_claims_stays_where_it_was() {
+    fn an_unclaimed_slot_keeps_its_previous_owner() {
         let mut map = SlotMap::default();
         map.merge(&[view("A1:0-9")]);
         map.merge(&[view("A1:0-8")]);
@@ -407,7 +408,7 @@ e7d1 :7001@17001 myself,master - 0 0 1 connected 0-5460 [5461-<-67ed] [77->-292f
     }
 
     #[test]
-    fn a_slot_that_was_moved_is_where_it_was_said_to_be_until_a_later_epoch() {
+    fn a_moved_slot_stays_at_its_new_node_until_a_later_epoch() {
         let mut map = SlotMap::default();
         map.merge(&[view("A1:0-9 B2:10-19 +8")]);
         map.move_slot(5, &at("B:1"));

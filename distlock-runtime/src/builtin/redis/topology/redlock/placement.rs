@@ -318,7 +318,7 @@ mod tests {
     );
 
     #[test]
-    fn nothing_is_set_once_it_is_taken_back() {
+    fn no_new_set_starts_after_the_value_is_closed() {
         let value = LockValue::new(String::new(), 5);
         assert!(value.begin_set(0));
         value.close();
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_requests_one_may_come_after_the_other() {
+    fn a_resent_value_may_still_exist_after_one_copy_is_freed() {
         let value = LockValue::new(String::new(), 5);
         assert!(value.begin_set(3) && value.begin_resend(3));
         value.was_set(3);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn each_attempt_has_a_value_of_its_own_until_nothing_is_left() {
+    fn each_attempt_uses_a_new_value_until_earlier_ones_are_gone() {
         let placements = Placements::new(3);
         let (first, _) = placements.begin(&LOCK);
         assert!(first.token == LOCK.token && first.begin_set(2) && !placements.is_settled(&LOCK));
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_unknown_may_stand_everywhere() {
+    fn an_unknown_lock_may_exist_on_every_server() {
         let placements = Placements::new(3);
         let values = placements.of(&LOCK);
         assert!((0..3).all(|server| values[0].may_exist(server)) && !values[0].may_exist(3));

@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_lasts_if_what_lasts_rules_out_a_majority() {
+    fn an_error_is_permanent_only_if_permanent_failures_rule_out_a_majority() {
         let table = [
             ("l??", true),
             ("ll?", true),
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_the_answer_of_one_server() {
+    fn a_refusal_reports_the_answer_of_a_single_server() {
         let refusal = |index, holder: &str, remaining| Refusal {
             index,
             holder: holder.to_owned(),
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lock_has_its_answer_as_soon_as_a_majority_agrees() {
+    fn each_lock_is_decided_as_soon_as_a_majority_agrees() {
         let mut tally = Tally::new(2, 3);
         assert_eq!(tally.add(0, vec![Ok(true), Ok(false)]), []);
         assert_eq!(tally.add(1, vec![Ok(true), Ok(true)]), [(0, true)]);

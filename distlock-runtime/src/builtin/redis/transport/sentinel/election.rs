@@ -259,9 +259,9 @@ impl<C: Clone> PrimaryElection<C> {
 mod tests {
     use super::*;
 
-    /// The winner of an election. In `votes`, `A4` names server A with epoch 4, `?` doesn't know
-    /// the service, `x` is down, and `.` hasn't answered. Servers in `primaries` call themselves
-    /// primaries, and servers in `silent` haven't answered.
+    /// Returns the winner of an election. In `votes`, `A4` is a vote for server A with epoch 4, `?`
+    /// is a sentinel that doesn't know the service, `x` is down, and `.` hasn't answered. Servers
+    /// in `primaries` report that they are primaries, and servers in `silent` haven't answered.
     fn winner(
         votes: &str,
         primaries: &str,
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_named_and_calls_itself_a_primary_wins() {
+    fn the_winner_needs_a_vote_and_must_report_itself_as_primary() {
         assert_eq!(winner("A4 A4 A4", "A", "", None, false), "A");
         assert_eq!(winner("A4 x ?", "A", "", None, false), "A");
         assert_eq!(winner("A4 A4 A4", "", "", None, false), "-");
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_answers_count_until_the_election_is_over() {
+    fn missing_answers_delay_the_result_until_the_election_is_over() {
         assert_eq!(winner("A4 A4 .", "A", "", None, false), "-");
         assert_eq!(winner("A4 A4 .", "A", "", None, true), "A");
         assert_eq!(winner("A4 . .", "A", "", None, true), "A");
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_epoch_counts_and_then_the_number_of_votes_and_then_the_order() {
+    fn candidates_are_ranked_by_epoch_then_votes_then_order() {
         assert_eq!(winner("A4 A4 B5", "AB", "", None, false), "B");
         assert_eq!(winner("A4 B4 B4", "AB", "", None, false), "B");
         assert_eq!(winner("B4 A4 x", "AB", "", None, false), "B");
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_lasts_if_somebody_must_fix_something_and_nothing_else_is_wrong() {
+    fn a_failure_is_permanent_only_if_misconfiguration_explains_it() {
         let lasts = |votes, primaries| {
             !election(votes, primaries, "")
                 .explain("m", &[])
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_says_what_each_sentinel_has_said() {
+    fn the_error_includes_each_sentinels_answer() {
         let names = ["h1", "h2", "h3", "h4"].map(str::to_owned);
         let text = election("A4 x ? .", "", "")
             .explain("m", &names)

@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_release_overtakes_and_only_a_batch() {
+    fn only_a_release_may_overtake_and_only_past_a_batch() {
         let (mut queue, acquire, release) = (Queue::default(), script(false), script(true));
         join(&mut queue, acquire, "a", &[]);
         join(&mut queue, release, "b", &[]);
@@ -355,7 +355,7 @@ mod tests {
         );
     }
 
-    /// Otherwise a member would get another's ttl.
+    /// Otherwise one member would be sent with another member's `ttl`.
     #[test]
     fn members_share_a_batch_only_if_their_common_arguments_are_equal() {
         let (mut queue, script) = (Queue::default(), script(false));
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_batch_fails_each_member_and_resends_nothing() {
+    fn a_failed_batch_fails_each_member_without_resending() {
         for failure in ["-ERR upstream\r\n", ":1\r\n", "*1\r\n:1\r\n"] {
             let (mut queue, script) = (Queue::default(), script(true));
             let replies = ["a", "b"].map(|key| join(&mut queue, script, key, &[]));
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn callers_expire_wherever_they_wait_and_keep_their_place() {
+    fn callers_time_out_in_any_queue_and_replies_stay_in_order() {
         let (mut queue, script) = (Queue::default(), script(true));
         add(&mut queue, Outgoing::Command(&Command::new("PING")));
         add(&mut queue, Outgoing::Deferred(&Command::new("SET")));

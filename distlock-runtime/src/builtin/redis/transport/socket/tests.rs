@@ -1,4 +1,4 @@
-//! Over streams in memory, which are full, slow or broken at will.
+//! These tests use in-memory streams, which can be made full, slow or broken.
 
 use futures_util::FutureExt;
 use futures_util::future::{join_all, try_join_all};
@@ -28,7 +28,7 @@ fn ask(number: u64) -> Command {
     Command::new("ECHO").number(number)
 }
 
-/// Answers each command by its number, a few bytes at a time.
+/// Replies to each command with the command's number, a few bytes at a time.
 async fn echo(mut server: DuplexStream) {
     let (mut text, mut answered) = (String::new(), 0);
     while let Ok(byte) = server.read_u8().await {
@@ -47,7 +47,7 @@ async fn echo(mut server: DuplexStream) {
 }
 
 #[tokio::test]
-async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full() {
+async fn each_caller_receives_its_own_reply_even_if_the_socket_is_full() {
     for size in [1, 7, 64, 10_000] {
         let (socket, _, server) = share(size);
         tokio::spawn(echo(server));
@@ -72,7 +72,7 @@ async fn each_caller_gets_its_own_answer_also_over_a_socket_that_is_always_full(
 }
 
 #[tokio::test]
-async fn several_commands_have_their_answers_in_order() {
+async fn replies_to_several_commands_arrive_in_order() {
     let (socket, _, server) = share(64);
     tokio::spawn(echo(server));
     let commands = [0, 1, 2, 3, 4, 5, 6, 7, 8].map(ask);
@@ -86,7 +86,7 @@ async fn several_commands_have_their_answers_in_order() {
 async fn each_caller_times_out_at_its_own_deadline() {
     let (socket, _, _server) = share(1);
 
-    // In the second round, the timer has gone to sleep without an alarm.
+    // The second round starts while the timer is idle, with no deadline set.
     for _ in 0..2 {
         let begin = Instant::now();
         let calls = [(0, 60), (1, 2), (2, 30), (10, 1)].map(async |(start, timeout)| {
@@ -100,7 +100,7 @@ async fn each_caller_times_out_at_its_own_deadline() {
 }
 
 #[tokio::test]
-async fn a_late_answer_goes_to_nobody_else() {
+async fn a_late_reply_is_not_delivered_to_another_caller() {
     let (socket, _, mut server) = share(1_000);
     assert!(
         socket
@@ -118,7 +118,7 @@ async fn a_late_answer_goes_to_nobody_else() {
 }
 
 #[tokio::test]
-async fn when_the_connection_ends_all_callers_get_an_error_and_later_ones_too() {
+async fn a_closed_connection_fails_all_pending_and_later_calls() {
     let (socket, broken, mut server) = share(1_000);
     let calls = join_all(
         (0..9).map(async |number| socket.send(Outgoing::Command(&ask(number)), PATIENT).await),
@@ -144,10 +144,10 @@ async fn when_the_connection_ends_all_callers_get_an_error_and_later_ones_too() 
 }
 
 #[tokio::test]
-async fn a_lone_command_gets_through_a_socket_that_is_full() {
+async fn a_single_command_is_sent_even_if_the_socket_is_full() {
     let (socket, _, server) = share(1);
     tokio::spawn(echo(server));
-    // When the first one is sent, the reader hasn't run yet.
+    // The reader task hasn't run yet when the first command is sent.
     for number in [1, 2] {
         assert_eq!(
             socket
@@ -159,7 +159,7 @@ async fn a_lone_command_gets_through_a_socket_that_is_full() {
     }
 }
 
-/// A stream to which somebody else has a command while it's being written to.
+/// A stream that makes another caller send a command in the middle of a write.
 struct Busy<S> {
     stream: S,
     other: Arc<Mutex<Option<(Socket, Command)>>>,
@@ -173,7 +173,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Busy<S> {
     ) -> Poll<io::Result<usize>> {
         let other = self.other.lock().take();
         if let Some((socket, command)) = other {
-            // This sends the command, and doesn't wait.
+            // Send the command without waiting for its reply.
             assert!(
                 socket
                     .send(Outgoing::Command(&command), PATIENT)
@@ -194,7 +194,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Busy<S> {
 }
 
 #[tokio::test]
-async fn what_is_added_while_somebody_writes_is_written_too() {
+async fn a_command_added_during_a_write_is_also_written() {
     let (ours, mut server) = duplex(10_000);
     let (reader, stream) = tokio::io::split(ours);
     let other = Arc::new(Mutex::new(None));
@@ -209,7 +209,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
         Arc::default(),
         NameWatch::default(),
     );
-    // So large that its caller would write it at once.
+    // This command is large enough that its caller would normally write it immediately.
     let large = Command::new("ECHO").arg(&"x".repeat(2 * FLUSH_BYTES));
     let mut commands = Vec::new();
     ask(1).write_to(&mut commands);
@@ -224,7 +224,7 @@ async fn what_is_added_while_somebody_writes_is_written_too() {
     assert_eq!(first.await.unwrap().unwrap(), Value::Int(1));
 }
 
-/// Takes some bytes, and then fails without closing.
+/// A writer that accepts some bytes, and then fails without closing.
 struct FailsLater(usize);
 
 impl AsyncWrite for FailsLater {
@@ -251,9 +251,9 @@ impl AsyncWrite for FailsLater {
     }
 }
 
-/// Otherwise the next caller would get the answer to the command before.
+/// Otherwise the next caller would receive the reply to the previous command.
 #[tokio::test]
-async fn a_command_that_can_not_be_written_ends_the_connection() {
+async fn a_failed_write_closes_the_connection() {
     let (reader, _server) = duplex(64);
     let broken = Arc::new(AtomicBool::new(false));
     let socket = Socket::new(
