@@ -14,8 +14,8 @@ use super::*;
 tests![
     duplicate_call_returns_the_saved_result(Results),
     error_panic_or_cancellation_leaves_the_key_in_doubt(Results),
-    crash_leaves_a_doubt(Results),
-    definite_error_leaves_no_doubt(Results),
+    crash_leaves_the_key_in_doubt(Results),
+    definite_error_does_not_leave_the_key_in_doubt(Results),
     key_is_not_in_doubt_if_the_body_never_started(Results),
     recovered_result_is_saved(Results),
     body_runs_again_after_settle(Results),
@@ -170,7 +170,7 @@ async fn error_panic_or_cancellation_leaves_the_key_in_doubt(cx: &Context) {
 }
 
 /// From the store's point of view, an expired lock is the same as a crashed holder.
-async fn crash_leaves_a_doubt(cx: &Context) {
+async fn crash_leaves_the_key_in_doubt(cx: &Context) {
     let first = Call::of(|work| {
         charge(
             cx.locks.lock_all(["k", "a"]),
@@ -206,7 +206,7 @@ async fn crash_leaves_a_doubt(cx: &Context) {
     first.finish().await.unwrap_err();
 }
 
-async fn definite_error_leaves_no_doubt(cx: &Context) {
+async fn definite_error_does_not_leave_the_key_in_doubt(cx: &Context) {
     for locks in [&cx.locks, &cx.other, &cx.locks] {
         assert!(matches!(
             charge(locks.lock("k"), fails(DECLINED)).await,

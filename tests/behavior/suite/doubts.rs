@@ -6,7 +6,7 @@ use super::at_most_once::{
 use super::*;
 
 tests![
-    only_doubts_are_listed(Results),
+    only_in_doubt_keys_are_listed(Results),
     long_keys_and_keys_with_special_characters_are_listed(Results),
     resolve_saves_a_result(Results),
     forget_holds_the_lock_while_deleting(Results),
@@ -34,7 +34,7 @@ async fn listed(cx: &Context, prefix: &str) -> Vec<String> {
     keys
 }
 
-async fn only_doubts_are_listed(cx: &Context) {
+async fn only_in_doubt_keys_are_listed(cx: &Context) {
     charge(cx.locks.lock("order:paid"), returns(1))
         .await
         .unwrap();

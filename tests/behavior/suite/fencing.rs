@@ -5,7 +5,7 @@ use distlock::LockGuard;
 use super::*;
 
 tests![
-    after_release_and_expiry(Fencing),
+    tokens_increase_after_release_and_expiry(Fencing),
     under_contention(Fencing),
     tokens_increase_after_a_local_handover(Fencing),
     handover_does_not_expose_an_unrequested_token(Fencing),
@@ -33,7 +33,7 @@ fn assert_rising(tokens: &[u64]) {
     );
 }
 
-async fn after_release_and_expiry(cx: &Context) {
+async fn tokens_increase_after_release_and_expiry(cx: &Context) {
     let mut tokens = vec![token_of(&cx.other, &["k"]).await];
     let expired = hold(cx.locks.lock("k").fencing_token(true)).await;
     cx.expire("k").await;

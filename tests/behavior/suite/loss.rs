@@ -8,7 +8,7 @@ tests![
     losing_one_key_releases_the_others,
     nested_body_is_cancelled_when_the_lock_is_lost,
     release_reports_the_loss,
-    release_spares_the_successor,
+    stale_release_does_not_free_the_next_holders_lock,
     expired_holder_does_not_release_the_next_holders_lock
 ];
 
@@ -139,7 +139,7 @@ async fn release_reports_the_loss(cx: &Context) {
     }
 }
 
-async fn release_spares_the_successor(cx: &Context) {
+async fn stale_release_does_not_free_the_next_holders_lock(cx: &Context) {
     for ours in cx.modes() {
         for theirs in cx.modes() {
             let key = format!("{ours:?}:{theirs:?}");

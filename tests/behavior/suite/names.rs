@@ -11,7 +11,7 @@ use super::*;
 use crate::resolver::Name;
 
 tests![
-    a_process_follows_its_name(Proxies),
+    a_process_follows_a_dns_change(Proxies),
     an_idle_process_follows_a_dns_change_to_another_cluster(Proxies),
     a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(Proxies),
     a_process_finds_the_new_primary_while_dns_flaps(Proxies),
@@ -67,7 +67,7 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
 }
 
 /// The old servers keep running, and their connections stay open.
-async fn a_process_follows_its_name(cx: &Context) {
+async fn a_process_follows_a_dns_change(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
     let _authorities = share_trust(&mut urls);

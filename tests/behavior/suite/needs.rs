@@ -5,7 +5,9 @@ use futures_util::{StreamExt, stream};
 
 use super::*;
 
-tests![no_work_starts_that_cannot_end(Servers)];
+tests![work_does_not_start_if_a_required_permission_is_missing(
+    Servers
+)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -15,7 +17,7 @@ enum Kind {
     AtMostOnce,
 }
 
-async fn no_work_starts_that_cannot_end(cx: &Context) {
+async fn work_does_not_start_if_a_required_permission_is_missing(cx: &Context) {
     let mut kinds = vec![Kind::Plain, Kind::Waiting];
     if cx.has(Capability::Results) {
         kinds.extend([Kind::Idempotent, Kind::AtMostOnce]);

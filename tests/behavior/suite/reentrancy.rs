@@ -10,7 +10,7 @@ tests![
     nested_call_can_combine_keys_from_two_outer_calls(Fencing),
     nested_tokens_are_ordered(Fencing),
     lost_lock_gets_no_token(Fencing),
-    result_under_held_or_added_key(Results)
+    nested_result_is_saved_under_a_held_or_added_key(Results)
 ];
 
 async fn added_keys_are_held_for_the_nested_call(cx: &Context) {
@@ -78,7 +78,7 @@ async fn lost_lock_gets_no_token(cx: &Context) {
     .await;
 }
 
-async fn result_under_held_or_added_key(cx: &Context) {
+async fn nested_result_is_saved_under_a_held_or_added_key(cx: &Context) {
     for keys in [["held", "added"], ["added", "held"]] {
         under(cx.locks.lock("held").wait(LONG), async {
             for receipt in [1, 2] {

@@ -4,7 +4,7 @@ use super::*;
 
 tests![
     revoked_holders_stop_before_the_next_holder_starts,
-    frees_nothing_by_itself,
+    revoke_alone_does_not_free_the_lock,
     a_token_revokes_only_its_holder,
     an_unknown_token_revokes_nothing,
     revoked_lock_stays_held_until_its_lease_expires,
@@ -39,7 +39,7 @@ async fn revoked_holders_stop_before_the_next_holder_starts(cx: &Context) {
 }
 
 /// The ttl is so long that no renewal happens, so the holder never learns of the revocation.
-async fn frees_nothing_by_itself(cx: &Context) {
+async fn revoke_alone_does_not_free_the_lock(cx: &Context) {
     for mode in cx.modes() {
         assert_eq!(cx.other.revoke("k").await.unwrap(), []);
         let guard = hold(mode.of(cx.locks.lock_all(["j", "k"])).wait(LONG)).await;

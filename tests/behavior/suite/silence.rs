@@ -8,7 +8,7 @@ use super::*;
 
 tests![
     renewal_recovers_from_a_dead_connection(Proxies),
-    before_the_renewals_of_a_busy_process(Proxies),
+    renewals_recover_from_a_pool_of_dead_connections(Proxies),
     save_recovers_from_dead_connections(Proxies, Results),
     release_recovers_from_dead_connections(Proxies)
 ];
@@ -34,7 +34,7 @@ async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
 
 /// Each retry could pick another dead connection, and the unanswered requests could exhaust the
 /// pool.
-async fn before_the_renewals_of_a_busy_process(cx: &Context) {
+async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
     let lock = |key: u32| hold(cx.locks.lock(key.to_string()).ttl(RENEWED_TTL));
     let guards = join_all((0..20).map(lock)).await;
