@@ -8,7 +8,9 @@ use std::sync::{PoisonError, RwLockReadGuard, RwLockWriteGuard};
 
 use tokio::sync::Notify;
 
-pub(crate) use std::sync::MutexGuard;
+// `tests/interleavings` compiles some files with loom's versions of these types. Those files must
+// import their atomics from here, so that loom can see them.
+pub(crate) use std::sync::{MutexGuard, atomic};
 
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);

@@ -1,9 +1,8 @@
 //! The state of a lease, packed into one atomic integer.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 use crate::LostReason;
 use crate::base::clock::Time;
+use crate::base::sync::atomic::{AtomicU64, Ordering};
 
 /// The state of a lease.
 #[derive(Clone, Copy, Debug, PartialEq)]

@@ -1,10 +1,9 @@
 //! Tells long-running work to stop when a shutdown starts, or when the lock is lost or released.
 
-use std::sync::atomic::{AtomicBool, Ordering, fence};
-
 use futures_util::future::select_all;
 
 use super::Lease;
+use crate::base::sync::atomic::{AtomicBool, Ordering, fence};
 use crate::base::sync::when;
 
 /// The flags behind [`Lease::stopping`].

@@ -1,8 +1,7 @@
 //! Records that a function has used its locks in its own PostgreSQL transaction.
 
-use std::sync::atomic::{AtomicBool, Ordering, fence};
-
 use super::Lease;
+use crate::base::sync::atomic::{AtomicBool, Ordering, fence};
 
 /// The flags that the function's transaction sets. distlock isn't told when the transaction ends,
 /// so the flags stay set until the call finishes.

@@ -29,6 +29,9 @@
 //!   write. The mutex is never held during I/O.
 //! - Unsent commands are never stranded. Either a task is writing and will check the queue
 //!   afterwards, or the reader has been woken, or the reader is waiting for room in a full socket.
+//!
+//! `tests/interleavings` checks these invariants for every interleaving of two callers and the
+//! reader. It compiles this file with stubs for its imports, so a new import needs a new stub.
 
 mod queue;
 #[cfg(test)]

@@ -1,0 +1,86 @@
+//! A lease that consists only of its real phase and the two real modules with memory fences.
+#![allow(dead_code, reason = "the models use only a part of the included files")]
+
+#[path = "../../../distlock-runtime/src/lease/phase.rs"]
+mod phase;
+#[path = "../../../distlock-runtime/src/lease/stopping.rs"]
+mod stopping;
+#[path = "../../../distlock-runtime/src/lease/transaction.rs"]
+mod transaction;
+
+use std::sync::Arc;
+
+use self::phase::{AtomicPhase, Phase};
+use crate::base::clock::Time;
+use crate::base::sync::Notify;
+
+/// A lease that never expires.
+#[derive(Clone)]
+pub struct Lease(Arc<Inner>);
+
+struct Inner {
+    state: AtomicPhase,
+    lost: Notify,
+    stop: stopping::Stop,
+    transaction: transaction::Transaction,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum LostReason {
+    Gone,
+    Expired,
+    HeldTooLong,
+    Shutdown,
+    Revoked,
+    Released,
+}
+
+impl Lease {
+    /// Returns a lease that is held.
+    pub fn held() -> Lease {
+        Lease(Arc::new(Inner {
+            state: AtomicPhase::new(Phase::Until(Time::FAR_FUTURE)),
+            lost: Notify::default(),
+            stop: stopping::Stop::default(),
+            transaction: transaction::Transaction::default(),
+        }))
+    }
+
+    /// Ends the lease and wakes `stopping`, in the same order as the runtime's `Lease::end`.
+    pub fn end(&self) {
+        self.set_ended();
+        self.wake_stopping();
+    }
+
+    /// Returns whether a transaction may use the lock's token. The steps are those of `locks` in
+    /// `manager/transaction/statement.rs`.
+    pub fn use_in_transaction(&self) -> bool {
+        self.hold_in_transaction();
+        self.check().is_ok()
+    }
+
+    /// Ends the lease, and returns whether `LockGuard::pass_on` may hand the lock over.
+    ///
+    /// This skips `wake_stopping`, whose fence would hide a missing fence in `transaction.rs`.
+    pub fn end_and_hand_over(&self) -> bool {
+        self.set_ended();
+        !self.is_held_in_transaction()
+    }
+
+    fn set_ended(&self) {
+        let is_held = |phase| matches!(phase, Phase::Until(_));
+        self.0.state.change_if(is_held, Phase::Ended).unwrap();
+    }
+
+    fn check(&self) -> Result<(), LostReason> {
+        match self.0.state.phase() {
+            Phase::Until(_) => Ok(()),
+            Phase::Lost(reason) => Err(reason),
+            Phase::Ended => Err(LostReason::Released),
+        }
+    }
+
+    fn roots(&self) -> Vec<&Lease> {
+        vec![self]
+    }
+}

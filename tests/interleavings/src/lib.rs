@@ -1,0 +1,45 @@
+//! Compiles the runtime's hand-written synchronization with loom's mutex and atomics.
+//!
+//! The files under test are included from `distlock-runtime/src`, unchanged. They import their
+//! mutex and atomics from `crate::base::sync`, which in this crate exports loom's types. This avoids
+//! `--cfg loom`, which would rebuild every dependency.
+//!
+//! `base`, `builtin` and `lease` mirror the runtime's modules. In each of them, `mod name;` is the
+//! real file, and everything else is a stub.
+#![cfg(not(test))]
+#![allow(
+    clippy::unwrap_used,
+    clippy::missing_panics_doc,
+    reason = "a panic is how a test reports a failure"
+)]
+
+mod base;
+mod builtin;
+mod lease;
+pub mod socket;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+pub use self::lease::Lease;
+use self::lease::LostReason;
+
+/// Runs `model` once for each interleaving of its threads, and returns the number of runs.
+pub fn explore(model: impl Fn() + Send + Sync + 'static) -> usize {
+    // Ignore any limits that loom's environment variables set.
+    let mut builder = loom::model::Builder::new();
+    builder.preemption_bound = None;
+    builder.max_permutations = None;
+    builder.max_duration = None;
+
+    let runs = Arc::new(AtomicUsize::new(0));
+    let counter = runs.clone();
+    builder.check(move || {
+        counter.fetch_add(1, Ordering::Relaxed);
+        model();
+    });
+
+    let runs = runs.load(Ordering::Relaxed);
+    assert!(runs > 1, "loom found nothing to interleave");
+    runs
+}

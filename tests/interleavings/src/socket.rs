@@ -1,0 +1,184 @@
+//! A model of the Redis socket, in which two callers and the reader each have a thread.
+//!
+//! Loom may switch threads before each use of the socket's mutex, each write, and each time that the
+//! reader is woken or polled. The socket's timer never runs, so no timeout can rescue a caller.
+//!
+//! # Steps
+//!
+//! 1. Each caller sends one command, while the scenario's events happen. The reader is polled only
+//!    when it has been woken.
+//! 2. When no thread has anything left to do, the server must have received both commands. Most
+//!    scenarios send no reply until then, because a reply wakes the reader and could hide a lost
+//!    wake-up.
+//! 3. The server answers the remaining commands, and each caller must receive its own reply.
+//!
+//! If the connection has failed, each caller must instead have either its own reply or an error.
+//! No caller may be woken while a mutex is locked, because its waker is application code.
+
+mod caller;
+mod server;
+mod task;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+
+use redis::{RedisError, Value};
+
+use self::caller::{Caller, Size};
+use self::server::Server;
+pub use self::server::{ReadEvent, WriteEvent};
+use self::task::Task;
+use crate::base::erased::TASKS;
+
+/// The callers, in the order of their numbers.
+const CALLERS: [Size; 2] = [Size::Small, Size::Large];
+
+/// Loom's default stack is too small for the reader's buffer.
+const STACK_SIZE: usize = 0x8000;
+
+/// The initial state of the connection, and what happens to it.
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// Whether the reader has been polled, and has registered its waker, before the callers start.
+    pub has_reader_started: bool,
+    /// How many bytes the socket accepts before it is full.
+    pub room: usize,
+    /// What happens to the writes, if anything.
+    pub write_event: Option<WriteEvent>,
+    /// What the reader receives while the callers are running, if anything.
+    pub read_event: Option<ReadEvent>,
+}
+
+/// The state at the end of one interleaving.
+#[derive(Debug)]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "they are independent observations"
+)]
+struct Outcome {
+    /// The callers whose commands arrived in step 2, or `None` if the bytes were mixed up.
+    received: Option<Vec<usize>>,
+    replies: Vec<Poll<Result<Value, RedisError>>>,
+    has_woken_under_mutex: bool,
+    /// Whether the server has closed the connection or failed a write.
+    has_failed: bool,
+    /// Whether the socket has reported that the connection ended.
+    is_broken: bool,
+    /// Whether the reader has read often enough to see the scenario's `read_event`.
+    saw_read_event: bool,
+}
+
+impl Scenario {
+    /// Checks every interleaving, and returns how many there were.
+    pub fn explore(self) -> usize {
+        // The socket needs a runtime to spawn its tasks on, although that runtime never runs.
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let _context = runtime.enter();
+
+        // Delay the read event by one more read each time, until no interleaving has so many reads.
+        let mut runs = 0;
+        for reads in 0.. {
+            let saw_read_event = Arc::new(AtomicBool::new(false));
+            runs += self.explore_with(reads, saw_read_event.clone());
+            if !saw_read_event.load(Ordering::Relaxed) {
+                break;
+            }
+        }
+        runs
+    }
+
+    fn explore_with(self, reads: usize, saw_read_event: Arc<AtomicBool>) -> usize {
+        crate::explore(move || {
+            let saw_read_event = saw_read_event.clone();
+            let run_and_check = move || {
+                // Check only after the socket has been dropped. Its destructor locks a mutex, which
+                // loom can't do during a panic.
+                let outcome = self.run(reads);
+                outcome.check(self);
+                saw_read_event.fetch_or(outcome.saw_read_event, Ordering::Relaxed);
+            };
+            let thread = loom::thread::Builder::new().stack_size(STACK_SIZE);
+            thread.spawn(run_and_check).unwrap();
+        })
+    }
+
+    /// Runs one interleaving, in which the read event arrives after `reads` reads.
+    fn run(self, reads: usize) -> Outcome {
+        let server = Server::new(&CALLERS.map(Size::command), self.room);
+        let broken = Arc::new(AtomicBool::new(false));
+        let socket = server.stream().into_socket(broken.clone());
+
+        // The socket spawns the reader first, and then the timer.
+        let mut reader = Task::new(TASKS.take().swap_remove(0));
+        if self.has_reader_started {
+            reader.run_until_idle();
+        }
+        if let Some(event) = self.read_event {
+            server.plan(event, reads);
+        }
+
+        let callers = CALLERS.map(|_| Rc::new(RefCell::new(None)));
+        let mut threads: Vec<Box<dyn FnOnce()>> = Vec::new();
+        for (size, caller) in CALLERS.into_iter().zip(callers.clone()) {
+            let socket = socket.clone();
+            threads.push(Box::new(move || {
+                caller.replace(Some(Caller::send(size, &socket)));
+            }));
+        }
+        if let Some(event) = self.write_event {
+            let server = server.clone();
+            threads.push(Box::new(move || server.cause(event)));
+        }
+        reader.run_alongside(threads);
+
+        let saw_read_event = self.read_event.is_some() && !server.has_planned_event();
+        let received = server.received();
+        let has_failed = server.has_failed();
+        if !has_failed {
+            server.plan(ReadEvent::Replies(CALLERS.len()), 0);
+            reader.run_until_idle();
+        }
+
+        let callers = callers.map(|caller| caller.take().unwrap());
+        Outcome {
+            received,
+            has_woken_under_mutex: callers.iter().any(Caller::was_woken_under_mutex),
+            replies: callers.map(Caller::into_result).into(),
+            has_failed,
+            saw_read_event,
+            is_broken: broken.load(Ordering::Acquire),
+        }
+    }
+}
+
+impl Outcome {
+    fn check(&self, scenario: Scenario) {
+        let require = |holds: bool, problem: &str| {
+            assert!(holds, "{problem}\n{scenario:?}\n{self:?}");
+        };
+
+        require(self.received.is_some(), "the commands' bytes were mixed up");
+        let is_complete = matches!(self.received.as_deref(), Some([0, 1] | [1, 0]));
+        require(is_complete || self.has_failed, "a command was stranded");
+        require(
+            self.is_broken == self.has_failed,
+            "the connection must end if and only if it has failed",
+        );
+        require(!self.has_woken_under_mutex, "a waker ran under a mutex");
+
+        for (reply, caller) in self.replies.iter().zip(0..) {
+            require(reply.is_ready(), "a caller waits forever");
+            if let Poll::Ready(Ok(value)) = reply {
+                let is_own = *value == Value::Int(caller);
+                require(is_own, "a reply has reached the wrong caller");
+            } else {
+                require(self.has_failed, "a caller failed on a healthy connection");
+            }
+        }
+    }
+}

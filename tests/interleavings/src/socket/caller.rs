@@ -1,0 +1,83 @@
+//! A task that sends one command and waits for the reply.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use redis::{RedisError, Value};
+
+use crate::base::sync::is_any_mutex_locked;
+use crate::builtin::redis::protocol::command::Command;
+use crate::builtin::redis::transport::socket::{Outgoing, Reply, Socket};
+
+/// The size of a command. The first caller finds the connection idle, and writes its command
+/// whatever the size. One caller of each size therefore covers all combinations.
+#[derive(Clone, Copy)]
+pub(super) enum Size {
+    /// If the connection is busy, the caller leaves the command to the reader.
+    Small,
+    /// The command exceeds `FLUSH_BYTES`, so the caller writes it even on a busy connection.
+    Large,
+}
+
+pub(super) struct Caller {
+    reply: Reply,
+    result: Poll<Result<Value, RedisError>>,
+    waker: Arc<CallerWaker>,
+}
+
+/// Represents the application's waker, and records whether it ran while a mutex was locked.
+#[derive(Default)]
+struct CallerWaker(AtomicBool);
+
+impl Size {
+    pub(super) fn command(self) -> Command {
+        match self {
+            Size::Small => Command::new("SMALL"),
+            Size::Large => Command::new("LARGE").arg(&"x".repeat(4_000)),
+        }
+    }
+}
+
+impl Caller {
+    /// Sends a command. A small one is deferred, as a plain acquisition is.
+    pub(super) fn send(size: Size, socket: &Socket) -> Caller {
+        let command = size.command();
+        let outgoing = match size {
+            Size::Small => Outgoing::Deferred(&command),
+            Size::Large => Outgoing::Command(&command),
+        };
+
+        let mut caller = Caller {
+            reply: socket.send(outgoing, Duration::MAX),
+            result: Poll::Pending,
+            waker: Arc::default(),
+        };
+        caller.poll();
+        caller
+    }
+
+    pub(super) fn was_woken_under_mutex(&self) -> bool {
+        self.waker.0.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn into_result(mut self) -> Poll<Result<Value, RedisError>> {
+        self.poll();
+        self.result
+    }
+
+    fn poll(&mut self) {
+        if self.result.is_pending() {
+            let waker = Waker::from(self.waker.clone());
+            self.result = Pin::new(&mut self.reply).poll(&mut Context::from_waker(&waker));
+        }
+    }
+}
+
+impl Wake for CallerWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.store(is_any_mutex_locked(), Ordering::Relaxed);
+    }
+}
