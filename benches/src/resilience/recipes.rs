@@ -32,22 +32,73 @@ pub(super) const FREE: Scenario = Scenario {
         "distlock, calls/s",
         "of the other lock",
     ],
-    cases: &[
-        "etcd, new keys, 1 task",
-        "etcd, new keys, 64 tasks",
-        "etcd, own key, 1 task",
-        "etcd, own key, 64 tasks",
-        "ZooKeeper, new keys, 1 task",
-        "ZooKeeper, new keys, 64 tasks",
-        "ZooKeeper, own key, 1 task",
-        "ZooKeeper, own key, 64 tasks",
-        "Kubernetes, new keys, 1 task",
-        "Kubernetes, new keys, 64 tasks",
-        "Kubernetes, own key, 1 task",
-        "Kubernetes, own key, 64 tasks",
-    ],
-    run: |case| Box::pin(free(case)),
+    cases: &titles(),
+    run: |title| Box::pin(free(Case::with_title(title))),
 };
+
+const CASES: [Case; 12] = [
+    Case::new("etcd, new keys, 1 task", "etcd", Keys::New, 1),
+    Case::new("etcd, new keys, 64 tasks", "etcd", Keys::New, 64),
+    Case::new("etcd, own key, 1 task", "etcd", Keys::Own, 1),
+    Case::new("etcd, own key, 64 tasks", "etcd", Keys::Own, 64),
+    Case::new("ZooKeeper, new keys, 1 task", "ZooKeeper", Keys::New, 1),
+    Case::new("ZooKeeper, new keys, 64 tasks", "ZooKeeper", Keys::New, 64),
+    Case::new("ZooKeeper, own key, 1 task", "ZooKeeper", Keys::Own, 1),
+    Case::new("ZooKeeper, own key, 64 tasks", "ZooKeeper", Keys::Own, 64),
+    Case::new("Kubernetes, new keys, 1 task", "Kubernetes", Keys::New, 1),
+    Case::new(
+        "Kubernetes, new keys, 64 tasks",
+        "Kubernetes",
+        Keys::New,
+        64,
+    ),
+    Case::new("Kubernetes, own key, 1 task", "Kubernetes", Keys::Own, 1),
+    Case::new("Kubernetes, own key, 64 tasks", "Kubernetes", Keys::Own, 64),
+];
+
+/// One row of the table. Its title only identifies it, and doesn't affect what is measured.
+#[derive(Clone, Copy)]
+struct Case {
+    title: &'static str,
+    /// The store's name, as `Store::start` expects it.
+    store: &'static str,
+    keys: Keys,
+    tasks: u64,
+}
+
+#[derive(Clone, Copy)]
+enum Keys {
+    /// Each call locks a new key.
+    New,
+    /// Each task always locks the same key.
+    Own,
+}
+
+impl Case {
+    const fn new(title: &'static str, store: &'static str, keys: Keys, tasks: u64) -> Case {
+        Case {
+            title,
+            store,
+            keys,
+            tasks,
+        }
+    }
+
+    fn with_title(title: &str) -> Case {
+        let case = CASES.into_iter().find(|case| case.title == title);
+        case.expect("a known case")
+    }
+}
+
+const fn titles() -> [&'static str; CASES.len()] {
+    let mut titles = [""; CASES.len()];
+    let mut index = 0;
+    while index < CASES.len() {
+        titles[index] = CASES[index].title;
+        index += 1;
+    }
+    titles
+}
 
 enum Contender {
     Distlock(LockManager),
@@ -123,10 +174,9 @@ impl Contender {
     }
 }
 
-async fn free(case: &str) -> String {
+async fn free(case: Case) -> String {
     crate::install_subscriber();
-    let store = Store::start(case).await;
-    let tasks = if case.ends_with("1 task") { 1 } else { 64 };
+    let store = Store::start(case.store).await;
     let leader = &match store.quorum() {
         Some(quorum) => quorum.addresses[quorum.leader().await].clone(),
         None => store.address(),
@@ -136,18 +186,20 @@ async fn free(case: &str) -> String {
         Contender::Distlock(store.connect_at(leader).await),
     ]
     .map(Arc::new);
-    ratio(case, &contenders, tasks).await
+    ratio(case, &contenders).await
 }
 
-async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> String {
-    // A JVM takes its time to compile.
-    let (mut rates, warm_up) = (
-        [Vec::new(), Vec::new()],
-        if case.starts_with("ZooKeeper") { 12 } else { 1 },
-    );
+async fn ratio(case: Case, contenders: &[Arc<Contender>; 2]) -> String {
+    // ZooKeeper's JVM needs several rounds to compile its hot code.
+    let warm_up = match *contenders[0] {
+        Contender::ZooKeeper(_) => 12,
+        _ => 1,
+    };
+
+    let mut rates = [Vec::new(), Vec::new()];
     for round in 0..warm_up + 9 {
         for side in [round % 2, 1 - round % 2] {
-            let rate = rate(&contenders[side], tasks, !case.contains("own key")).await;
+            let rate = rate(&contenders[side], case.tasks, case.keys).await;
             rates[side].extend((round >= warm_up).then_some(rate));
         }
     }
@@ -158,23 +210,18 @@ async fn ratio(case: &str, contenders: &[Arc<Contender>; 2], tasks: u64) -> Stri
     format!("{other:.0} | {ours:.0} | **{median:.2}** ({low:.2} to {high:.2})")
 }
 
-async fn rate(contender: &Arc<Contender>, tasks: u64, has_new_keys: bool) -> f64 {
+async fn rate(contender: &Arc<Contender>, tasks: u64, keys: Keys) -> f64 {
     let begin = Instant::now();
     let calls = |task| {
         let contender = contender.clone();
         async move {
             let mut calls = 0.0;
             while begin.elapsed() < seconds(1) / 2 {
-                contender
-                    .cycle(&format!(
-                        "order:{}",
-                        if has_new_keys {
-                            fastrand::u64(..)
-                        } else {
-                            task
-                        }
-                    ))
-                    .await;
+                let id = match keys {
+                    Keys::New => fastrand::u64(..),
+                    Keys::Own => task,
+                };
+                contender.cycle(&format!("order:{id}")).await;
                 calls += 1.0;
             }
             calls
