@@ -20,6 +20,8 @@ mod call;
 mod fixture;
 mod resolver;
 mod spy;
+#[cfg(feature = "all-stores")]
+mod binary;
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -202,7 +204,7 @@ fn main() -> ExitCode {
             .iter()
             .any(|it| it.name().contains("::command::") && !arguments.is_filtered_out(it))
     {
-        std::sync::LazyLock::force(&suite::command::BINARY);
+        binary::prepare();
     }
     libtest_mimic::run(&arguments, trials).exit_code()
 }

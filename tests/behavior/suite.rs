@@ -79,7 +79,7 @@ pub(crate) mod leader;
 mod standby;
 pub(crate) mod jobs;
 #[cfg(feature = "all-stores")]
-pub(crate) mod command;
+mod command;
 
 pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
     [

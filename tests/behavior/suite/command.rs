@@ -1,7 +1,6 @@
 //! The real binary `distlock`. Its tests that need no store are in its own package.
 
 use std::process::{Output, Stdio};
-use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -12,50 +11,18 @@ use super::*;
 tests![
     run_show_and_revoke(Url),
     run_once_and_forget(Url, Results),
-    run_at_most_once(Url, Results),
+    definite_failures_can_be_repeated(Url, Results),
+    doubts_are_reported_and_block_later_runs(Url, Results),
+    forget_checks_the_token_of_a_doubt(Url, Results),
+    resolve_saves_the_result_of_a_doubt(Url, Results),
     forget_waits_for_settle(Url, Results),
     permits(Url, Shared),
     migrate_and_doctor(Url)
 ];
 
-/// Cargo doesn't build another package's binary for a test, so the suite asks for it. Only Cargo
-/// knows whether it is up to date.
-pub(crate) static BINARY: LazyLock<String> = LazyLock::new(|| {
-    // `cargo xtask` has built it, and other test programs may be running it.
-    if let Ok(path) = std::env::var("BEHAVIOR_COMMAND") {
-        return path;
-    }
-
-    let mut build = std::process::Command::new(env!("CARGO"));
-    // With a test among the targets, the features are those of `cargo xtask test`, so nothing is
-    // built twice.
-    build.args(
-        "build --workspace --all-features --bin distlock --test behavior --message-format json-render-diagnostics"
-            .split(' '),
-    );
-    // These describe this test. Build scripts watch them, so they would rebuild the dependencies.
-    let is_ours =
-        |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for name in std::env::vars_os()
-        .filter_map(|(name, _)| name.into_string().ok())
-        .filter(is_ours)
-    {
-        build.env_remove(name);
-    }
-    let Output { status, stdout, .. } = build.stderr(Stdio::inherit()).output().unwrap();
-    assert!(status.success(), "the command can't be built");
-    let mut messages = serde_json::Deserializer::from_slice(&stdout)
-        .into_iter::<Value>()
-        .flatten();
-    let binary = messages.find(|message| {
-        message["target"]["name"] == "distlock" && message["executable"].is_string()
-    });
-    binary.unwrap()["executable"].as_str().unwrap().to_owned()
-});
-
 fn distlock(cx: &Context, line: &str) -> Command {
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
-    let mut command = Command::new(&*BINARY);
+    let mut command = Command::new(crate::binary::path());
     command
         .env("DISTLOCK_URL", url)
         .envs(prefix.map(|prefix| ("DISTLOCK_STORE_PREFIX", prefix)));
@@ -238,66 +205,78 @@ async fn forget_waits_for_settle(cx: &Context) {
     assert!(doubt.expires.unwrap() > doubt.since + Duration::from_secs(29 * 86_400));
 }
 
-async fn run_at_most_once(cx: &Context) {
-    let run = |program: &str| {
-        format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}")
-    };
-    output(cx, &run("/no/such/program"), 127).await;
-    output(cx, &run("ls /no/such/file"), 2).await;
-    assert!(
-        output(cx, &run("false"), 1)
-            .await
-            .contains("its key is in doubt")
-    );
-    let refused = output(cx, &run("echo again"), 77).await;
+/// Returns the arguments that run `program` at most once, under the key `job`.
+fn run_job(program: &str) -> String {
+    format!("run job --idempotent 1h --at-most-once --definite 2,3 -- {program}")
+}
+
+/// Runs a program whose failure leaves the key `job` in doubt.
+async fn leave_in_doubt(cx: &Context) {
+    let failed = output(cx, &run_job("false"), 1).await;
+    assert!(failed.contains("its key is in doubt"), "{failed}");
+}
+
+async fn definite_failures_can_be_repeated(cx: &Context) {
+    output(cx, &run_job("/no/such/program"), 127).await;
+    output(cx, &run_job("ls /no/such/file"), 2).await;
+    leave_in_doubt(cx).await;
+}
+
+async fn doubts_are_reported_and_block_later_runs(cx: &Context) {
+    leave_in_doubt(cx).await;
+
+    let refused = output(cx, &run_job("echo again"), 77).await;
     assert!(
         refused.contains("command started the work") && refused.contains("distlock resolve"),
         "{refused}"
     );
-    assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
-    assert_eq!(json(cx, "show job").await["doubt"]["name"], "distlock run");
 
-    let other_name = run("echo again").replace(" -- ", " --name other -- ");
+    let other_name = run_job("echo again").replace(" -- ", " --name other -- ");
+    let refused = output(cx, &other_name, 77).await;
     assert!(
-        output(cx, &other_name, 77)
-            .await
-            .contains("in doubt after another request")
+        refused.contains("in doubt after another request"),
+        "{refused}"
     );
 
+    assert_eq!(json(cx, "list --in-doubt").await[0]["key"], "job");
     let doubt = &json(cx, "show job").await["doubt"];
+    assert_eq!(doubt["name"], "distlock run");
     assert_eq!(doubt["error"], "the command has ended with the exit code 1");
+}
+
+async fn forget_checks_the_token_of_a_doubt(cx: &Context) {
+    leave_in_doubt(cx).await;
+    let doubt = &json(cx, "show job").await["doubt"];
     let token = doubt["token"].as_str().unwrap();
+
     let other = output(cx, "forget job --in-doubt --token 0", 1).await;
     assert!(
         other.contains("doesn't match the attempt") && other.contains(token),
         "{other}"
     );
+
     let deleted = output(cx, &format!("forget job --in-doubt --token {token}"), 0).await;
     assert!(
         deleted.contains(token) && deleted.contains("exit code 1"),
         "{deleted}"
     );
+
+    // There is nothing left to resolve, and the program can run again.
     output(cx, "resolve job null", 1).await;
-    output(cx, &run("false"), 1).await;
-    assert!(
-        output(cx, "resolve job receipt", 2)
-            .await
-            .contains("is not valid JSON")
-    );
+    leave_in_doubt(cx).await;
+}
+
+async fn resolve_saves_the_result_of_a_doubt(cx: &Context) {
+    leave_in_doubt(cx).await;
+
+    let invalid = output(cx, "resolve job receipt", 2).await;
+    assert!(invalid.contains("is not valid JSON"), "{invalid}");
     output(cx, "resolve job null", 0).await;
-    assert!(
-        output(cx, "forget job --in-doubt", 1)
-            .await
-            .contains("nothing was deleted")
-    );
-    assert!(
-        output(cx, &run("false"), 0)
-            .await
-            .contains("has already succeeded")
-    );
-    assert!(
-        output(cx, "list --in-doubt", 0)
-            .await
-            .starts_with("no keys are in doubt in ")
-    );
+
+    let forgotten = output(cx, "forget job --in-doubt", 1).await;
+    assert!(forgotten.contains("nothing was deleted"), "{forgotten}");
+    let replayed = output(cx, &run_job("false"), 0).await;
+    assert!(replayed.contains("has already succeeded"), "{replayed}");
+    let listed = output(cx, "list --in-doubt", 0).await;
+    assert!(listed.starts_with("no keys are in doubt in "), "{listed}");
 }
