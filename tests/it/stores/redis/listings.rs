@@ -45,19 +45,28 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
     let scans = async || server.calls().await["scan"];
     let bytes = || statistic(&server, "total_net_output_bytes");
     let one = scans().await;
+    let bytes_before = bytes().await;
 
-    // A listing scans by itself after a stall of the machine, so there are several tries.
-    eventually("a shared scan", async || {
-        let before = (scans().await, bytes().await);
-        tokio::try_join!(
-            manager.doubts(""),
-            manager.jobs(""),
-            manager.list("").into_vec()
-        )
-        .unwrap();
-        scans().await - before.0 <= one + 1 && bytes().await - before.1 < 50_000
-    })
-    .await;
+    // A listing that has waited too long for another one scans alone. Stop the clock, so that a slow
+    // machine can't cause this. Tokio doesn't advance a paused clock while a blocking task runs.
+    let (_keep_paused, dropped) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(2 * LONG));
+    tokio::time::pause();
+    tokio::try_join!(
+        manager.doubts(""),
+        manager.jobs(""),
+        manager.list("").into_vec()
+    )
+    .unwrap();
+    tokio::time::resume();
+
+    let three = scans().await - one;
+    assert!(
+        three <= one + 1,
+        "{three} requests, but one listing sends {one}"
+    );
+    let downloaded = bytes().await - bytes_before;
+    assert!(downloaded < 50_000, "{downloaded} bytes");
 }
 
 #[rstest]
