@@ -422,6 +422,15 @@ mod tests {
     }
 
     #[test]
+    fn keys_are_sorted_whatever_order_they_are_given_in() {
+        for given in [["a", "b", "c"], ["c", "a", "b"], ["c", "b", "a"]] {
+            let keys = Keys::new(given.map(|key| Key(key.to_owned())).into()).unwrap();
+            let sorted: Vec<_> = keys.iter().map(Key::as_str).collect();
+            assert_eq!(sorted, ["a", "b", "c"]);
+        }
+    }
+
+    #[test]
     fn values_that_contain_the_separator_do_not_run_together() {
         assert_eq!(pair("x", "y").unwrap().as_str(), "p:x:y");
         assert_eq!(pair("x:y", "z").unwrap().as_str(), "p:x%3Ay:z");
