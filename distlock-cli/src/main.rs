@@ -15,6 +15,7 @@ mod doctor;
 mod output;
 #[cfg_attr(not(unix), allow(dead_code, reason = "parts are only for `run`"))]
 mod failure;
+mod problem;
 mod quoting;
 mod escape;
 

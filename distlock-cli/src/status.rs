@@ -12,11 +12,9 @@ use serde_json::{Value, json};
 
 use self::holds::Holds;
 use crate::failure::{Failure, NEGATIVE, Outcome};
+use crate::problem::Problem;
 use crate::target::Target;
 use crate::{jobs, locks};
-
-/// The kind of problem for a lock that is older than `--held-over`.
-const LONG_HOLD: &str = "long hold";
 
 /// A snapshot of the store's locks, in-doubt keys and jobs.
 #[derive(Default)]
@@ -95,22 +93,25 @@ impl Overview {
     }
 
     /// Returns each key that needs an operator's attention, with the kind of its problem.
-    fn problems(&self) -> impl Iterator<Item = (&str, &'static str)> {
-        let doubts = self.doubts.iter().map(|doubt| (&*doubt.key, "in doubt"));
+    fn problems(&self) -> impl Iterator<Item = (&str, Problem)> {
+        let doubts = self
+            .doubts
+            .iter()
+            .map(|doubt| (&*doubt.key, Problem::InDoubt));
         let jobs = self
             .jobs
             .iter()
-            .filter_map(|job| Some((&*job.key, jobs::text::problem(job)?)));
+            .filter_map(|job| Some((&*job.key, Problem::of_job(job)?)));
         let holds = self.holds.keys_over_limit.iter();
         doubts
             .chain(jobs)
-            .chain(holds.map(|key| (&**key, LONG_HOLD)))
+            .chain(holds.map(|key| (&**key, Problem::LongHold)))
     }
 
     fn to_json(&self, target: &Target) -> Value {
         let problems = self
             .problems()
-            .map(|(key, problem)| json!({ "key": key, "problem": problem }));
+            .map(|(key, problem)| json!({ "key": key, "problem": problem.name() }));
         json!({
             "store": target.to_json(),
             "ok": self.problems().count() == 0,

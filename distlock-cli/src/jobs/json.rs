@@ -6,11 +6,12 @@ use distlock::{JobPause, JobRunStatus, JobStatus};
 use serde_json::{Value, json};
 
 use crate::output::timestamp;
+use crate::problem::Problem;
 
 pub(crate) fn job(job: &JobStatus) -> Value {
     json!({
         "key": job.key,
-        "problem": super::text::problem(job),
+        "problem": Problem::of_job(job).map(Problem::name),
         "schedule": job.schedule,
         "next_due": timestamp(job.next_due),
         "next_due_date": job.next_due_date,

@@ -4,9 +4,10 @@
 
 use std::time::SystemTime;
 
-use distlock::{JobOutcome, JobPause, JobProblem, JobRunStatus, JobStatus};
+use distlock::{JobOutcome, JobPause, JobRunStatus, JobStatus};
 
 use crate::output::{brief, or_unknown, table, timestamp, with_heading};
+use crate::problem::Problem;
 use crate::quoting::quoted;
 
 /// Formats the table that `list --jobs` prints.
@@ -78,21 +79,11 @@ fn history_row(run: &JobRunStatus) -> [String; 5] {
     ]
 }
 
-/// Returns a one-word name for the job's problem. Scripts read this name from the JSON output.
-pub(crate) fn problem(job: &JobStatus) -> Option<&'static str> {
-    job.problem.map(|problem| match problem {
-        JobProblem::Hanging => "hangs",
-        JobProblem::Failed => "failed",
-        JobProblem::Unreadable => "unreadable",
-        _ => "overdue",
-    })
-}
-
 /// Describes the job's state: whether it has a problem, is paused, or has an unfinished run.
 /// Returns `idle` if none of these apply.
 pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
-        problem(job).map(str::to_uppercase),
+        Problem::of_job(job).map(|problem| problem.name().to_uppercase()),
         job.pause.as_ref().map(pause),
         is_pause_ignored(job).then(|| "but an older replica ignores the pause".to_owned()),
         job.running.as_ref().map(progress),

@@ -5,12 +5,15 @@
 
 mod locks;
 
+use std::collections::BTreeMap;
+
 use distlock::{Doubt, JobOutcome, JobProblem, JobRunStatus, JobStatus};
 
 use super::Overview;
 use crate::escape::printable;
-use crate::jobs::text::{problem, state};
+use crate::jobs::text::state;
 use crate::output::{age, brief, screen_width, with_heading};
+use crate::problem::Problem;
 use crate::quoting::{is_plain, quoted};
 use crate::target::Target;
 
@@ -46,29 +49,27 @@ pub(super) fn overview(target: &Target, overview: &Overview) -> String {
 }
 
 fn verdict(overview: &Overview) -> String {
-    let kinds = [
-        ("in doubt", "key is in doubt", "keys are in doubt"),
-        ("hangs", "job is hanging", "jobs are hanging"),
-        ("overdue", "job is overdue", "jobs are overdue"),
-        ("failed", "job has failed", "jobs have failed"),
-        ("unreadable", "job is unreadable", "jobs are unreadable"),
-    ];
-    let mut parts = Vec::new();
-    for (kind, one, many) in kinds {
-        match overview.problems().filter(|found| found.1 == kind).count() {
-            0 => {}
-            count => parts.push(counted(count, one, many)),
-        }
-    }
-
     let holds = &overview.holds;
     let too_long = holds
         .limit
         .map(|limit| format!("been held for over {}", brief(limit)));
-    if let (Some(too_long), count @ 1..) = (&too_long, holds.over_limit.count) {
-        let locks = counted(count, "lock has", "locks have");
-        parts.push(format!("{locks} {too_long}"));
+
+    let mut counts = BTreeMap::new();
+    for (_, problem) in overview.problems() {
+        *counts.entry(problem).or_insert(0) += 1;
     }
+    let describe = |(problem, count): (Problem, usize)| match problem {
+        Problem::InDoubt => counted(count, "key is in doubt", "keys are in doubt"),
+        Problem::Hanging => counted(count, "job is hanging", "jobs are hanging"),
+        Problem::Overdue => counted(count, "job is overdue", "jobs are overdue"),
+        Problem::Failed => counted(count, "job has failed", "jobs have failed"),
+        Problem::Unreadable => counted(count, "job is unreadable", "jobs are unreadable"),
+        Problem::LongHold => {
+            let locks = counted(count, "lock has", "locks have");
+            format!("{locks} {}", too_long.as_deref().unwrap_or_default())
+        }
+    };
+    let parts: Vec<_> = counts.into_iter().map(describe).collect();
 
     if holds.longest.count == 0 && overview.doubts.is_empty() && overview.jobs.is_empty() {
         "Nothing was found. If this is unexpected, check the store's URL and key prefix.".to_owned()
@@ -113,7 +114,7 @@ fn jobs(jobs: &[JobStatus], rows: usize) -> String {
 
     let mut sorted: Vec<_> = jobs.iter().collect();
     sorted.sort_by_key(|job| {
-        let is_well = problem(job).is_none();
+        let is_well = job.problem.is_none();
         (
             !job.is_hanging,
             is_well,
