@@ -6,10 +6,13 @@
 )]
 
 mod socket {
-    use distlock_interleavings::socket::{ReadEvent, Scenario, WriteEvent};
+    use distlock_interleavings::socket::{ReadEvent, Scenario, Size, WriteEvent};
 
     /// The socket is never full, and the server does nothing.
     const SILENT: Scenario = Scenario {
+        // The first caller finds the connection idle, and writes its command whatever the size. One
+        // caller of each size therefore covers every combination.
+        callers: &[Size::Small, Size::Large],
         has_reader_started: true,
         room: usize::MAX,
         write_event: None,
@@ -47,6 +50,17 @@ mod socket {
     fn writing_resumes_after_a_full_socket() {
         // The first write stops in the middle of a command.
         explore(Scenario {
+            room: 5,
+            write_event: Some(WriteEvent::Room),
+            ..SILENT
+        });
+    }
+
+    /// A second caller would wake the reader, even if the first one had failed to do so.
+    #[test]
+    fn a_lone_command_gets_through_a_full_socket() {
+        explore(Scenario {
+            callers: &[Size::Small],
             room: 5,
             write_event: Some(WriteEvent::Room),
             ..SILENT

@@ -1,4 +1,4 @@
-//! A model of the Redis socket, in which two callers and the reader each have a thread.
+//! A model of the Redis socket, in which the reader and each caller have their own thread.
 //!
 //! Loom may switch threads before each use of the socket's mutex, each write, and each time that the
 //! reader is woken or polled. The socket's timer never runs, so no timeout can rescue a caller.
@@ -7,7 +7,7 @@
 //!
 //! 1. Each caller sends one command, while the scenario's events happen. The reader is polled only
 //!    when it has been woken.
-//! 2. When no thread has anything left to do, the server must have received both commands. Most
+//! 2. When no thread has anything left to do, the server must have received every command. Most
 //!    scenarios send no reply until then, because a reply wakes the reader and could hide a lost
 //!    wake-up.
 //! 3. The server answers the remaining commands, and each caller must receive its own reply.
@@ -19,7 +19,7 @@ mod caller;
 mod server;
 mod task;
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,14 +27,12 @@ use std::task::Poll;
 
 use redis::{RedisError, Value};
 
-use self::caller::{Caller, Size};
+use self::caller::Caller;
+pub use self::caller::Size;
 use self::server::Server;
 pub use self::server::{ReadEvent, WriteEvent};
 use self::task::Task;
 use crate::base::erased::TASKS;
-
-/// The callers, in the order of their numbers.
-const CALLERS: [Size; 2] = [Size::Small, Size::Large];
 
 /// Loom's default stack is too small for the reader's buffer.
 const STACK_SIZE: usize = 0x8000;
@@ -42,6 +40,8 @@ const STACK_SIZE: usize = 0x8000;
 /// The initial state of the connection, and what happens to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
+    /// The size of each caller's command. The sizes must differ.
+    pub callers: &'static [Size],
     /// Whether the reader has been polled, and has registered its waker, before the callers start.
     pub has_reader_started: bool,
     /// How many bytes the socket accepts before it is full.
@@ -109,7 +109,8 @@ impl Scenario {
 
     /// Runs one interleaving, in which the read event arrives after `reads` reads.
     fn run(self, reads: usize) -> Outcome {
-        let server = Server::new(&CALLERS.map(Size::command), self.room);
+        let commands: Vec<_> = self.callers.iter().map(|size| size.command()).collect();
+        let server = Server::new(&commands, self.room);
         let broken = Arc::new(AtomicBool::new(false));
         let socket = server.stream().into_socket(broken.clone());
 
@@ -122,12 +123,14 @@ impl Scenario {
             server.plan(event, reads);
         }
 
-        let callers = CALLERS.map(|_| Rc::new(RefCell::new(None)));
+        let mut slots = Vec::new();
         let mut threads: Vec<Box<dyn FnOnce()>> = Vec::new();
-        for (size, caller) in CALLERS.into_iter().zip(callers.clone()) {
+        for &size in self.callers {
+            let slot = Rc::new(Cell::new(None));
+            slots.push(slot.clone());
             let socket = socket.clone();
             threads.push(Box::new(move || {
-                caller.replace(Some(Caller::send(size, &socket)));
+                slot.set(Some(Caller::send(size, &socket)))
             }));
         }
         if let Some(event) = self.write_event {
@@ -140,15 +143,15 @@ impl Scenario {
         let received = server.received();
         let has_failed = server.has_failed();
         if !has_failed {
-            server.plan(ReadEvent::Replies(CALLERS.len()), 0);
+            server.plan(ReadEvent::Replies(commands.len()), 0);
             reader.run_until_idle();
         }
 
-        let callers = callers.map(|caller| caller.take().unwrap());
+        let callers: Vec<_> = slots.iter().map(|slot| slot.take().unwrap()).collect();
         Outcome {
             received,
             has_woken_under_mutex: callers.iter().any(Caller::was_woken_under_mutex),
-            replies: callers.map(Caller::into_result).into(),
+            replies: callers.into_iter().map(Caller::into_result).collect(),
             has_failed,
             saw_read_event,
             is_broken: broken.load(Ordering::Acquire),
@@ -163,7 +166,9 @@ impl Outcome {
         };
 
         require(self.received.is_some(), "the commands' bytes were mixed up");
-        let is_complete = matches!(self.received.as_deref(), Some([0, 1] | [1, 0]));
+        let mut received = self.received.clone().unwrap_or_default();
+        received.sort_unstable();
+        let is_complete = received.into_iter().eq(0..scenario.callers.len());
         require(is_complete || self.has_failed, "a command was stranded");
         require(
             self.is_broken == self.has_failed,

@@ -12,10 +12,9 @@ use crate::base::sync::is_any_mutex_locked;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::transport::socket::{Outgoing, Reply, Socket};
 
-/// The size of a command. The first caller finds the connection idle, and writes its command
-/// whatever the size. One caller of each size therefore covers all combinations.
-#[derive(Clone, Copy)]
-pub(super) enum Size {
+/// The size of a command, which determines who writes it.
+#[derive(Clone, Copy, Debug)]
+pub enum Size {
     /// If the connection is busy, the caller leaves the command to the reader.
     Small,
     /// The command exceeds `FLUSH_BYTES`, so the caller writes it even on a busy connection.
