@@ -72,6 +72,9 @@ async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockM
         .unwrap();
     assert!(manager.forget(key).await.unwrap());
 
+    let ticket = tickets::suspend(manager.lock(key).wait(LONG)).await;
+    token_of(other.lock(key).resume(ticket)).await;
+
     assert_eq!(warnings().len(), earlier, "{:?}", warnings());
     let log: Vec<redis::Value> = server.query(cmd("ACL").arg("LOG")).await.unwrap();
     assert_eq!(log, []);
