@@ -3,6 +3,7 @@
 #[cfg(feature = "redis")]
 mod selftest;
 
+mod audit;
 mod cycles;
 #[cfg(feature = "tls")]
 mod features;

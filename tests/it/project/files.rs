@@ -45,7 +45,7 @@ fn walk(path: PathBuf) -> Vec<PathBuf> {
         .collect()
 }
 
-fn root() -> &'static Path {
+pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 

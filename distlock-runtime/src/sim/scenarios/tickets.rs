@@ -43,6 +43,21 @@ fn a_suspended_lock_lasts_exactly_as_long_as_requested() {
 }
 
 #[test]
+fn a_ticket_resumes_its_lock_only_once() {
+    scenario(async |locks, _| {
+        let ticket = suspend(&locks, HOLD).await;
+        let guard = locks.lock("k").resume(&ticket).acquire().await.unwrap();
+        assert!(is_spent(&resume(&locks, &ticket).await), "while it is held");
+
+        guard.release().await.unwrap();
+        assert!(
+            is_spent(&resume(&locks, &ticket).await),
+            "after its release"
+        );
+    });
+}
+
+#[test]
 fn a_resumed_lock_has_its_own_ttl_and_is_renewed() {
     scenario(async |locks, store| {
         let ticket = suspend(&locks, HOLD).await;

@@ -1,0 +1,155 @@
+//! Checks that the invariants and reading lists in `ARCHITECTURE.md` match the repository.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use super::files::{File, files, none_of, root};
+
+// These files are read at run time, so that editing them doesn't rebuild the tests.
+static PAGE: LazyLock<String> = LazyLock::new(|| read_file("ARCHITECTURE.md"));
+static FAULTS: LazyLock<String> = LazyLock::new(|| read_file("xtask/src/faults.txt"));
+
+#[test]
+fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
+    let sources = files(&["distlock-runtime/src", "tests"], "rs");
+    let invariants: Vec<_> = section("Invariants").split("\n- ").skip(1).collect();
+    assert!(!invariants.is_empty(), "the page lists no invariants");
+
+    let mut problems = Vec::new();
+    for invariant in invariants {
+        let missing = field(invariant, "Code").filter(|name| !path_of(name).exists());
+        problems.extend(missing.map(|name| format!("`{name}` doesn't exist")));
+
+        let test = field(invariant, "Test").next().unwrap();
+        if !sources.iter().any(|file| defines(file, test)) {
+            problems.push(format!("there is no test `{test}`"));
+        }
+
+        let file = field(invariant, "Planted fault").next().unwrap();
+        if !has_fault(&path_of(file), test) {
+            problems.push(format!("faults.txt has no fault in `{file}` for `{test}`"));
+        }
+    }
+    none_of("outdated invariants in ARCHITECTURE.md", problems);
+}
+
+#[test]
+fn the_reading_lists_have_accurate_sizes() {
+    let rows = section("What to read for an audit")
+        .lines()
+        .filter(|line| line.starts_with("| ") && !line.starts_with("| Part |"));
+    let rows: Vec<_> = rows.collect();
+    assert!(!rows.is_empty(), "the page has no reading lists");
+
+    let mut problems = Vec::new();
+    let mut total = 0;
+    for row in rows {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        let ["", part, read, skip, stated, ""] = cells[..] else {
+            panic!("expected four columns: {row}");
+        };
+
+        let actual = if part == "**Total**" {
+            std::mem::take(&mut total)
+        } else {
+            let lines = lines_to_read(read, skip);
+            total += lines;
+            lines
+        };
+
+        let stated: usize = stated.replace(',', "").parse().unwrap();
+        if stated.abs_diff(actual) > actual / 10 {
+            problems.push(format!("{part}: {actual} lines, not {stated}"));
+        }
+    }
+    none_of("outdated sizes in ARCHITECTURE.md", problems);
+}
+
+fn read_file(name: &str) -> String {
+    std::fs::read_to_string(root().join(name)).unwrap()
+}
+
+fn section(heading: &str) -> &'static str {
+    let (_, rest) = PAGE.split_once(&format!("\n## {heading}\n")).unwrap();
+    rest.split("\n## ").next().unwrap()
+}
+
+/// Returns the names in the invariant's list item that starts with `label`.
+fn field<'a>(invariant: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
+    let mut items = invariant.split("\n  - ");
+    let item = items.find_map(|item| item.strip_prefix(label)?.strip_prefix(": "));
+    names(item.unwrap_or_else(|| panic!("no `{label}:` in this invariant:\n{invariant}")))
+}
+
+/// Returns the parts of `text` that are in backticks.
+fn names(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// Resolves a path on the page, which is relative to the runtime unless it starts with a crate.
+fn path_of(name: &str) -> PathBuf {
+    if name.starts_with("distlock-") {
+        root().join(name)
+    } else {
+        root().join("distlock-runtime/src").join(name)
+    }
+}
+
+/// Returns whether `file` has the test's function and its innermost module other than `tests`.
+fn defines(file: &File, test: &str) -> bool {
+    let mut parts = test.rsplit("::").filter(|part| *part != "tests");
+    let (function, module) = (parts.next().unwrap(), parts.next().unwrap());
+
+    let is_in_path = file.path.with_extension("").iter().any(|it| it == module);
+    let is_inline = file.text.contains(&format!("mod {module} {{"));
+    (is_in_path || is_inline) && file.text.contains(&format!("fn {function}("))
+}
+
+/// Returns whether `faults.txt` plants a fault in the file at `path`, and expects `test` to fail.
+fn has_fault(path: &Path, test: &str) -> bool {
+    FAULTS.split("\n\n").any(|fault| {
+        let file = fault.lines().next().unwrap();
+        root().join(file) == path && fault.split_whitespace().next_back() == Some(test)
+    })
+}
+
+/// Counts the lines of code in the files that `read` names and `skip` doesn't.
+fn lines_to_read(read: &str, skip: &str) -> usize {
+    let mut sizes: BTreeMap<_, _> = names(read)
+        .flat_map(sources_of)
+        .map(|file| (file.path.clone(), lines_of_code(&file)))
+        .collect();
+
+    for file in names(skip).flat_map(sources_of) {
+        sizes.remove(&file.path);
+    }
+    sizes.values().sum()
+}
+
+/// Returns a file, or the files in a folder along with the file that has the folder's name.
+fn sources_of(name: &str) -> Vec<File> {
+    let path = path_of(name);
+    assert!(path.exists(), "ARCHITECTURE.md names the missing `{name}`");
+
+    let module = path.with_extension("rs");
+    let mut paths = vec![path.to_str().unwrap()];
+    if path.is_dir() && module.exists() {
+        paths.push(module.to_str().unwrap());
+    }
+
+    let mut sources = files(&paths, "rs");
+    sources.extend(files(&paths, "lua"));
+    sources
+}
+
+fn lines_of_code(file: &File) -> usize {
+    let in_repository = file.path.strip_prefix(root()).unwrap().with_extension("");
+    if in_repository.iter().any(|part| part == "tests") {
+        return 0;
+    }
+
+    let is_code =
+        |line: &&str| !(line.is_empty() || line.starts_with("//") || line.starts_with("--"));
+    file.code().lines().map(str::trim).filter(is_code).count()
+}
