@@ -1,9 +1,5 @@
 //! Explores every interleaving of the runtime's hand-written synchronization. Run the tests with
 //! `--show-output` to see how many interleavings each one explores.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a panic is how a test reports a failure"
-)]
 
 mod socket {
     use distlock_interleavings::socket::{ReadEvent, Scenario, Size, WriteEvent};

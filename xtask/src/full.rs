@@ -113,8 +113,9 @@ fn packages(run: &Run) {
     }
 }
 
-/// Checks the fuzzers and the benchmarks.
+/// Checks the models of interleavings, the fuzzers and the benchmarks.
 fn tools(run: &Run) {
+    lint_and_test(run, "tests/interleavings");
     run.command("Clippy: benches/weight", "cargo clippy --manifest-path benches/weight/Cargo.toml --target-dir target --all-features -- --deny warnings");
     run.command("Clippy: fuzz", "RUSTFLAGS=--cfg=fuzzing cargo clippy --manifest-path fuzz/Cargo.toml --no-default-features -- --deny warnings");
     if needs::provide(run, &["compare"]) {

@@ -15,6 +15,7 @@ const WORKSPACES: &[&str] = &[
     "tests/applications/own_tls/Cargo.toml",
     "tests/applications/self_signed/Cargo.toml",
     "tests/clients/more/Cargo.toml",
+    "tests/interleavings/Cargo.toml",
 ];
 
 /// With `--cfg fuzzing`, it also checks the runtime's entry points for the fuzzers.

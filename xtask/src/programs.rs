@@ -232,9 +232,15 @@ impl Program {
         let path = self.executable.with_extension("d");
         let text = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
         let files = text.lines().filter_map(|line| line.strip_suffix(':'));
-        Ok(files
-            .map(|file| relative(&Path::new(ROOT).join(file)))
-            .collect())
+
+        // The paths are relative to the workspace, and a package may be its own workspace.
+        let is_own_workspace = self.package_folder.join("Cargo.lock").exists();
+        let workspace = if is_own_workspace {
+            self.package_folder.as_path()
+        } else {
+            Path::new(ROOT)
+        };
+        Ok(files.map(|file| relative(&workspace.join(file))).collect())
     }
 }
 

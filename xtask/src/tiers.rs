@@ -103,6 +103,8 @@ pub(crate) enum Suite {
 /// Runs the workspace with all features. It leaves out the tests that the quick tier has had in the
 /// same run.
 pub(crate) fn stores(run: &Run, suite: Suite) {
+    interleavings(run);
+
     if !needs::provide(run, &[STORES, &["alerts", "partitions"]].concat()) {
         return;
     }
@@ -126,6 +128,16 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
     // The checks are stricter when there are no clock faults.
     let options = format!("--no-clock-faults {FIXED_SEED}");
     robustness::test(run, &["single", "bare"], &options);
+}
+
+/// Runs the loom models, which have their own small workspace.
+fn interleavings(run: &Run) {
+    let cargo_test =
+        "cargo test --manifest-path tests/interleavings/Cargo.toml --target-dir target";
+    let programs = programs::build(run, "interleavings", cargo_test, "--tests");
+    for program in programs.iter().flatten() {
+        program.test(run, |_| true);
+    }
 }
 
 /// Runs all tests that need no server. The simulation takes the place of random faults.

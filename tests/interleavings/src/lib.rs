@@ -8,14 +8,17 @@
 //! real file, and everything else is a stub.
 #![cfg(not(test))]
 #![allow(
-    clippy::unwrap_used,
     clippy::missing_panics_doc,
     reason = "a panic is how a test reports a failure"
 )]
 
+// The included files find the stubs in `redis_stub.rs` under this name.
+extern crate self as redis;
+
 mod base;
 mod builtin;
 mod lease;
+mod redis_stub;
 pub mod socket;
 
 use std::sync::Arc;
@@ -23,6 +26,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub use self::lease::Lease;
 use self::lease::LostReason;
+use self::redis_stub::{Cmd, RedisError, Value, parse_redis_value};
 
 /// Runs `model` once for each interleaving of its threads, and returns the number of runs.
 pub fn explore(model: impl Fn() + Send + Sync + 'static) -> usize {
