@@ -17,6 +17,19 @@ fn a_silent_store_costs_one_command_timeout() {
 }
 
 #[test]
+fn a_dropped_acquisition_releases_its_lock() {
+    scenario(async |locks, store| {
+        // The store grants the lock, but the caller gives up without having seen the reply.
+        store.drop_replies(1);
+        let acquisition = Box::pin(locks.lock("k").acquire());
+        assert!(tokio::time::timeout(ms(500), acquisition).await.is_err());
+
+        tokio::time::sleep(ms(10)).await;
+        assert!(!store.lose("k"), "the lock is still held");
+    });
+}
+
+#[test]
 fn the_backoff_doubles_up_to_its_limit() {
     scenario(async |locks, _| {
         let _held = locks.lock("k").acquire().await.unwrap();
