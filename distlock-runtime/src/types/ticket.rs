@@ -27,7 +27,7 @@ impl Ticket {
 
     /// Returns the token of the lock that `text` resumes, or `None` if `text` isn't a ticket.
     pub(crate) fn token(text: &str, key: &str) -> Option<Token> {
-        let text = text.trim().trim_matches('"');
+        let text = text.trim().trim_matches(['"', '\'']);
         Some(token_of(Uuid::try_parse(text).ok()?, key))
     }
 }

@@ -226,10 +226,10 @@ async fn waiters_acquire_the_lock_after_its_release(cx: &Context) {
         // The local waiter must join the store's queue, instead of taking the lock over.
         let ticket = suspend_guard(guard).await;
         cx.until_waiters(&key, 2).await;
-        let resumed = hold(resumer.lock(&key).resume(ticket)).await;
+        let guard = hold(resumer.lock(&key).resume(ticket)).await;
         assert!(!waiters.iter().any(tokio::task::JoinHandle::is_finished));
 
-        resumed.release().await.unwrap();
+        guard.release().await.unwrap();
         for waiter in waiters {
             assert_eq!(waiter.await.unwrap().unwrap(), 7, "{key}");
         }
