@@ -21,7 +21,7 @@ use super::pending::PendingReleases;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
-use super::{Lease, Phase, RenewalState, thread};
+use super::{Lease, Phase, RenewalState, deadline, thread};
 use crate::admission::Admission;
 use crate::base::clock::{MAX_TIMER, Time};
 use crate::base::sync::when;
@@ -193,6 +193,14 @@ impl Watchdog {
                 .schedule
                 .watch(lease.clone(), progress.renewed_until(until));
         }
+    }
+
+    /// Stops renewing a lease, and moves its deadline to that of a lease of `ttl` that starts now.
+    /// `ttl` must be shorter than the rest of the lease.
+    pub(crate) fn expire_after(&self, lease: &Lease, ttl: Duration) {
+        self.unwatch(lease);
+        let now = Time::now();
+        lease.extend(deadline(now, ttl), now);
     }
 
     /// Stops renewing a lease. Returns its renewal state, if it was watched.

@@ -224,7 +224,8 @@ impl LockGuard {
     /// Only the additional locks that a nested call acquired are released.
     async fn end_without_release(&mut self, how: Release) -> Result<(), NotReleased> {
         if let Some(min_hold) = self.seal_for_shortening() {
-            return self.shorten(min_hold, how).await;
+            self.shorten(min_hold, how).await;
+            return Ok(());
         }
 
         self.save_while_held().await;

@@ -42,9 +42,10 @@ fn releasing_a_guard_shortens_its_lease() {
         let lease = guard.lease().clone();
         guard.release().await.unwrap();
 
-        assert!(!lease.is_held());
+        assert!((ms(5_000)..ms(6_000)).contains(&lease.remaining()));
         assert_eq!(time_left(&store).await, Some(ms(6_000)));
         assert_released_at(&store, ms(5_000)).await;
+        assert!(lease.has_ended(), "{lease:?}");
     });
 }
 

@@ -333,9 +333,9 @@ mod tests {
     #[test]
     fn each_risky_setting_is_reported() {
         let found =
-            Info("redis_version:6.2.14\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems(false);
+            Info("redis_version:6.0.20\r\nmaxmemory_policy:allkeys-lru\r\nrole:slave\r\naof_enabled:0\r\n").problems(false);
         let told = [
-            (ServerCheck::Version, "6.2.14"),
+            (ServerCheck::Version, "6.0.20"),
             (ServerCheck::Eviction, "allkeys-lru"),
             (ServerCheck::Role, "replica"),
             (ServerCheck::Persistence, "two callers"),

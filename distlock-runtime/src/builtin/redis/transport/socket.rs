@@ -30,8 +30,9 @@
 //! - Unsent commands are never stranded. Either a task is writing and will check the queue
 //!   afterwards, or the reader has been woken, or the reader is waiting for room in a full socket.
 //!
-//! `tests/interleavings` checks these invariants for every interleaving of two callers and the
-//! reader. It compiles this file with stubs for its imports, so a new import needs a new stub.
+//! `tests/interleavings` checks the writes, wake-ups and order of replies for every interleaving of
+//! two callers and the reader. It compiles this file with stubs for its imports, so a new import
+//! needs a new stub.
 
 mod queue;
 #[cfg(test)]

@@ -12,8 +12,7 @@ use std::time::Duration;
 use super::LockGuard;
 use crate::Release;
 use crate::base::task;
-use crate::call::release::NotReleased;
-use crate::lease::{MinHold, shorten};
+use crate::lease::{Lease, MinHold, shorten};
 use crate::store::LockMode;
 
 /// How long the shorter lease lasts beyond `min_hold`, so that the release normally comes first.
@@ -32,29 +31,25 @@ impl LockGuard {
         self.lease.seal_for_min_hold(longest)
     }
 
-    /// Ends the lease, postpones the release until `min_hold` has passed, and shortens the lease in
-    /// the store. A failure of that request doesn't affect the call.
-    pub(super) async fn shorten(
-        &mut self,
-        min_hold: MinHold,
-        how: Release,
-    ) -> Result<(), NotReleased> {
+    /// Postpones the release until `min_hold` has passed, and shortens the lease, first here and then
+    /// in the store. A failure of that request doesn't affect the call.
+    pub(super) async fn shorten(&mut self, min_hold: MinHold, how: Release) {
         let engine = self.call.engine.clone();
-        engine.watchdog.unwatch(&self.lease);
-        let ended = self.lease.end();
-
         let (acquisition, ttl) = (self.acquisition(), min_hold.remaining() + MARGIN);
+        let timeout = self.release_timeout(self.lease.remaining());
+        engine.watchdog.expire_after(&self.lease, ttl);
+
+        // Leave an empty guard behind, so that dropping it doesn't end the lease early.
         self.lease.request().context.leave_caller();
         min_hold.defer(Box::new(self.take()));
+        self.lease = Lease::none();
         self.is_released = true;
 
-        let timeout = self.release_timeout(ended.map_err(NotReleased::Lost)?);
         let store = engine.store.clone();
         let shortening = async move { shorten(&*store, &acquisition, ttl, timeout).await };
         match engine.watchdog.ensure_running() {
             Ok(runtime) if how == Release::Background => task::spawn_on(runtime, shortening),
             _ => shortening.await,
         }
-        Ok(())
     }
 }

@@ -60,7 +60,10 @@ impl Server {
     }
 
     pub async fn end_loading(&self) {
-        self.config("key-load-delay", "0").await;
+        // Redis 6 rejects `CONFIG SET` while it is loading, so it has to finish at the slow pace.
+        if !self.is_redis_6() {
+            self.config("key-load-delay", "0").await;
+        }
         eventually("the end of LOADING", || self.answers_ping()).await;
     }
 
