@@ -1,5 +1,5 @@
-//! The parent's side of a [party](crate::party). It controls the contender's process and its
-//! dedicated servers.
+//! Starts and controls a contender's process and its dedicated servers. The code that runs inside
+//! that process is in [`party`](crate::party).
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{self, ChildStdin, Stdio};

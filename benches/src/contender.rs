@@ -1,4 +1,4 @@
-//! A lock that takes part in the comparison.
+//! Describes a contender, which is a lock implementation that takes part in the comparison.
 
 use std::process::Command;
 
@@ -6,10 +6,11 @@ use harness::tied::tied;
 
 use crate::workloads::kind::Workload;
 
-/// The first argument of a process that runs a contender.
+/// The first command-line argument, which tells a child process to run a contender.
 pub(crate) const ROLE: &str = "--party";
 
-/// The suffix that marks the rows of the build passed to `--against`.
+/// The suffix added to a contender's name in the report if it comes from the build passed to
+/// `--against`.
 const OTHER_BUILD: &str = " (other build)";
 
 pub(crate) struct Contender {

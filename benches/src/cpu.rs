@@ -14,7 +14,7 @@ pub(crate) fn of_process(id: u32) -> Result<f64, Failure> {
 /// have exited.
 pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
     let running = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"))?;
-    // If a child has exited since we listed it, its time is included in `ended` instead.
+    // Ignore a child that has exited since we listed it, because its time is included in `ended`.
     let running = running
         .split_whitespace()
         .filter_map(|child| of_process(child.parse().ok()?).ok())
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_with_children_is_at_least_that_of_the_parent() {
+    fn cpu_time_including_child_processes_is_at_least_that_of_the_parent_alone() {
         let id = std::process::id();
         let first = of_process(id).unwrap();
         assert!(first > 0.0 && of_family(id).unwrap() >= first);

@@ -16,7 +16,7 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn start() -> Result<Database, Failure> {
-        // A commit waits for the disk, as in production.
+        // Turn on `fsync`, so that each commit waits for the disk as it does in production.
         let server = runtime().block_on(Postgres::options().setting("fsync", "on").start());
         let process = number(&server, POSTMASTER)?;
         Ok(Database { server, process })

@@ -17,19 +17,20 @@ static BYTES: AtomicUsize = AtomicUsize::new(0);
 /// The number of open streams. Each connection has two, one for each direction.
 static DIRECTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// A Redis command is an array of strings, so we count the bytes that start an array.
+/// Counts Redis commands. Each command is an array of strings, so we look for the bytes that start
+/// an array.
 pub(crate) const REDIS: Effect = Effect::Count(b"\r\n*");
 
-/// Each PostgreSQL statement ends with a `Sync` message, so we count those.
+/// Counts PostgreSQL statements by looking for the `Sync` message that ends each one.
 pub(crate) const POSTGRES: Effect = Effect::Count(b"S\0\0\0\x04");
 
 #[derive(Clone, Copy)]
 pub(crate) enum Effect {
     /// Delays each packet by this long in each direction.
     Delay(Duration),
-    /// [`requests`] counts how often clients send these bytes.
+    /// Makes [`requests`] count how often clients send these bytes.
     Count(&'static [u8]),
-    /// [`requests`] counts the packets that clients send, which works for any protocol.
+    /// Makes [`requests`] count the packets that clients send, which works for any protocol.
     CountPackets,
 }
 

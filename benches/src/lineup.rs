@@ -1,4 +1,4 @@
-//! All contenders, each with its workloads.
+//! Lists all contenders, and the workloads that each one takes part in.
 
 use std::sync::OnceLock;
 
@@ -61,7 +61,8 @@ const BY_HAND: &[Contender] = &[
     RENEWING_LOCK,
 ];
 
-/// The second baseline on Redis. Unlike the first, it renews the lock of a slow call.
+/// The second baseline on Redis. Unlike the plain hand-written lock, it renews its lock during a
+/// slow call.
 pub(crate) const RENEWING_LOCK: Contender =
     Contender::new("hand-written, with a renewal task", &[Shared], |urls| {
         serve(RenewingByHand::connect(&urls[0]));

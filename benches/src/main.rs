@@ -2,8 +2,9 @@
 //! other lock libraries. `benches/README.md` describes the workloads.
 //!
 //! Each lock that we measure is called a contender. It runs in its own process, with fresh servers
-//! for each workload. The contenders take turns in every round, and speeds are computed within a
-//! round, so that a change in the machine's load affects them all alike.
+//! for each workload. A workload is measured in several rounds, and each round runs every contender
+//! once. Speeds are compared within a round, so that a change in the machine's load affects all
+//! contenders equally.
 
 mod options;
 mod lineup;

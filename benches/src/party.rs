@@ -107,7 +107,8 @@ impl<P: Peer> Party<P> {
             ["drop"] => {
                 let (end, holders) = self.holding.take().expect("`hold` comes first");
                 end.send_replace(true);
-                // Some contenders return an error or panic if their lock was lost.
+                // Ignore failures, because some contenders return an error or panic if their lock
+                // was lost.
                 self.runtime.block_on(async {
                     for holder in holders {
                         let _ = holder.await;
@@ -140,8 +141,9 @@ impl<P: Peer> Party<P> {
             .collect()
     }
 
-    /// Acquires and holds `count` locks, a hundred every 10 ms. Otherwise all renewals would be due
-    /// at the same time, which would favour contenders that batch them.
+    /// Acquires and holds `count` locks, at a rate of a hundred every 10 ms. If they were all
+    /// acquired at once, their renewals would be due at the same time, which would favour
+    /// contenders that batch renewals.
     fn hold(&mut self, count: usize) -> String {
         let (stay, end) = Stay::begin();
         let mut holders = Vec::new();

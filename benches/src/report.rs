@@ -11,12 +11,13 @@ pub(crate) struct Section {
     pub(crate) title: &'static str,
     /// A description of what was measured.
     pub(crate) about: String,
-    /// The name of each figure that a round measures, and which quantile to show. Lower is better.
+    /// The name of each figure that a round measures, and which quantile to show. For all figures,
+    /// lower is better.
     pub(crate) figures: &'static [(&'static str, Shown)],
     pub(crate) cases: Vec<Case>,
 }
 
-/// The quantile of the rounds to show, from 0 to 1.
+/// Which quantile of the per-round measurements to show, from 0 to 1.
 type Shown = f64;
 pub(crate) const MEDIAN: Shown = 0.5;
 pub(crate) const MOST: Shown = 1.0;
@@ -86,7 +87,8 @@ impl Section {
     }
 
     pub(crate) fn to_markdown(&self) -> String {
-        // Three cases are too wide for one table.
+        // Give each case its own table if there are more than two, because one table would be too
+        // wide.
         let tables: Vec<_> = self
             .cases
             .chunks(if self.cases.len() > 2 { 1 } else { 2 })

@@ -26,7 +26,7 @@ use crate::options::Options;
 use crate::report::table;
 use crate::{Failure, machine, write_report};
 
-/// The first argument of a process that runs one case.
+/// The first command-line argument, which tells a child process to run one case.
 pub(crate) const ROLE: &str = "--case";
 
 const RESILIENCE: &str = "\
@@ -80,8 +80,8 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 }
 
 pub(crate) struct Scenario {
-    /// A name like `fleet/sweep` means that the scenario belongs to a group. Such scenarios measure
-    /// counts rather than times, so their cases run concurrently.
+    /// The scenario's name. A name like `fleet/sweep` means that the scenario belongs to a group.
+    /// Such scenarios measure counts rather than times, so their cases run concurrently.
     pub(crate) name: &'static str,
     title: &'static str,
     about: &'static str,
@@ -91,8 +91,8 @@ pub(crate) struct Scenario {
     run: fn(&str) -> LocalBoxFuture<'_, String>,
 }
 
-/// Runs the chosen scenarios. A failed case only loses its own row and doesn't stop the others,
-/// because a full run takes a long time.
+/// Runs the chosen scenarios. If a case fails, only its row in the report is lost. The other cases
+/// still run, because a full run takes a long time.
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut failed = Vec::new();
     for (file, about, scenarios) in PAGES {

@@ -8,8 +8,8 @@ use crate::child::{Child, Setting};
 use crate::contender::Contender;
 use crate::workloads::kind::Workload;
 
-/// Each contender's measurements for each round, or the reason why it failed. The first figure in a
-/// round is the one that we compare.
+/// Each contender's measurements for each round, or the reason why the contender failed. Contenders
+/// are compared by the first measurement of each round.
 pub(crate) type Measured = Vec<(&'static Contender, Result<Vec<Vec<f64>>, String>)>;
 
 /// Prepares each contender, and then measures it once per round. The order is shuffled, so that no

@@ -22,8 +22,8 @@ impl Spread {
         })
     }
 
-    /// Returns the spread of the per-round ratios. Changes in the machine's load affect both sides
-    /// of a round, so they cancel out.
+    /// Returns the median and quartiles of the ratios `above / below`, computed for each round. A
+    /// change in the machine's load affects both values of a round, so it cancels out.
     pub(crate) fn of_ratios(above: &[f64], below: &[f64]) -> Option<Spread> {
         Spread::of(
             above
@@ -41,7 +41,8 @@ pub(crate) fn sorted(values: impl IntoIterator<Item = f64>) -> Vec<f64> {
     values
 }
 
-/// Returns the `part` quantile of the sorted values, interpolating between neighbouring values.
+/// Returns the quantile `part` (from 0 to 1) of the sorted values, interpolating between
+/// neighbouring values.
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -101,7 +102,7 @@ mod tests {
 
     #[test]
     fn ratios_are_computed_per_round() {
-        // The second round was twice as slow for both.
+        // Both contenders took twice as long in the second round.
         let spread = Spread::of_ratios(&[1.0, 2.0], &[2.0, 4.0]).unwrap();
         assert_eq!(
             spread,

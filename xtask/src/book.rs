@@ -16,14 +16,15 @@ use crate::files::{self, read, write};
 use crate::needs::{self, MDBOOK, tool};
 use crate::run::Run;
 
-/// mdBook's input and output folders. `xtask/book/book.toml` repeats both paths.
+/// mdBook's input and output folders. Both paths also appear in `xtask/book/book.toml`.
 const STAGE: &str = "target/book-source";
 const SITE: &str = "target/book";
 
-/// Rustdoc uses a dedicated folder, because `target/doc` may contain other crates.
+/// The build folder for rustdoc. We don't use `target/doc`, because it may contain other crates.
 const API_TARGET: &str = "target/book-api";
 
-/// The sidebar can list only chapters, so this chapter redirects to rustdoc's front page.
+/// A chapter that redirects to rustdoc's front page. We need it because mdBook's sidebar can only
+/// list chapters.
 const API_CHAPTER: &str = r#"# API reference
 
 <meta http-equiv="refresh" content="0; url=distlock/index.html">
@@ -37,8 +38,8 @@ pub(crate) fn build(run: &Run) {
         return;
     };
 
-    // The link checker is optional for someone who only wants to read the book. The lints always
-    // install it.
+    // The link checker is optional for someone who only wants to read the book. The lint checks
+    // always install it.
     let checks_links = runs("micromamba", "--version") || !needs::is_missing("links");
     if checks_links && !needs::provide(run, &["links"]) {
         return;

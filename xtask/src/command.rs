@@ -1,4 +1,4 @@
-//! Builds and runs the command lines of the steps.
+//! Builds and runs the command lines that xtask executes.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
-/// Default values for environment variables. A first build is quicker and far smaller without
-/// incremental compilation and debug information.
+/// Default values for environment variables. They turn off incremental compilation and debug
+/// information, which makes a first build quicker and far smaller.
 ///
-/// `CARGO_INCREMENTAL=0` would also override the manifest's settings for the libraries, and Cargo
-/// would then rebuild what the quickstart has built.
+/// We don't use `CARGO_INCREMENTAL=0`, because it would also override the manifest's settings for
+/// the libraries. Cargo would then rebuild what the quickstart has already built.
 const DEFAULTS: [(&str, &str); 2] = [
     ("CARGO_PROFILE_DEV_INCREMENTAL", "false"),
     ("CARGO_PROFILE_DEV_DEBUG", "0"),
@@ -25,8 +25,8 @@ pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
 /// can continue and show its log.
 const MAX_TEST_MINUTES: u64 = 45;
 
-/// Parses a line of variables, a program and its arguments, as a shell in the repository's root
-/// would. Quoting isn't supported.
+/// Parses a command line that consists of environment variables, a program and its arguments. The
+/// command runs in the repository's root. Quoting isn't supported.
 pub(crate) fn command(line: &str) -> Command {
     let variables = line
         .split_whitespace()
@@ -47,14 +47,14 @@ pub(crate) fn cargo() -> Command {
     program(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
 }
 
-/// Returns a command with our build variables set. Test programs need them too, because some tests
-/// call Cargo.
+/// Returns a command with our build variables set. Test programs also need these variables, because
+/// some tests call Cargo.
 pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     let mut command = Command::new(path.as_ref());
     command.envs(build_variables());
 
-    // Remove the variables that describe xtask itself. Build scripts watch them, so they would
-    // trigger a rebuild of what a plain `cargo test` has already built.
+    // Remove the variables that Cargo has set to describe xtask itself. Build scripts watch these
+    // variables, so they would trigger a rebuild of what a plain `cargo test` has already built.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
@@ -64,8 +64,8 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     command
 }
 
-/// Returns the environment variables for our builds. Different values would make Cargo rebuild
-/// everything.
+/// Returns the environment variables for our builds. All builds must use the same values, or Cargo
+/// would rebuild everything.
 pub(crate) fn build_variables() -> [(&'static str, String); 2] {
     DEFAULTS.map(|(name, value)| (name, std::env::var(name).unwrap_or_else(|_| value.into())))
 }

@@ -1,4 +1,4 @@
-//! Copies of the repository, for checks that change its files.
+//! Copies the repository, for the checks that need to modify its files.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -27,8 +27,8 @@ pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
     Ok(copy)
 }
 
-/// Returns a command that runs in the copy, and builds there. In a shared build folder, Cargo could
-/// mistake the copy's crates for the repository's.
+/// Returns a command that runs in the copy and uses the copy's own build folder. If the build
+/// folder were shared, Cargo could mistake the copy's crates for the original ones.
 pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
     let mut command = command(line);
     command
@@ -38,8 +38,9 @@ pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
     command
 }
 
-/// Returns whether `name` in `folder` belongs to Git or Cargo. Such an entry isn't copied, and the
-/// copy keeps its own. A `target` directory without a manifest next to it is a Rust module.
+/// Returns whether the entry `name` in `folder` belongs to Git or Cargo. Such entries are neither
+/// copied nor removed from the copy. A `target` directory only belongs to Cargo if there is a
+/// manifest next to it. Otherwise it is a Rust module.
 fn is_left_out(folder: &Path, name: &OsStr) -> bool {
     name == ".git" || name == "target" && folder.join("Cargo.toml").exists()
 }

@@ -25,8 +25,8 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
         as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages),
     );
 
-    // Look for any new service, even after an error. A dependency may add a service too, and so may
-    // an installation that fails halfway.
+    // Disable every new service, even if the installation failed. Dependencies can add services,
+    // and so can an installation that fails halfway.
     for file in services().difference(&before) {
         let name = &*file.file_name().unwrap_or_default().to_string_lossy();
         println!("==> stopping and disabling {name}");
@@ -36,7 +36,8 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
             [["systemctl", "stop", name], ["systemctl", "disable", name]]
         };
         for command in commands {
-            // Some of these fail when there is nothing to do, as in a container without systemd.
+            // Continue after a failure, because some of these commands fail if there is nothing to
+            // do, as in a container without systemd.
             if let Ok((false, output)) = captured(&mut as_root(&command)) {
                 println!("{}: {}", command.join(" "), output.trim());
             }

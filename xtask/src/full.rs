@@ -59,7 +59,7 @@ const FEATURES: &[&str] = &[
     "kubernetes",
 ];
 
-/// The faults that `tests/robustness` can plant in a store, and must then detect.
+/// The bugs that `tests/robustness` can deliberately add to a store, and must then detect.
 const FAULTY_STORES: &[&str] = &[
     "release-without-check",
     "short-lease",
@@ -114,7 +114,7 @@ fn packages(run: &Run) {
     }
 }
 
-/// Checks the models of interleavings, the fuzzers and the benchmarks.
+/// Checks the concurrency models, the fuzzers and the benchmarks.
 fn tools(run: &Run) {
     lint_and_test(run, "tests/interleavings");
     run.command("Clippy: benches/weight", "cargo clippy --manifest-path benches/weight/Cargo.toml --target-dir target --all-features -- --deny warnings");
@@ -196,7 +196,7 @@ fn mysql(run: &Run) {
     );
 
     for program in programs.iter().flatten() {
-        // Some tests use settings that only MariaDB has.
+        // Skip the tests that use settings that only MariaDB has.
         program.test(run, |test| {
             test.contains("mysql") && !test.contains("galera") && !test.contains("mariadb")
         });
@@ -301,7 +301,7 @@ fn simulation(run: &Run) {
     );
 }
 
-/// Runs the simulation and the random faults with fresh random seeds.
+/// Runs the simulation and the random fault injection tests with new random seeds.
 pub(crate) fn new_seeds(run: &Run) {
     test_selection(
         run,
@@ -331,7 +331,7 @@ fn faulty_stores(run: &Run) {
 }
 
 #[test]
-fn each_ci_exception_refers_to_an_existing_part() -> Result<(), String> {
+fn each_test_excluded_from_ci_names_an_existing_xtask_command() -> Result<(), String> {
     for exception in skips::EXCEPTIONS {
         part(exception.tier.trim_start_matches("full "))?;
     }

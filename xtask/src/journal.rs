@@ -1,5 +1,5 @@
-//! The record of a run's steps. `.ci/run` consists of several commands, which share it as a file
-//! with one line of JSON for each step.
+//! Records the steps of a run, such as builds and test programs. `.ci/run` consists of several
+//! xtask commands, which share this record through a file with one line of JSON for each step.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -97,7 +97,7 @@ fn decode(line: &str) -> serde_json::Result<Step> {
 }
 
 #[test]
-fn a_step_survives_a_round_trip() -> serde_json::Result<()> {
+fn a_journal_entry_is_unchanged_after_encoding_and_decoding() -> serde_json::Result<()> {
     let step = Step {
         name: "tests".into(),
         seconds: 1.5,

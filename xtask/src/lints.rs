@@ -49,8 +49,8 @@ pub(crate) fn all(run: &Run) {
 
 pub(crate) fn formatting(run: &Run) {
     for manifest in WORKSPACES {
-        // `--all` would also check all path dependencies, so it would check the main workspace
-        // every time.
+        // Use `--all` only for the main workspace. The flag includes path dependencies, so each of
+        // the other workspaces would check the main one again.
         let packages = match *manifest {
             "Cargo.toml" => "--all",
             "benches/Cargo.toml" => "-p distlock-compare -p distlock-compare-http",

@@ -53,8 +53,8 @@ enum Source {
     /// A file from Debian packages. The packages are only unpacked into [`UNPACKED`], because
     /// Debian's Rust tools conflict with its `rustup`.
     Unpacked(&'static str),
-    /// A conda-forge package, given as a version that Debian doesn't have and one of its programs.
-    /// It is installed under `target/tools`.
+    /// A conda-forge package, which is installed under `target/tools`. The fields are a version
+    /// that Debian doesn't have, and the name of one of the package's programs.
     Conda(&'static str, &'static str),
     /// The version of a program that is installed with `cargo install`.
     Cargo(&'static str),
@@ -68,8 +68,8 @@ enum Source {
 type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
-    // The random faults need these for every store, because they change clocks and keep their
-    // counters in Redis.
+    // The random fault injection tests need Redis and libfaketime for every store, because they
+    // keep their counters in Redis and change clocks.
     ("redis-server", WITH_FILE, Debian(has_redis)),
     ("redis-server", &["quick", "windows"], Debian(has_redis)),
     (
@@ -223,8 +223,8 @@ const NEEDS: &[Need] = &[
         &["versions", "failovers"],
         Conda("8.4", "mysqld"),
     ),
-    // This build looks for time zone data in its own folder, but doesn't declare a dependency on
-    // it.
+    // Add `tzdata`, because this PostgreSQL build looks for time zone data in its own folder, but
+    // doesn't declare the dependency.
     (
         "postgresql tzdata=*",
         &["versions"],
@@ -285,8 +285,8 @@ pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
             .is_some()
 }
 
-/// Installs what these stores or commands need. Without `micromamba`, it skips the servers from
-/// conda-forge, unless `CI=true` is set.
+/// Installs the programs that the given stores or commands need. If `micromamba` is missing, the
+/// servers from conda-forge are skipped, unless `CI=true` is set.
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let mut wanted = missing(users);
 
@@ -380,7 +380,7 @@ fn install_one(package: &str, source: &Source) -> Result<(), String> {
                 .arg(format!("{package}=={version}.*")),
         )?,
         // Use a debug build, because optimizing would take longer than all runs of the program
-        // together.
+        // combined.
         Cargo(version) => {
             let install = [
                 "install",

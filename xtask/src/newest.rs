@@ -15,10 +15,12 @@ use crate::run::{JOURNAL, Run};
 
 const REPEAT: &str = "cargo xtask full newest";
 
-/// Without the flag, Cargo would prefer versions that build on our oldest Rust.
+/// Updates all dependencies. Without `--ignore-rust-version`, Cargo would prefer versions that
+/// build on our oldest supported Rust.
 const UPDATE: &str = "cargo update --ignore-rust-version";
 
-/// The quick tier has no metrics or traces, so these tests need a separate build.
+/// The command for the additional tests. They need a separate build, because the quick tier doesn't
+/// enable the `metrics` and `traces` features.
 const CARGO_TEST: &str = "cargo test --features metrics,traces --lib --test it";
 
 /// Each area to test, and the filters that select its tests.
@@ -53,7 +55,8 @@ pub(crate) fn test(run: &Run) {
     run.step("newest: major versions", REPEAT, || list_majors(&copy));
 }
 
-/// Prints the direct dependencies that have a newer major version. They don't fail the step.
+/// Prints the direct dependencies that have a newer major version. An outdated dependency isn't
+/// treated as a failure.
 fn list_majors(copy: &Path) -> Result<(), String> {
     let tree =
         "cargo tree --workspace --all-features --target all --depth 1 --prefix none --no-dedupe";
@@ -85,7 +88,8 @@ fn newer_majors(tree: &str, report: &str) -> Vec<String> {
             let mut dependencies = paragraph.lines().filter_map(package);
             let has_used = dependencies.clone().any(|it| it == (name, used));
 
-            // Another feature may already support the newest version alongside the older one.
+            // A dependency isn't outdated if another feature already supports its newest version
+            // alongside the older one.
             let is_newest = |(other, version)| other == name && major(version) == major(newest);
             has_used && !dependencies.any(is_newest)
         };
@@ -119,7 +123,7 @@ fn major(version: &str) -> Vec<&str> {
 }
 
 #[test]
-fn only_direct_dependencies_behind_a_major_version_are_listed() {
+fn only_direct_dependencies_with_a_newer_major_version_are_listed() {
     let tree = "\
 distlock v0.1.0 (/distlock)
 metrics v0.24.3

@@ -28,7 +28,8 @@ const LIBRARIES: &[&str] = &[
     "distlock-runtime",
 ];
 
-/// The behaviour suite, and the application that depends on the `redis` crate itself.
+/// The packages to test: the behaviour suite, and an application that depends directly on the
+/// `redis` crate.
 const TESTS: &[&str] = &[
     "tests/behavior/Cargo.toml",
     "tests/applications/own_redis/Cargo.toml",

@@ -1,5 +1,5 @@
-//! Mutation testing: plants one fault at a time in a copy of the repository, and requires a named
-//! test to fail.
+//! Runs mutation tests. It introduces one bug at a time into a copy of the repository, and checks
+//! that a named test then fails.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +16,8 @@ const FAULTS: &str = include_str!("faults.txt");
 
 type Fault = [&'static str; 4];
 
-/// Plants each fault whose block contains `filter`. A fault that goes undetected fails its step.
+/// Tries each fault whose block contains `filter`. If the fault's test still passes, that is
+/// reported as a failure.
 pub(crate) fn all(run: &Run, filter: &str) {
     let Some((faults, copy)) = run.step("copy for planted faults", &run.invocation, || {
         prepare(filter)
@@ -25,7 +26,8 @@ pub(crate) fn all(run: &Run, filter: &str) {
     };
     let repeat = |selection: &str| format!("cargo xtask plant '{selection}'");
 
-    // A test that already fails would appear to detect every fault.
+    // First check that each test passes without a fault, because a test that already fails would
+    // appear to detect every fault.
     let mut passes = BTreeMap::new();
     for [.., test] in &faults {
         passes.entry(test).or_insert_with(|| {
@@ -51,7 +53,7 @@ fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
         return Err(format!("no fault contains `{filter}`"));
     }
 
-    // The remaining faults are detected by tests that need no server other than Redis.
+    // Only some faults need all servers. The others are detected by tests that need at most Redis.
     let needs_all = faults
         .iter()
         .any(|[.., test]| test.contains("--all-features"));

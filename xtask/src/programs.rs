@@ -1,7 +1,8 @@
 //! Builds test programs, runs them, and records which tests they have run.
 //!
 //! `cargo test` would run the programs one after another, and each program ends with a few tests
-//! that only wait. To avoid that idle time, we only use Cargo to build them.
+//! that mostly sleep. To avoid that idle time, we only use Cargo to build the programs, and run
+//! them ourselves.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,10 +33,10 @@ pub(crate) struct Program {
     repeat: String,
 }
 
-/// Builds `targets`, and returns the test programs among them that compile, or `None` if none does.
+/// Builds `targets`, and returns the test programs that compiled, or `None` if none did.
 ///
 /// `cargo_test` is the command line that selects the packages and features. The programs inherit
-/// its environment variables. The step names begin with `tier`.
+/// its environment variables. `tier` is used as a prefix for the names of the steps.
 pub(crate) fn build(
     run: &Run,
     tier: &str,
@@ -143,7 +144,7 @@ impl Program {
         ours.flat_map(Tested::names).cloned().collect()
     }
 
-    /// Runs the tests whose names `is_wanted` accepts, as one step.
+    /// Runs the tests for whose names `is_wanted` returns `true`, and records them as one step.
     pub(crate) fn test(&self, run: &Run, is_wanted: impl Fn(&str) -> bool) {
         let name = format!("{}: {}", self.tier, self.source);
         run.detailed_step(&name, &self.repeat, |step| {
@@ -192,7 +193,8 @@ impl Program {
             is_success && output.contains(&format!(". {} passed; 0 failed", wanted.len()));
         let mut tested = results(self.source.clone(), &output);
         if has_passed {
-            // Output from a test's child process may have broken up some of the result lines.
+            // Record all wanted tests as passed, because output from a test's child process may
+            // have garbled some of the result lines.
             tested.passed = wanted;
         }
 
@@ -237,7 +239,8 @@ impl Program {
         let text = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
         let files = text.lines().filter_map(|line| line.strip_suffix(':'));
 
-        // The paths are relative to the workspace, and a package may be its own workspace.
+        // The paths are relative to the workspace root, which for some packages is the package's
+        // own folder.
         let is_own_workspace = self.package_folder.join("Cargo.lock").exists();
         let workspace = if is_own_workspace {
             self.package_folder.as_path()
@@ -250,7 +253,7 @@ impl Program {
 
 /// Finds the tests that have passed or failed in the output of a test program.
 fn results(target: String, output: &str) -> Tested {
-    // The details of a failure may quote the output of another test program.
+    // Stop before the failure details, because they may quote the output of another test program.
     let lines = output.lines().take_while(|line| *line != "failures:");
 
     let mut tested = Tested {

@@ -22,9 +22,9 @@ const CLEAN: &str =
 const WINDOWS: &str = "x86_64-pc-windows-msvc";
 const MACOS: &str = "aarch64-apple-darwin";
 
-/// Replacements for the build scripts that compile C, keyed by the `links` name in their manifests.
-/// `cargo check` links nothing, and there is no C compiler for the other systems. An update of
-/// `ring` or `aws-lc-rs` changes these names.
+/// Overrides for the build scripts that compile C, keyed by the `links` name in their manifests. We
+/// have no C compiler for the other platforms, and `cargo check` doesn't need the C code because it
+/// links nothing. These names change whenever `ring` or `aws-lc-rs` is updated.
 const WITHOUT_C: &[&str] = &[
     "ring_core_0_17_14_.rustc-cfg=[]",
     "aws_lc_0_48_0.rustc-cfg=['universal','aws_lc_has_native_private_seed']",
@@ -62,8 +62,8 @@ pub(crate) fn all(run: &Run) {
 
 /// Runs `cargo check` with another version of Rust. `target` is either empty or a `--target` flag.
 fn check(version: &str, target: &str) -> Result<(), String> {
-    // The build folder may contain crates from a release or from another clone. If our files are
-    // older, Cargo would mistake those crates for ours.
+    // Clean our crates first, because the build folder may contain their output from a release or
+    // from another clone. If our files are older, Cargo would treat that output as up to date.
     let root = Path::new(ROOT);
     old_cargo(version, root, CLEAN)?;
     old_cargo(version, root, &format!("{CLEAN} {target}"))?;
@@ -123,7 +123,7 @@ fn describe(workspace: &Path, to: &Path) -> Result<(), String> {
         .map_err(|why| format!("{}: {why}", to.display()))
 }
 
-/// Runs the cargo of another Rust version, in its own build folder.
+/// Runs Cargo from another Rust version, using a separate build folder for that version.
 fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), String> {
     let programs = needs::prefix("rust", version).join("bin");
     let mut cargo = program(programs.join("cargo"));
@@ -145,7 +145,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         .env("CARGO_TARGET_DIR", build_folder(version))
         .env_remove(BUILD_DIR)
         .env("CARGO_INCREMENTAL", "0");
-    // This build of Rust would otherwise look for conda's own linker.
+    // Set the linker, because conda-forge's build of Rust would otherwise look for conda's own.
     cargo.env(
         format!(
             "CARGO_TARGET_{}_UNKNOWN_LINUX_GNU_LINKER",
@@ -153,7 +153,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         ),
         "cc",
     );
-    // Rustdoc's JSON output is an unstable feature.
+    // Allow unstable features, because rustdoc's JSON output is one.
     cargo.env("RUSTC_BOOTSTRAP", "distlock,distlock_runtime");
     cargo.env(
         "RUSTDOCFLAGS",

@@ -28,8 +28,8 @@ pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
     let test_one = |topology: &&str| test_topology(run, topology, options);
 
-    // These servers need two cores. Running another topology at the same time would make both
-    // stall.
+    // Each of these servers needs two cores. Running another topology at the same time would make
+    // both stall.
     let is_heavy = |topology: &&str| ["kubernetes", "zookeeper"].contains(topology);
     let (heavy, light): (Vec<_>, Vec<_>) = topologies.iter().copied().partition(is_heavy);
 
@@ -47,15 +47,17 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     let line = line(&format!("--topology {topology} {options}"));
     let mut name = format!("random faults: {topology}");
     if options.contains("--no-clock-faults") {
-        // CI runs one topology both ways, and each step needs its own log file.
+        // Use a different name, because CI runs one topology both with and without clock faults,
+        // and each run needs its own log file.
         name.push_str(" without clock faults");
     }
 
     run.detailed_step(&name, &line, |step| {
         let (has_passed, output) = logged(&mut command(&line), &name)?;
         if has_passed {
-            // Print the notes, because nobody reads CI's log files, and a large number of repeats
-            // or excuses may hide a bug.
+            // Print the notes, because nobody reads CI's log files. The notes show how often work
+            // was repeated or a violation was tolerated because of a fault, and high counts may
+            // hide a bug.
             if needs::is_ci() {
                 for note in output.lines().filter(|line| line.starts_with("NOTE ")) {
                     println!("{note}");
@@ -64,7 +66,8 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
             return Ok(());
         }
 
-        // A seed reproduces the faults but not their timing, so the summary also quotes the causes.
+        // Quote the causes of the failure in the summary, because a seed reproduces the faults but
+        // not their timing.
         let is_cause = |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
         let causes = output.lines().filter(is_cause);
         step.repeats.push(line.clone());
@@ -76,7 +79,7 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
 
 /// Builds the robustness program with all stores, and returns whether the build succeeded.
 pub(crate) fn build(run: &Run) -> bool {
-    // Including a test target gives the dependencies the same features as in the test build.
+    // Include a test target, so that the dependencies get the same features as in the test build.
     let line = "cargo build --workspace --all-features --bin distlock-robustness --test portable";
     needs::provide(run, needs::STORES) && run.command("build of the random faults", line)
 }

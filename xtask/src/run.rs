@@ -1,5 +1,5 @@
-//! A run times its steps, continues after a failure, and finally prints the commands that reproduce
-//! the failed steps.
+//! Runs and times a sequence of steps, such as builds and tests. It continues after a failure, and
+//! finally prints the commands that reproduce the failed steps.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -10,8 +10,8 @@ use std::time::Instant;
 use crate::command::{BUILD_DIR, build_variables, command, quietly, succeed};
 use crate::journal::{self, Step, Tested};
 
-/// The environment variable with the path of the journal, which combines several commands into one
-/// run.
+/// The environment variable that holds the path of the journal. The journal is a file that lets
+/// several xtask commands report their steps as one run.
 pub(crate) const JOURNAL: &str = "XTASK_JOURNAL";
 
 #[derive(Default)]
@@ -104,8 +104,8 @@ impl Run {
             .collect()
     }
 
-    /// Finishes a command, and returns whether its own steps have passed. With a journal, the
-    /// summary is left to the last command.
+    /// Finishes this command, and returns whether its own steps have passed. If several commands
+    /// share a journal, only the last one prints the summary.
     pub(crate) fn finish(&self) -> Result<bool, String> {
         let Some(path) = &self.journal else {
             return Ok(self.summarize());

@@ -1,5 +1,5 @@
-//! Records how a released version of the CLI behaves in the table of safe set-ups, which is in
-//! `distlock-cli/tests/setups`.
+//! Records how a released version of the CLI behaves in each of the safe setups that
+//! `distlock-cli/tests/setups` lists.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +11,8 @@ use crate::run::Run;
 
 const TABLE: &str = "cargo test --workspace --all-features --test setups";
 
-/// Records these commits, and then compares the current CLI with all recordings.
+/// Records the CLI's behavior at each of these commits, and then compares the current CLI with all
+/// recordings.
 pub(crate) fn record_and_compare(run: &Run, commits: &[&str]) {
     if !needs::provide(run, STORES) {
         return;
@@ -49,7 +50,8 @@ fn record(commit: &str) -> Result<(), String> {
 fn build(commit: &str) -> Result<PathBuf, String> {
     let folder = Path::new(TARGET).join("setups").join(commit);
     let source = folder.join("source");
-    // In a shared build folder, cargo could mistake another commit's binary for this one's.
+    // Use a separate build folder, because Cargo could otherwise mistake another commit's binary
+    // for this one.
     let target = folder.join("target");
     let binary = target.join("debug/distlock");
     if !binary.exists() {

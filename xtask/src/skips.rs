@@ -130,7 +130,8 @@ impl Expected {
             output_of("git ls-files --cached --others --exclude-standard *.rs *Cargo.toml")?;
 
         let mut expected = Expected::default();
-        // Git still lists a file whose deletion isn't staged.
+        // Skip files that no longer exist, because Git still lists a deleted file until the
+        // deletion is staged.
         for file in files
             .lines()
             .filter(|file| Path::new(ROOT).join(file).exists())
@@ -158,7 +159,8 @@ fn test_targets(manifest: &str) -> Result<Vec<String>, String> {
                 .as_str()
                 .ok_or(format!("{line}: a target has no `{key}`"))
         };
-        // `test = false` only stops an integration test from running by default.
+        // Include integration tests that have `test = false`, because that setting only stops them
+        // from running by default.
         if target["test"] == true || items(target, "kind").any(|kind| kind == "test") {
             found.push(relative(Path::new(text("src_path")?)));
         }
@@ -207,7 +209,8 @@ fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) ->
         }
     }
 
-    // The exception for a single test also looks stale if the test's program hasn't run.
+    // Report stale exceptions only if nothing was skipped. An exception for a single test would
+    // also look stale if that test's whole program hadn't run.
     if skipped.is_empty() {
         return stale;
     }

@@ -13,7 +13,7 @@ use crate::programs::{self, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES, TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
 
-/// CI builds only these two configurations. Any other choice of packages or features needs an
+/// The two configurations that CI builds. Any other choice of packages or features needs an
 /// additional build.
 pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
@@ -43,7 +43,7 @@ const OF_CONDA: [[&str; 3]; 3] = [
 
 /// Checks the formatting, runs Clippy, and runs the tests of the quick tier that need no server.
 pub(crate) fn check(run: &Run) {
-    // This command runs after each edit, so incremental compilation pays off.
+    // Developers run this command after each edit, so incremental compilation pays off.
     let incremental = |line| format!("CARGO_INCREMENTAL=1 {line}");
     lints::formatting(run);
     run.command("Clippy", &incremental(lints::CLIPPY));
@@ -101,7 +101,7 @@ pub(crate) enum Suite {
     Whole,
 }
 
-/// Runs the workspace with all features. It skips the tests that the quick tier already covered in
+/// Tests the workspace with all features. It skips the tests that the quick tier already covered in
 /// the same run.
 pub(crate) fn stores(run: &Run, suite: Suite) {
     interleavings(run);
@@ -126,7 +126,7 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
     run.quiet_command("quickstart", &built("examples/quickstart"));
     robustness::test(run, TOPOLOGIES, FIXED_SEED);
 
-    // The checks are stricter when there are no clock faults.
+    // Also run without clock faults, because the checks can then be stricter.
     let options = format!("--no-clock-faults {FIXED_SEED}");
     robustness::test(run, &["single", "bare"], &options);
 }
@@ -141,7 +141,7 @@ fn interleavings(run: &Run) {
     }
 }
 
-/// Runs all tests that need no server. The simulation takes the place of random faults.
+/// Runs all tests that need no server. The simulation replaces the random fault injection tests.
 pub(crate) fn memory(run: &Run) {
     if let Some(programs) = programs::build(run, "memory", DEFAULT_FEATURES, "--tests") {
         in_phases(programs, |program| {
@@ -150,10 +150,11 @@ pub(crate) fn memory(run: &Run) {
     }
 }
 
-/// Runs the tests of `file` or of one of [`STORES`], with only that store's features enabled.
+/// Runs the tests for one store, with only that store's features enabled. `store` is either `file`
+/// or one of [`STORES`].
 pub(crate) fn store(run: &Run, store: &str) {
-    // The names of the store's tests in `it` contain one of `words`. Most tests there can use
-    // Redis.
+    // `words` selects the store's tests in the `it` program by name. For Redis it matches all
+    // tests, because most of them can use Redis.
     let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
         "file" => (store, &["file::"], &[store]),
         "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),
@@ -190,7 +191,7 @@ pub(crate) fn store(run: &Run, store: &str) {
     robustness::test(run, topologies, FIXED_SEED);
 }
 
-/// Programs in different phases never run at the same time.
+/// The phase in which a test program runs. Programs in different phases never run at the same time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     /// Unit tests, simulations and compilers, which are CPU-bound.

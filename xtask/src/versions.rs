@@ -63,7 +63,8 @@ pub(crate) fn test(run: &Run) {
     test_on(run, "Kubernetes 1.25", &variable, &KUBERNETES);
 }
 
-/// Runs a store's tests with the environment `variable` that makes the harness start `server`.
+/// Runs a store's tests on `server`. `variable` is the environment variable that makes the harness
+/// start that server.
 fn test_on(run: &Run, server: &str, variable: &str, tests: &Tests) {
     let cargo_test = format!("{variable} {ALL_FEATURES}");
     let targets = "--bins --test behavior --test it";
@@ -78,7 +79,7 @@ fn test_on(run: &Run, server: &str, variable: &str, tests: &Tests) {
             _ => continue,
         };
 
-        // Some tests use settings that only MariaDB has.
+        // Some tests use settings that only MariaDB has, so they can't run on MySQL.
         program.test(run, |test| {
             wanted.iter().any(|start| test.starts_with(start))
                 && !test.contains("galera")

@@ -44,8 +44,8 @@ pub(crate) fn test(run: &Run) {
 
     run.step("Windows: portable tests", REPEAT, || {
         let mut test = cargo(&format!("test {PACKAGES} --test portable"));
-        // All file operations go through Wine's single server process, so short leases would expire
-        // if tests ran in parallel.
+        // Run one test at a time. All file operations go through Wine's single server process, so
+        // short leases would expire if tests ran in parallel.
         test.args([
             "--",
             "--include-ignored",
@@ -98,12 +98,12 @@ fn cargo(arguments: &str) -> Command {
         .current_dir(ROOT)
         .env("RUSTC", programs.join("rustc"))
         .env("RUSTC_BOOTSTRAP", "1")
-        // This variable would make the compiler load rustup's libraries, and look for the source
-        // there.
+        // Remove this variable, because it would make the compiler load rustup's libraries and look
+        // for the standard library's source next to them.
         .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
         .env_remove(BUILD_DIR)
-        // This build of Rust would otherwise look for conda's own linker.
+        // Set the linker, because conda-forge's build of Rust would otherwise look for conda's own.
         .env(
             format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),
             "cc",

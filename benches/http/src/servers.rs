@@ -57,7 +57,8 @@ pub(crate) async fn bare() -> SocketAddr {
     serve(routes()).await
 }
 
-/// axum boxes every layer's service and future, even if the layer does nothing.
+/// Starts a server with a layer that does nothing. Even this layer has a cost, because axum boxes
+/// every layer's service and future.
 pub(crate) async fn empty_layer() -> SocketAddr {
     serve(routes().route_layer(())).await
 }
@@ -74,8 +75,9 @@ pub(crate) async fn distlock(url: String) -> SocketAddr {
     serve(routes().route_layer(layer)).await
 }
 
-/// `axum-idempotent` stores responses in a session, so `/login` creates one. It uses the header as
-/// its key, so it doesn't hash the request.
+/// Starts a server with `axum-idempotent`. That crate stores responses in a session, so `/login`
+/// creates one. The crate is configured to use the header as the key, so it doesn't hash the
+/// request.
 pub(crate) async fn axum_idempotent(url: String) -> SocketAddr {
     let client = Client::new(
         Config::from_url(&url).unwrap(),

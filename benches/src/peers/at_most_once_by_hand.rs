@@ -1,5 +1,6 @@
-//! Hand-written code for an at-most-once call on Redis: an idempotent call that sets a mark before
-//! its work, and deletes the mark when it saves the result.
+//! Hand-written code for an at-most-once call on Redis. This is an idempotent call that first
+//! writes a mark, which records that the work has started. It deletes the mark when it saves the
+//! result.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,14 +13,15 @@ use super::{Peer, TTL};
 /// How long a result or a mark is retained, in milliseconds.
 const KEEP: u64 = 86_400_000;
 
-/// Both scripts take the lock, result and mark keys. This script's arguments are the token, the
-/// ttl, the mark and `KEEP`.
+/// The script that starts a call. Its keys are those of the lock, the result and the mark. Its
+/// arguments are the token, the ttl, the mark and `KEEP`.
 const BEGIN: &str = "local result = redis.call('GET', KEYS[2]) if result then return {'done', result} end \
                      if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return {'busy'} end \
                      if redis.call('SET', KEYS[3], ARGV[3], 'NX', 'PX', ARGV[4]) then return {'begun'} end \
                      return {'in doubt', redis.call('GET', KEYS[3])}";
 
-/// This script's arguments are the token, the result and `KEEP`.
+/// The script that saves the result. It takes the same keys as `BEGIN`, and its arguments are the
+/// token, the result and `KEEP`.
 const SAVE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[3]) \
                     return redis.call('DEL', KEYS[1], KEYS[3]) end return 0";
 
@@ -112,7 +114,7 @@ impl AtMostOnceByHand {
         assert_eq!(answer, ["begun"], "the order is new");
     }
 
-    /// Returns the text of a mark: who began the attempt, and when.
+    /// Returns the value of the at-most-once mark, which says who began the attempt and when.
     fn mark(&self) -> String {
         format!(
             "{} {}",

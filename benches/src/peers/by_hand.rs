@@ -135,7 +135,7 @@ impl Peer for ByHand {
         assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
     }
 
-    /// The leanest possible version, in which each call only creates a key and a token.
+    /// Does as little as possible for each call: it only has to create a key and a token.
     async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
         for id in orders {

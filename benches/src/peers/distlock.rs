@@ -14,7 +14,7 @@ use crate::workloads::kind::Workload::{
     TwoKeys,
 };
 
-/// To add a mode, add an entry here and a function below.
+/// The distlock modes that we measure. To add a mode, add an entry here and a function below.
 pub(crate) const MODES: &[Contender] = &[
     Contender::new(
         "distlock",
@@ -96,7 +96,7 @@ pub(crate) const MODES: &[Contender] = &[
     }),
 ];
 
-/// Installs a recorder as the monitoring guide does.
+/// Installs a metrics recorder in the way that the monitoring guide describes.
 #[cfg(feature = "metrics")]
 fn install_recorder() {
     use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
@@ -138,7 +138,8 @@ async fn save(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-/// `cents` isn't part of the key, so each call has to fingerprint it, as a real payment does.
+/// Simulates a payment. `cents` isn't part of the key, so each call has to fingerprint it, as in a
+/// real payment.
 #[distlock::once(key = "order:<id>")]
 async fn pay(id: u64, cents: u64) -> Result<u64, LockError> {
     Ok(id ^ cents)
@@ -184,8 +185,8 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     serve(Distlock::connect(urls, calls(move |_, id| call(id))));
 }
 
-/// Calls a function for each order. It is boxed, so that the serving code is compiled only once for
-/// all modes.
+/// A closure that calls a locked function for each order. It is boxed, so that the code that serves
+/// the benchmark's commands is compiled only once for all modes.
 type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
 
 /// Wraps `call`, which receives its task's number and the ID of a new order.
@@ -206,7 +207,7 @@ fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
 struct Distlock {
     locks: LockManager,
     calls: Function,
-    /// Whether the calls that hold a lock also have a mark.
+    /// Whether the calls that hold a lock for a long time also use `at_most_once`.
     has_marks: bool,
 }
 

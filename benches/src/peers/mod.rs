@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// The ttl of the locks. The attributes of distlock's held locks repeat this value.
+/// The ttl of the locks. The same value is hard-coded in the attributes of the distlock functions
+/// that hold a lock for a long time.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
 /// A connected lock client. Its clones share the connection.
@@ -44,7 +45,7 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
         }
     }
 
-    /// Holds and renews a lock until `stay` ends.
+    /// Holds and renews a lock until `stay` signals that it should be released.
     fn hold(&self, id: usize, stay: Stay) -> impl Future<Output = ()> + Send {
         async move {
             let held = self.acquire(&format!("held:{id}")).await;

@@ -28,7 +28,7 @@ const RENEW: &str = "UPDATE locks SET expires = clock_timestamp() + interval '3 
                      WHERE locks.key = held.key AND locks.token = held.token \
                      AND locks.expires > clock_timestamp() RETURNING locks.token";
 
-/// Like distlock's release, this doesn't wait for the disk.
+/// Releases a lock. Like distlock's release, this statement doesn't wait for the disk.
 const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2 \
                        RETURNING set_config('synchronous_commit', 'off', true)";
 
@@ -144,8 +144,8 @@ impl PostgresByHand {
         let renewed: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
         let mut renewals = self.renewals.lock().unwrap();
         for token in tokens {
-            // A lock that was released meanwhile has no row either, but it has already been removed
-            // from `renewals`.
+            // A lock that was released in the meantime also isn't renewed. It isn't reported as
+            // lost, because it has already been removed from `renewals`.
             if !renewed.contains(token.as_str())
                 && let Some(renewal) = renewals.remove(token)
             {

@@ -13,9 +13,9 @@ pub(crate) struct Rslock(LockManager);
 impl Rslock {
     pub(crate) async fn connect(urls: &[String]) -> Rslock {
         let mut locks = LockManager::new(urls.iter().map(String::as_str).collect());
-        // rslock pauses for a whole number of milliseconds below this limit, so it doesn't pause at
-        // all. Under contention, that is faster than longer pauses, although it sends the most
-        // commands.
+        // rslock's retry delay is a whole number of milliseconds below this limit, so a limit of 1
+        // ms means no delay. Under contention, that is faster than longer delays, although it sends
+        // the most commands.
         locks.set_retry(3, Duration::from_millis(1));
         // rslock connects lazily, so acquire one lock to open its connections.
         locks.acquire("first", TTL).await.unwrap().release().await;

@@ -1,4 +1,5 @@
-//! Measures the load that idle or nearly idle replicas put on their store.
+//! Measures the load that idle or nearly idle instances of a service put on their store. The code
+//! calls these instances replicas.
 
 mod backup;
 mod election;
@@ -74,10 +75,10 @@ async fn run(case: &str) -> String {
     format!("{} | {}", cost.cells(1), forwarder::connections())
 }
 
-/// Starts a job whose run never finishes, and waits until one replica has started it.
+/// Schedules a job that never finishes, and waits until one service instance has started it.
 async fn start_long_job(replicas: &[LockManager]) {
-    // Due times are multiples of the period. This job is due in a few seconds, and then not for an
-    // hour.
+    // A job runs at multiples of its period. Choose a period that makes this job run in a few
+    // seconds, and then not again for an hour.
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let period = (3_600..now).find(|period| (6..=10).contains(&(period - now % period)));
     let period = seconds(period.unwrap());
@@ -100,7 +101,8 @@ async fn start_long_job(replicas: &[LockManager]) {
         .unwrap();
 }
 
-/// Makes each replica wait for a lock once, because waiting opens a connection for notifications.
+/// Makes each service instance wait for a lock once, because waiting opens a connection for
+/// notifications.
 async fn wait_once(replicas: &[LockManager]) {
     for (number, waiter) in replicas.iter().enumerate() {
         let holder = &replicas[(number + 1) % replicas.len()];

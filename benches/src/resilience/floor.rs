@@ -1,5 +1,5 @@
-//! A lower bound for the file store's cost. It makes only the system calls that the file format
-//! requires.
+//! Provides a lower bound for the file store's cost, by making only the system calls that the file
+//! format requires.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use harness::folder::Folder;
 use tokio::task::spawn_blocking;
 
-/// About the size of a record with one holder.
+/// A dummy record of about the same size as a real record with one holder.
 const RECORD: [u8; 220] = [b'x'; 220];
 
 pub(super) struct Floor {
@@ -30,9 +30,9 @@ impl Floor {
         }
     }
 
-    /// Makes calls on plain threads for `time`, and returns how many it made. Plain locks use one
-    /// thread for each of two cores. Calls that save results use as many threads as distlock allows
-    /// to wait for the disk.
+    /// Makes calls on OS threads for `time`, and returns the number of calls. Plain locks use two
+    /// threads, one for each core. Calls that save results use more: as many as distlock allows to
+    /// wait for the disk at the same time.
     pub(super) fn load(&self, tasks: usize, time: Duration) -> f64 {
         let (begin, threads) = (Instant::now(), if self.saves_results { 32 } else { 2 });
         let calls = || {
@@ -54,8 +54,8 @@ impl Floor {
         })
     }
 
-    /// Makes one call on Tokio's blocking threads, as async code must. The locked function would
-    /// run between the two steps.
+    /// Makes one call on Tokio's blocking threads, as async code must. In real code, the locked
+    /// function would run between the acquisition and the release.
     pub(super) async fn call_async(self: Arc<Self>) {
         let floor = self.clone();
         let record = spawn_blocking(move || floor.acquire()).await.unwrap();

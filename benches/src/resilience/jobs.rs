@@ -61,10 +61,11 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run: |case| Box::pin(run(case)),
 };
 
-/// The runs of one due time, each with its job and its delay in milliseconds.
+/// The job runs that were scheduled for the same time. Each entry is the job's number and its start
+/// delay in milliseconds.
 type Round = Vec<(usize, f64)>;
 
-/// The runs, grouped by due time.
+/// All job runs, grouped by the time for which they were scheduled.
 #[derive(Clone, Default)]
 struct Starts(Arc<Mutex<BTreeMap<SystemTime, Round>>>);
 
@@ -75,7 +76,7 @@ impl Starts {
         starts.entry(due).or_default().push((job, delay));
     }
 
-    /// Returns the runs of one due time, sorted by their job.
+    /// Returns the runs that were scheduled for `due`, sorted by job.
     fn round(&self, due: SystemTime) -> Round {
         let starts = self.0.lock().unwrap();
         let mut runs = starts.get(&due).cloned().unwrap_or_default();
@@ -84,7 +85,7 @@ impl Starts {
         runs
     }
 
-    /// Returns the runs of each of `rounds` due times, up to `last`.
+    /// Returns the runs for each of the last `rounds` scheduled times, ending with `last`.
     fn rounds(&self, last: SystemTime, period: Duration, rounds: u32) -> Vec<Round> {
         let dues = (0..rounds).rev().map(|round| last - period * round);
         dues.map(|due| self.round(due)).collect()
@@ -98,8 +99,8 @@ struct Registered(Arc<AtomicUsize>);
 impl Registered {
     fn install() -> Registered {
         let registered = Registered::default();
-        // Only that log line has this field. All other log lines stay disabled, so they add no
-        // overhead.
+        // Select that log line by its `next_due` field, which no other line has. All other log
+        // lines stay disabled, so they add no overhead.
         let filter = filter_fn(|line| line.fields().field("next_due").is_some());
         let subscriber =
             tracing_subscriber::registry().with(registered.clone().with_filter(filter));
@@ -134,8 +135,8 @@ async fn run(case: &str) -> String {
     };
     let store = Store::start(case).await;
     let url = store.url_at(&store.address());
-    // Either contender can keep the CPUs busy for most of a period, so we measure them one after
-    // the other.
+    // Measure distlock and the hand-written code one after the other, because each can keep the
+    // CPUs busy for most of a period.
     let theirs = by_hand::measure(&url, jobs, replicas, rounds).await;
     assert!(theirs.iter().all(|runs| runs.len() == jobs));
     fill_histories(&store.connect().await, jobs, period).await;
@@ -150,7 +151,7 @@ async fn run(case: &str) -> String {
     }
     registered.reach(jobs * replicas).await;
     let start_up = begin.elapsed().as_secs_f64();
-    // The first round is a warm-up.
+    // The first run of each job is a warm-up.
     let last = next_due(period) + period * rounds;
     sleep_until(last + period).await;
     assert!(tasks.try_join_next().is_none(), "a job has ended");
@@ -167,7 +168,7 @@ async fn run(case: &str) -> String {
     format!("{theirs:.1} | {ours:.1} | {speed} | {started} % | {start_up:.1}")
 }
 
-/// Starts one replica of each job.
+/// Schedules all jobs on one lock manager, which represents one instance of the service.
 fn schedule(
     locks: &LockManager,
     jobs: usize,
@@ -188,7 +189,7 @@ fn schedule(
     }
 }
 
-/// Saves a state with twenty past runs for each job, as `FORMATS.md` describes it.
+/// Saves a history of twenty past runs for each job, in the format that `FORMATS.md` describes.
 async fn fill_histories(locks: &LockManager, jobs: usize, period: Duration) {
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let last = now - now % period.as_secs();

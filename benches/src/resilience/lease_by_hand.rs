@@ -24,8 +24,8 @@ impl LeaseByHand {
         }
     }
 
-    /// Acquires and releases a lock. The precondition stops it from deleting another holder's
-    /// Lease.
+    /// Acquires and releases a lock. The delete request has a precondition, so that it can't delete
+    /// another holder's Lease.
     pub(super) async fn cycle(&self, key: &str) {
         let name = key.replace(':', "-");
         let lease = json!({

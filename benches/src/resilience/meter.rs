@@ -6,8 +6,8 @@ use harness::server::Server;
 use super::service::Store;
 use crate::forwarder;
 
-/// Unlike `pg_stat_database`, this view includes a statement's buffers as soon as the statement
-/// finishes.
+/// A query for the number of buffer accesses. It uses `pg_stat_statements`, which, unlike
+/// `pg_stat_database`, counts a statement's buffers as soon as the statement finishes.
 const BUFFERS: &str = "SELECT coalesce(sum(shared_blks_hit + shared_blks_read), 0) \
                        FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_statements%'";
 
@@ -77,7 +77,7 @@ impl Meter {
 }
 
 impl Cost {
-    /// Returns requests, commands, buffers and bytes, each divided by `runs`.
+    /// Returns the table cells for requests, commands, buffers and bytes, each divided by `runs`.
     pub(super) fn cells(&self, runs: usize) -> String {
         let decimals = usize::from(runs > 1);
         let share = |count: usize| format!("{:.decimals$}", count as f64 / runs as f64);

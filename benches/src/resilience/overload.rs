@@ -58,7 +58,7 @@ async fn run(case: &str) -> String {
     for tasks in [16, 64, 256] {
         trials.push((rate_during(closed_loop(tasks, seconds(2))).await, tasks));
     }
-    // The best of several short trials is partly luck, so we measure the winner again.
+    // Measure the best task count again, because winning a short trial is partly luck.
     let (_, tasks) = trials
         .into_iter()
         .max_by(|a, b| a.0.total_cmp(&b.0))

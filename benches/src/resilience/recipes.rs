@@ -56,7 +56,8 @@ const CASES: [Case; 12] = [
     Case::new("Kubernetes, own key, 64 tasks", "Kubernetes", Keys::Own, 64),
 ];
 
-/// One row of the table. Its title only identifies it, and doesn't affect what is measured.
+/// A benchmark case, which is one row of the report. The title is only a label, and doesn't affect
+/// what is measured.
 #[derive(Clone, Copy)]
 struct Case {
     title: &'static str,

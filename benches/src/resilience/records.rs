@@ -147,8 +147,8 @@ async fn free(case: &str) -> String {
     };
     let contenders = [baseline, on(store.connect().await)].map(Arc::new);
     if let Store::Files(_) = store {
-        // The baseline creates its 256 subfolders up front. These calls make distlock create its
-        // own.
+        // Make distlock create its subfolders before the measurement, because the baseline creates
+        // all 256 of its subfolders up front.
         for _ in 0..2_500 {
             contenders[1].cycle().await;
         }

@@ -1,4 +1,4 @@
-//! The service under test, its store, and its load.
+//! Provides the service under test, starts its store, and generates load.
 
 use std::time::{Duration, Instant};
 
@@ -138,7 +138,7 @@ pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
     replicas
 }
 
-/// Pays a new order, so the lock is uncontended.
+/// Pays an order with a new ID, so the lock is uncontended.
 pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
     pay(fastrand::u64(..), work).await
 }

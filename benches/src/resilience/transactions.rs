@@ -49,8 +49,8 @@ async fn run(case: &str) -> String {
     format!("{theirs:.2} | {ours:.2} | **{median:.2}** ({low:.2} to {high:.2})")
 }
 
-/// Runs one round, and returns its duration in seconds. Without lock managers, the tasks take
-/// advisory locks.
+/// Runs one round of the benchmark, and returns its duration in seconds. If `managers` is empty,
+/// the tasks use advisory locks instead of distlock.
 async fn round(case: &str, pool: &PgPool, managers: &[LockManager]) -> f64 {
     let begin = Instant::now();
     let commits = case.contains("commit");

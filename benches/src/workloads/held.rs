@@ -71,7 +71,8 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     }
 }
 
-/// Returns two cases for the same rounds. Only the second includes the server's CPU time.
+/// Returns two views of the same measurements: one with only the client's CPU time, and one that
+/// adds the server's CPU time.
 fn cases(client: Measured) -> Vec<Case> {
     let mut total = client.clone();
     for (_, rounds) in &mut total {
@@ -87,7 +88,7 @@ fn cases(client: Measured) -> Vec<Case> {
     vec![case("client", client), case("client and server", total)]
 }
 
-/// How long to measure before and after the pause. This is long enough for every lock to be
+/// How long to measure before and after Redis is paused. This is long enough for every lock to be
 /// renewed.
 const HALF: Duration = Duration::from_secs(4);
 
@@ -133,7 +134,8 @@ fn count(child: &Child) -> Result<u32, Failure> {
     if let Some(database) = &child.database {
         return database.locks();
     }
-    // Marks and results last much longer than a lock. `DBSIZE` would also count expired keys.
+    // Count only keys with a short ttl, because at-most-once marks and results last much longer
+    // than a lock. We can't use `DBSIZE`, because it would also count expired keys.
     let script = "local locks = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                   local left = redis.call('PTTL', key) \
                   if left >= 0 and left <= tonumber(ARGV[1]) then locks = locks + 1 end end \

@@ -1,4 +1,5 @@
-//! Fault injection outside of a server: in the network, DNS, the clock, the disk or a wrapped store.
+//! Helpers that inject faults outside of a server: in the network, DNS, the clock, the disk or a
+//! wrapped store.
 
 pub mod network;
 pub mod proxy;

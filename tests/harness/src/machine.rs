@@ -3,11 +3,11 @@
 use std::io::Write;
 use std::process::Command;
 
-/// Reports a test that can't run on this machine. In CI, that is a failure.
+/// Reports that a test can't run on this machine. In CI, the test fails instead of being skipped.
 pub fn skip(reason: &str) {
     let text = format!("not run, because {reason}");
     assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "{text}");
-    // The test runner would swallow the output of `eprintln`.
+    // Write to stderr directly, because the test runner would capture the output of `eprintln`.
     let _ = writeln!(std::io::stderr(), "NOTE {text}");
 }
 

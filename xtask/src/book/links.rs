@@ -54,7 +54,7 @@ pub(super) fn chapter(path: &str) -> String {
     }
 }
 
-/// Returns the relative link from `file` back to the root that its path is relative to.
+/// Returns the relative link from `file` up to the root folder, such as `../../` for `a/b/c.md`.
 pub(super) fn to_root(file: &str) -> String {
     "../".repeat(file.matches('/').count())
 }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_map_to_chapters() {
+    fn link_targets_are_mapped_to_book_chapters() {
         for (target, expected) in [
             ("./unlock.md", "recipes/unlock.md"),
             ("../README.md", "index.md"),
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_outside_the_repository_have_no_path() {
+    fn links_that_point_outside_the_repository_are_not_resolved() {
         for target in ["", "https://docs.rs/metrics", "../../a.md", "macro@other"] {
             assert_eq!(resolve("docs/guarantees.md", target), None, "{target}");
         }

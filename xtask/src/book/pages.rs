@@ -15,7 +15,7 @@ const FENCED: &str = r"(?ms:^(?<indent> *)```(?<tags>[^\n]*)(?<code>.*?^ *```))"
 const LINK: &str =
     r"(?<label>!?\[(?<text>(?:[^\[\]]|\[[^\]]*\])*)\])\((?<target>[^)#\s]*)(?<anchor>[^)\s]*)\)";
 
-/// Matches the way that the API docs refer to a page or a folder of the manual.
+/// Matches a reference from the API docs to a page or a folder of the manual.
 const PAGE_NAME: &str = r"(?<name>(?<path>docs/(?:[\w/-]+(?:\.md|/))?)(?<anchor>(?:#[\w-]+)?))";
 
 /// A code block whose fence begins with one of these tags contains Rust.
@@ -36,7 +36,8 @@ pub(super) fn linked_files(path: &str, text: &str) -> Vec<String> {
         .collect()
 }
 
-/// Points a page's links at chapters. A link to a file outside the book becomes plain text.
+/// Rewrites a page's links so that they point to the book's chapters. A link to a file outside the
+/// book becomes plain text.
 pub(super) fn markdown(path: &str, text: &str, is_in_book: impl Fn(&str) -> bool) -> String {
     let root = to_root(&chapter(path));
     replace_in_prose(text, LINK, |link| match resolve(path, &link["target"]) {
@@ -65,7 +66,7 @@ pub(super) fn attribute(name: &str, path: &str, text: &str) -> String {
         format!("[{}]({}{})", &page[0], to_root(path), &page["name"])
     });
 
-    // Rustdoc supplies the title, and moves each heading one level down.
+    // Add a title and move each heading one level down, as rustdoc does.
     let text = replace_in_prose(&text, "(?m:^#+ )", |heading| format!("#{}", &heading[0]));
     format!("# `#[{name}]`\n\n{}", markdown(path, &text, |_| true))
 }
@@ -81,7 +82,8 @@ pub(super) fn linked_file(path: &str, text: &str, linked: &BTreeSet<String>) -> 
     }
 }
 
-/// Adds entries to the sidebar's last list, because mdBook doesn't allow a list after an appendix.
+/// Appends entries to the last list in the sidebar. They can't go at the very end, because mdBook
+/// doesn't allow a list after an appendix.
 pub(super) fn summary(text: &str, entries: &str) -> String {
     let last_entry = regex(r"(?m)^ *- .*\n").find_iter(text).last();
     let (lists, appendix) = text.split_at(last_entry.map_or(text.len(), |entry| entry.end()));
@@ -96,7 +98,7 @@ pub(super) fn api(file: &str, html: &str) -> String {
         format!(r#"<a href="{}{target}">{}</a>"#, to_root(file), &page[0])
     };
 
-    // The pattern is slow in a debug build, and few lines mention a page.
+    // Only search the few lines that mention a page, because the regex is slow in a debug build.
     let pattern = regex(&format!("<code>{PAGE_NAME}</code>"));
     let mut linked = String::new();
     for line in html.split_inclusive('\n') {
@@ -138,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn code_urls_and_anchors_are_unchanged() {
+    fn code_blocks_external_links_and_same_page_links_are_left_unchanged() {
         let text = "[a](#b) [c](https://docs.rs/d#e)\n```rust\njobs[0](id);\n```\n";
         assert_eq!(markdown("docs/recipes/a.md", text, |_| true), text);
         assert!(linked_files("docs/recipes/a.md", text).is_empty());
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn linked_files_link_only_within_the_book() {
+    fn a_link_to_a_file_outside_the_book_becomes_plain_text() {
         let text = "[a](../docs/a.md) [b](b.rs)";
         assert_eq!(
             linked_file("examples/README.md", text, &BTreeSet::new()),
@@ -172,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn added_entries_precede_the_appendix() {
+    fn new_sidebar_entries_are_inserted_before_the_appendix() {
         assert_eq!(
             summary("- a\n  - b\n\nd\n", "- c\n"),
             "- a\n  - b\n- c\n\nd\n"
@@ -180,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn page_names_in_the_api_become_links() {
+    fn manual_pages_mentioned_in_the_api_docs_become_links() {
         for (name, target) in [
             ("docs/recipes/a-b.md#c", "recipes/a-b.html#c"),
             ("docs/stores/", "stores/index.html"),

@@ -105,7 +105,7 @@ fn a_minimum_version_is_padded_to_three_components() {
 }
 
 #[test]
-fn a_pin_or_a_wildcard_has_no_minimum() {
+fn exact_and_wildcard_version_requirements_are_rejected() {
     assert!(minimum("=1.8.0").is_err());
     assert!(minimum("*").is_err());
 }

@@ -64,7 +64,7 @@ pub(super) const DEPEND_ON_FEATURES: &[&str] = &[
     "builtin::registry::tests::a_store_whose_feature_is_off_names_it",
 ];
 
-/// Returns whether the quick tier leaves this test to `test stores`.
+/// Returns whether this test is too slow for the quick tier, and only runs in `test stores`.
 pub(super) fn is_long(test: &str) -> bool {
     let mut entries = LONG_SIMULATIONS.iter().chain(LONG_WAITS);
     entries.any(|entry| selects(entry, test))

@@ -1,4 +1,5 @@
-//! Measures a leader and its standbys while PostgreSQL can't remove old row versions.
+//! Measures an elected leader and the service instances on standby while PostgreSQL can't remove
+//! old row versions.
 
 use tokio::time::sleep;
 

@@ -1,4 +1,4 @@
-//! Runs a leader election among replicas that campaign for one lock.
+//! Runs a leader election among service instances that compete for one lock.
 
 use std::time::Instant;
 
@@ -9,15 +9,15 @@ use tokio::time::timeout;
 use crate::resilience::service::seconds;
 
 pub(super) struct Election {
-    /// Each replica sends its lock manager when its term begins.
+    /// The channel on which each instance sends its lock manager when it becomes the leader.
     elected: UnboundedSender<LockManager>,
     terms: UnboundedReceiver<LockManager>,
     leader: LockManager,
 }
 
 impl Election {
-    /// Starts an election, and waits until one of the replicas is the leader. Dropping the election
-    /// doesn't stop their campaigns.
+    /// Starts an election, and waits until one of the instances is the leader. The instances keep
+    /// competing for the lock even after the election is dropped.
     pub(super) async fn among(replicas: &[LockManager]) -> Election {
         let (elected, mut terms) = unbounded_channel();
         for locks in replicas {
@@ -35,7 +35,7 @@ impl Election {
         campaign(locks, self.elected.clone());
     }
 
-    /// Shuts the leader down, and returns the seconds until the next term begins.
+    /// Shuts the leader down, and returns how many seconds it takes until a new leader is elected.
     pub(super) async fn hand_over(&mut self) -> f64 {
         // The leader may have changed, because an overloaded store can make a leader lose its lock.
         while let Ok(leader) = self.terms.try_recv() {

@@ -1,4 +1,5 @@
-//! Measures one replica on each store, first while it is idle and then as a leader's standby.
+//! Measures one service instance on each store, first while it is idle and then while it waits to
+//! take over from a leader.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Runs jobs the way `ShedLock` does: one request acquires a lock, and another shortens it after
-//! the run.
+//! Runs jobs the way `ShedLock` does: one request acquires a lock, and another shortens its expiry
+//! after the run.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,17 +10,18 @@ use tokio::task::JoinSet;
 
 use super::{Round, Starts, sleep_until};
 
-/// The total number of PostgreSQL connections across all replicas.
+/// The total number of PostgreSQL connections across all service instances.
 const MAX_CONNECTIONS: usize = 20;
 
 const LOCK_AT_MOST: Duration = Duration::from_mins(10);
 
-/// How long a lock lasts after its run. That is longer than any round, so a replica that is late
-/// doesn't run the job again.
+/// How long a lock is kept after its job has run. This is longer than it takes to run all jobs, so
+/// a service instance that is late doesn't run the job again.
 const LOCK_AT_LEAST: Duration = Duration::from_mins(5);
 
-/// Returns the runs for `rounds` due times, after one warm-up round. Each due time is scheduled
-/// once the replicas have finished the previous one. This deletes all keys in Redis.
+/// Runs every job once as a warm-up and then `rounds` more times, and returns the measured runs.
+/// Each round is scheduled once all service instances have finished the previous one. This deletes
+/// all keys in Redis.
 pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32) -> Vec<Round> {
     let mut connections = Vec::new();
     for _ in 0..replicas {
@@ -46,7 +47,7 @@ pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32
     measured.split_off(1)
 }
 
-/// The connection of one replica.
+/// The connection of one service instance.
 #[derive(Clone)]
 enum ByHand {
     Redis(MultiplexedConnection),
@@ -77,7 +78,7 @@ impl ByHand {
         ByHand::Postgres(pool)
     }
 
-    /// Runs one job at `due`, unless another replica does.
+    /// Runs one job at `due`, unless another service instance runs it.
     async fn run(mut self, job: usize, due: SystemTime, starts: Starts) {
         sleep_until(due).await;
         if self.set(job, true, LOCK_AT_MOST).await {
@@ -91,7 +92,8 @@ impl ByHand {
         match self {
             ByHand::Redis(connection) => cmd("FLUSHDB").exec_async(connection).await.unwrap(),
             ByHand::Postgres(pool) => {
-                // With real due times, autovacuum would have time to do this between runs.
+                // Vacuum the table, because with a realistic schedule autovacuum would have time to
+                // do so between runs.
                 for statement in ["UPDATE by_hand SET until = now()", "VACUUM by_hand"] {
                     sqlx::raw_sql(statement).execute(&*pool).await.unwrap();
                 }

@@ -1,4 +1,5 @@
-//! Measures what happens when more jobs are due than a replica or its network link can handle.
+//! Measures what happens when more jobs are due than a service instance or its network link can
+//! handle.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -39,7 +40,7 @@ const PERIOD: Duration = seconds(2);
 
 const ROUNDS: u32 = 10;
 
-/// The time from the start of the replica until the first due time that is measured.
+/// The time between starting the service instance and the first scheduled run that is measured.
 const WARM_UP: Duration = seconds(8);
 
 async fn run(case: &str) -> String {

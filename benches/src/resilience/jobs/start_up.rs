@@ -1,4 +1,4 @@
-//! Measures the start-up of a replica with many jobs, one of which is due immediately.
+//! Measures the start-up of a service instance with many jobs, one of which is due immediately.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -60,8 +60,8 @@ async fn run(case: &str) -> String {
     cells.join(" | ")
 }
 
-/// Starts a replica, and shuts it down again. Returns how long the start-up took, and the longest
-/// delay of a due time during the start-up.
+/// Starts a service instance, and shuts it down again. Returns how long the start-up took, and the
+/// longest delay of a scheduled run during the start-up.
 async fn start_up(
     store: &Store,
     address: &str,
@@ -86,7 +86,7 @@ async fn start_up(
     is_registered.await;
     let (time, end) = (begin.elapsed(), SystemTime::now().max(due));
 
-    // For a skipped due time, measure the delay until the next run.
+    // If a scheduled run was skipped, its delay is the time until the next run starts.
     let mut longest = Duration::ZERO;
     while due <= end {
         let (run_due, start) = starts.recv().await.unwrap();

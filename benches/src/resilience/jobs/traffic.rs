@@ -44,8 +44,8 @@ async fn run(case: &str) -> String {
     }
     registered.reach(JOBS * replicas.len()).await;
 
-    // The first two rounds are a warm-up. The measurement starts and ends halfway between two due
-    // times.
+    // The first two runs of each job are a warm-up. The measurement starts and ends halfway between
+    // two scheduled runs.
     let warm = next_due(PERIOD) + PERIOD;
     let last = warm + PERIOD * ROUNDS;
     sleep_until(warm + PERIOD / 2).await;

@@ -1,4 +1,5 @@
-//! A host name that moves from one server to another, for child processes. `dns.c` resolves it.
+//! Provides a host name that a test can point at one server and then at another. The name only
+//! resolves in child processes that preload `dns.c`.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use crate::servers::redis::server::free_port;
 
 const NAME: &str = "store.locks.test";
 
-/// DNS doesn't resolve ports, so both servers use the same port on different loopback addresses.
+/// The loopback addresses of the two servers. DNS can only change the IP address, so both servers
+/// use the same port.
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
 
 pub struct MovingName {

@@ -1,4 +1,5 @@
-//! Forwards methods of `distlock::store::Store`, for tests that wrap a store.
+//! A macro for tests that wrap a store. It forwards methods of `distlock::store::Store` to the
+//! wrapped store.
 
 /// In an `impl Store`, `forward_store!(inner: check, ping)` forwards the listed methods to the
 /// `inner` field.

@@ -24,8 +24,8 @@ use crate::waiting::admission::admit;
 /// The subnet of all hosts. Networks are isolated from each other, so they can all use it.
 pub const SUBNET: &str = "192.0.2.0/24";
 
-/// A switch and its hosts. A fault is in effect from the time its method returns until
-/// [`heal`](Self::heal) is called.
+/// A switch and its hosts. Each injected fault is active as soon as the method that injects it
+/// returns, and lasts until [`heal`](Self::heal) is called.
 pub struct Network {
     switch: Namespace,
     hosts: AtomicU8,
@@ -40,7 +40,8 @@ pub struct Host {
     namespace: Arc<Namespace>,
 }
 
-/// A network namespace, which a process keeps alive until its standard input is closed.
+/// A network namespace. A helper process keeps the namespace alive until that process's standard
+/// input is closed.
 struct Namespace {
     keeper: Child,
 }
@@ -181,8 +182,8 @@ impl Namespace {
             keeper: keeper.ok()?,
         };
 
-        // Wait for the keeper to print a line. Until then, it may still be in the machine's own
-        // namespace.
+        // Wait for the `keeper` process to print a line, because until then it may still be in the
+        // machine's own namespace.
         let output = namespace.keeper.stdout.take()?;
         BufReader::new(output).lines().next()?.ok()?;
         Some(namespace)

@@ -100,8 +100,8 @@ impl Proxy {
         }
     }
 
-    /// Returns a separate proxy at the same address. It handles new connections whose first bytes
-    /// contain `text`, such as a user name. Its faults are independent, except for
+    /// Returns a second proxy at the same address, which handles the new connections whose first
+    /// bytes contain `text`, such as a user name. Each proxy has its own faults. The exception is
     /// [`Self::refuse`], which only the original proxy controls.
     pub fn split(&self, text: &str) -> Self {
         let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
@@ -172,8 +172,9 @@ impl Proxy {
         });
     }
 
-    /// Resets the open connections, and drops their buffered data. After `hold(Way::Replies)`, this
-    /// loses the replies to commands that the server has run. New connections aren't affected.
+    /// Resets the open connections, and drops their buffered data. Call this after
+    /// `hold(Way::Replies)` to lose the replies to commands that the server has already run. New
+    /// connections aren't affected.
     pub fn reset(&self) {
         self.link.state.send_modify(|state| state.resets += 1);
     }
@@ -186,7 +187,7 @@ impl Proxy {
             .send_modify(|state| (state.resets, state.is_silent) = (state.resets + 1, true));
     }
 
-    /// Refuses new connections until [`Self::accept`], and resets the open ones.
+    /// Resets the open connections, and refuses new ones until [`Self::accept`] is called.
     pub async fn refuse(&self) {
         let acceptor = self.acceptor.lock().unwrap().take();
         if let Some(acceptor) = acceptor {
@@ -202,8 +203,8 @@ impl Proxy {
         *self.acceptor.lock().unwrap() = Some(acceptor);
     }
 
-    /// Arms a one-time fault. The proxy forwards `to_pass` commands that contain `text`, ignoring
-    /// case, and applies `trip` to the next one.
+    /// Sets up a fault that triggers once. The proxy forwards the first `to_pass` commands that
+    /// contain `text` (ignoring case), and applies the fault `trip` to the next such command.
     pub fn arm(&self, text: &str, to_pass: u32, trip: Trip) {
         let text = text.to_lowercase();
         let matches =

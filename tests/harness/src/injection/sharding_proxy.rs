@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 const HELLO: &str = "%2\r\n$6\r\nserver\r\n$5\r\nproxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
-/// The keys of each script that was sent with keys from more than one shard.
+/// Records the keys of each script whose keys belong to more than one shard.
 pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
 /// The newest protocol that the proxy speaks.
@@ -63,7 +63,8 @@ where
     address
 }
 
-/// Picks a shard by hashing the key's hash tag. As in Envoy, this is unrelated to the cluster slot.
+/// Picks a shard by hashing the key's hash tag. As in Envoy, the choice is unrelated to the key's
+/// Redis Cluster slot.
 pub fn shard_of(name: &str) -> usize {
     let tag = name.split(['{', '}']).nth(1).unwrap_or(name);
     tag.bytes().map(usize::from).sum::<usize>() % 2
@@ -130,7 +131,8 @@ impl Shard {
         }
     }
 
-    /// Returns the shard's reply, or Envoy's error for a command that may or may not have run.
+    /// Sends a command to the shard, and returns the reply. If the connection fails, returns the
+    /// error that Envoy uses for a command that may or may not have run.
     async fn reply_to(&mut self, command: &[u8]) -> Vec<u8> {
         let reply = self.exchange(command).await;
         reply.unwrap_or_else(|_| b"-upstream failure\r\n".into())

@@ -46,8 +46,8 @@ impl Daemon {
         let mut command = tied::tied(&self.program);
         command
             .args(&self.arguments)
-            // Without this, etcd and the API server spend much of their startup time on garbage
-            // collection.
+            // Collect garbage less often, because etcd and the Kubernetes API server would
+            // otherwise spend much of their startup time on it.
             .env("GOGC", "400")
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())

@@ -1,14 +1,15 @@
-//! The holder log: a file that all processes append to, so that a checker can find overlapping
-//! holders.
+//! Records who holds which lock in a log file that all processes append to, so that a checker can
+//! find overlapping holders.
 //!
-//! Each line is a single write to a file opened with `O_APPEND`, so lines never interleave. It
-//! starts with a timestamp from `CLOCK_MONOTONIC`, which all processes on a machine share. A body
-//! writes `start` at its first step, `step` at each later step, and `end` when it is dropped. The
-//! rest of the line contains its token, its [`Kind`] and its key.
+//! Each line is a single write to a file opened with `O_APPEND`, so lines never interleave. A line
+//! starts with a timestamp from `CLOCK_MONOTONIC`, which all processes on a machine share. The code
+//! that runs under a lock does its work in small units, called steps. It logs `start` for its first
+//! step, `step` for each later one, and `end` when it is dropped. The rest of the line contains the
+//! holder's token, its [`Kind`] and its key.
 //!
-//! A body is considered to hold its key from its first step to its last. The `end` line is ignored,
-//! because a paused process only drops its body when it resumes, long after another process has
-//! taken the lock. That is safe as long as the body does nothing in between.
+//! A holder is considered to hold its key from its first step to its last. The `end` line is
+//! ignored, because a paused process only drops the locked code when it resumes, long after another
+//! process has taken the lock. The late drop is safe as long as that code does no work in between.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -126,8 +127,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Records a step of the body. Returns `false` if the process was paused during the step, in
-    /// which case the step doesn't count.
+    /// Records that the holder has done one step of its work. Returns `false` if the process was
+    /// paused during the step, in which case the step doesn't count.
     pub fn step(&self) -> bool {
         // Read the clock first, so that a slow write doesn't make the step look late.
         let stamp = now();
@@ -152,13 +153,14 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// A step is treated as interrupted if it happens this long after the start of its poll. This is
-/// longer than a normal step, but shorter than any injected pause and than the drift allowance of a
-/// 500 ms lease.
+/// A step is treated as interrupted if it is recorded more than this long after the current poll
+/// began. The limit is longer than a normal step takes. It is shorter than any injected pause, and
+/// shorter than the clock drift allowance of a 500 ms lease.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
-/// Returns whether the process was paused during this poll, between the check of the lease and the
-/// step. Only a fencing token protects against that, so such a step doesn't count.
+/// Returns whether the process was paused during the current poll, after the lease was checked but
+/// before the step was recorded. Only a fencing token can protect against such a pause, so an
+/// interrupted step doesn't count.
 fn interrupted(stamp: u64) -> bool {
     POLL_BEGAN
         .get()
@@ -221,7 +223,8 @@ pub fn holds(log: &str) -> Vec<Hold> {
         });
         let counts = match what {
             "start" | "step" => true,
-            // A paused process drops its body late.
+            // Neither line extends the hold. A paused process writes them late, after it has
+            // resumed.
             "end" | "interrupted" => false,
             _ => panic!("not an act: `{line}`"),
         };
@@ -246,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hold_lasts_from_its_start_to_its_last_step() {
+    fn a_hold_ends_at_its_last_uninterrupted_step_and_ignores_the_end_line() {
         let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
         let holds = holds(log);
         let found: Vec<_> = holds
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn only_readers_or_permits_within_the_smallest_limit_may_overlap() {
+    fn holders_may_overlap_only_if_all_are_readers_or_all_fit_the_smallest_permit_limit() {
         let go_together = |kinds: &str| {
             Kind::go_together(
                 &kinds

@@ -73,7 +73,8 @@ impl Child {
         self.process.lock().unwrap().id()
     }
 
-    /// Waits for the next event of this name, and returns the rest of its line. Skips other events.
+    /// Waits until the child emits an event called `name`, and returns the rest of the event's
+    /// line. Other events are skipped.
     pub async fn event(&self, name: &str) -> String {
         let what = format!("event `{name}` of child `{}`", self.role);
         let mut events = self.events.lock().await;
@@ -168,7 +169,7 @@ fn collect(
         for line in BufReader::new(stream).lines().map_while(Result::ok) {
             output.lock().unwrap().extend([line.as_str(), "\n"]);
             if let (Some(event), Some(events)) = (line.strip_prefix(EVENT), &events) {
-                // The receiver is dropped when the test ends.
+                // Ignore a send error, because the receiver is dropped when the test ends.
                 let _ = events.send(event.to_owned());
             }
         }
@@ -177,8 +178,8 @@ fn collect(
 
 /// Sends an event from a child to its test.
 pub fn emit(name: &str, rest: impl std::fmt::Display) {
-    // A direct write bypasses libtest's output capture, and keeps the line in one piece. Stdout is
-    // a pipe that the test reads until EOF.
+    // Write directly to stdout, which bypasses libtest's output capture and keeps the line in one
+    // piece. Stdout is a pipe that the parent test reads until EOF.
     let line = format!("{EVENT}{name} {rest}\n");
     let mut stdout = std::io::stdout().lock();
     stdout

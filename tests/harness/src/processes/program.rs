@@ -1,4 +1,4 @@
-//! A running program, such as an example service.
+//! Controls a running program, such as an example service.
 
 use std::future::ready;
 use std::io::{BufRead, BufReader};
@@ -27,7 +27,7 @@ impl Program {
 
         std::thread::spawn(move || {
             let mut lines = BufReader::new(output).lines().map_while(Result::ok);
-            // The caller may have stopped waiting.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = sender.send(lines.next());
             lines.for_each(drop);
         });

@@ -18,7 +18,7 @@ use crate::waiting::eventually::soon;
 
 pub struct Etcd {
     quorum: Quorum,
-    /// Keeps the listeners alive, because the split-off links depend on them.
+    /// Keeps the listening proxies alive, because the per-member proxies were split from them.
     _listeners: Vec<Proxy>,
 }
 
@@ -32,7 +32,7 @@ pub struct Lease {
 #[derive(Clone)]
 pub struct Options {
     pub members: usize,
-    /// Whether members can be isolated.
+    /// Whether the members talk to each other through proxies, so that a test can isolate a member.
     pub has_links: bool,
     /// How many milliseconds a leader may be unresponsive before it is replaced. If this is short,
     /// a slow machine triggers elections.
@@ -82,7 +82,8 @@ impl Options {
         } else {
             peers.clone()
         };
-        // Split the links by sender. Each member includes its own address in requests to its peers.
+        // Give each pair of members its own proxy. The proxy can recognize the sender, because each
+        // member includes its own address in requests to its peers.
         let pairs =
             (0..listeners.len()).flat_map(|to| (0..self.members).map(move |from| [from, to]));
         let links = pairs
@@ -197,7 +198,7 @@ impl Etcd {
             .collect()
     }
 
-    /// All leases, as `etcdctl lease list` and `lease timetolive --keys` show them.
+    /// Returns all leases, as `etcdctl lease list` and `lease timetolive --keys` show them.
     pub async fn leases(&self) -> Vec<Lease> {
         let (list, mut leases) = (self.post("lease/leases", &json!({})).await, Vec::new());
         for listed in list["leases"].as_array().into_iter().flatten() {
@@ -217,7 +218,7 @@ impl Etcd {
         leases
     }
 
-    /// The number of watchers on all members.
+    /// Returns the total number of watchers on all members.
     pub async fn watchers(&self) -> u64 {
         let metrics = self.ask_all("GET /metrics HTTP/1.0\r\n\r\n").await;
         let counts: Vec<u64> = metrics

@@ -1,4 +1,4 @@
-//! A folder for the file store, and a view of its records that doesn't rely on distlock.
+//! Creates a folder for the file store, and reads the store's records without using distlock.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,8 @@ use tempfile::TempDir;
 
 use crate::waiting::admission::admit;
 
-/// The minimum free space in shared memory. Each server needs 61 MB, and many start at the same
-/// time.
+/// The free space that shared memory must have before we use it. Each server needs 61 MB, and many
+/// start at the same time.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
 /// Creates a folder in shared memory. Falls back to the disk if there isn't enough space, as in a
@@ -65,8 +65,8 @@ impl Folder {
             .collect()
     }
 
-    /// Lists each holder, waiter and result with its key, labeled `holds`, `waits` or `result`. An
-    /// expired waiter is labeled `waited`.
+    /// Lists the key of each holder, waiter and result, along with the label `holds`, `waits` or
+    /// `result`. An expired waiter is labeled `waited`.
     pub fn entries(&self, below: &str) -> Vec<(String, &'static str)> {
         let records = self
             .files(below)
@@ -104,8 +104,8 @@ impl Folder {
         contents
     }
 
-    /// Backdates each record that expires within `time` by that amount. No call may use these
-    /// records while this runs.
+    /// Simulates the passing of `time` for each record that would expire within it, by moving the
+    /// record's timestamps back. No lock call may use these records while this method runs.
     pub fn age(&self, below: &str, time: Duration) {
         for path in self.files(below) {
             let text = fs::read_to_string(&path).unwrap_or_default();

@@ -21,7 +21,7 @@ use crate::waiting::eventually::SOON;
 pub const APP_TOKEN: &str = "app-token";
 pub const ADMIN_TOKEN: &str = "admin-token";
 
-/// The RBAC verbs that the guide lists.
+/// The RBAC verbs that the manual tells users to grant.
 pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 pub struct Kubernetes {
@@ -122,7 +122,7 @@ impl Kubernetes {
         self.ready().await;
     }
 
-    /// Returns the URL that `app` uses to connect through `address`.
+    /// Returns the URL with which the user `app` connects through `address`.
     pub fn url_at(&self, namespace: &str, address: &str) -> String {
         let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
         format!(

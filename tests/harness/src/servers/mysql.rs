@@ -192,12 +192,13 @@ impl Mysql {
     pub async fn disconnect(&self) {
         let mut session = self.connect().await.unwrap();
         for id in self.sessions().await {
-            // The session may have closed in the meantime.
+            // Ignore errors, because the session may have closed in the meantime.
             let _ = session.query_drop(format!("KILL {id}")).await;
         }
     }
 
-    /// The same as [`Folder::entries`](crate::servers::folder::Folder::entries).
+    /// Lists the holders, waiters and results in the same format as
+    /// [`Folder::entries`](crate::servers::folder::Folder::entries).
     pub async fn entries(&self, prefix: &str) -> Vec<(String, &'static str)> {
         let rows = self
             .query(&format!(
@@ -264,7 +265,7 @@ impl Program {
 }
 
 /// Returns a folder with a freshly initialized data directory. The first test on a machine creates
-/// it, because copying it is much faster than running the installer.
+/// this template, because copying a template is much faster than running the installer.
 async fn template() -> PathBuf {
     let program = Program::find();
     let mut version = Command::new(&program.server);
@@ -295,7 +296,7 @@ async fn template() -> PathBuf {
 
     // MySQL keeps its UUID in this file, and each server needs its own.
     let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
-    // This fails if another process has already created the template.
+    // Ignore errors, because the rename fails if another process has already created the template.
     let _ = std::fs::rename(folder.path().join("data"), &template);
     template
 }

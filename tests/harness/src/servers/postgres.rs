@@ -32,11 +32,11 @@ use folder::{Folder, program};
 
 const SETTINGS: [[&str; 2]; 6] = [
     ["listen_addresses", "127.0.0.1"],
-    // Without fsync, only a machine crash can lose data.
+    // Turning off fsync is safe here, because only a machine crash could then lose data.
     ["fsync", "off"],
     ["max_connections", "500"],
     ["shared_buffers", "32MB"],
-    // POSIX shared memory would outlive a killed server.
+    // Use `mmap`, because POSIX shared memory would be left behind when a server is killed.
     ["dynamic_shared_memory_type", "mmap"],
     ["max_wal_senders", "5"],
 ];
@@ -46,7 +46,7 @@ pub struct Postgres {
     port: u16,
     options: Options,
     clock: Option<FakeClock>,
-    /// The postmaster. `None` after [`Self::kill`].
+    /// The postmaster process, or `None` after [`Self::kill`].
     process: Mutex<Option<Child>>,
     folder: Folder,
 }
@@ -126,8 +126,8 @@ impl Options {
             process: Mutex::default(),
             folder,
         };
-        // Another process may bind the port before the server does. Five failures in a row must
-        // have another cause.
+        // Retry with a new port, because another process may bind the port before the server does.
+        // If five attempts fail in a row, something else must be wrong.
         for _ in 0..5 {
             server.port = server
                 .options
@@ -199,7 +199,7 @@ impl Postgres {
         self.url_at(&self.address())
     }
 
-    /// Like [`Self::url`], with another address, such as a proxy's.
+    /// Like [`Self::url`], but uses another address, such as that of a proxy.
     pub fn url_at(&self, address: &str) -> String {
         let password = self
             .options
@@ -284,7 +284,8 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // Dropping the folder kills the other processes.
+        // Only the postmaster is killed here. Dropping the folder kills the server's other
+        // processes.
         if let Some(process) = self.process.get_mut().unwrap() {
             tied::end(process);
         }

@@ -15,8 +15,8 @@ pub struct Quorum {
     pub addresses: Vec<String>,
     /// The proxies between each pair of members. Empty unless members can be isolated.
     pub(crate) links: Vec<([usize; 2], Proxy)>,
-    /// A plain-text status request, and a parser that returns whether the reply came from the
-    /// leader. The parser returns `None` if the member isn't serving clients.
+    /// A plain-text status request, and a function that parses the reply. The function returns
+    /// whether the member is the leader, or `None` if the member isn't serving clients.
     pub(crate) status: (&'static str, fn(&str) -> Option<bool>),
     pub folder: TempDir,
 }

@@ -1,5 +1,5 @@
-//! Redis as a single server, a cluster or a Sentinel setup, with fault injection and direct access
-//! to the data.
+//! Runs Redis as a single server, a cluster or a Sentinel setup, and lets tests inject faults and
+//! access the data directly.
 
 pub mod server;
 pub mod cluster;

@@ -28,7 +28,8 @@ pub struct ZooKeeper {
 #[derive(Clone)]
 pub struct Options {
     pub members: usize,
-    /// Whether members can be isolated. An isolated member's election traffic still gets through.
+    /// Whether the members talk to each other through proxies, so that a test can isolate a member.
+    /// An isolated member's election traffic still gets through.
     pub has_links: bool,
     /// Extra configuration lines, which override the defaults.
     pub config: String,

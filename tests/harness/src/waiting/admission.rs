@@ -15,14 +15,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// This many tests per program may run regardless of the load, because other programs may be
-/// causing it.
+/// The number of tests that each program may always run, however high the load is. The load may be
+/// caused by other programs.
 const MIN_TESTS: usize = 3;
 
 /// The maximum run queue length per core at which another test may start.
 const MAX_RUNNABLE: usize = 4;
 
-/// A heavyweight server starts after this delay regardless of the load.
+/// The longest time that a heavyweight server waits for the load to drop before it starts anyway.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 const POLL: Duration = Duration::from_millis(20);
@@ -36,14 +36,14 @@ static RUNNING: AtomicUsize = AtomicUsize::new(0);
 pub fn admit() {
     thread_local!(static ADMITTED: OnceCell<Admitted> = const { OnceCell::new() });
 
-    // Don't block in a spawned task. Its test is already running, and its thread also runs other
-    // tasks.
+    // Don't block in a spawned task, because the task's test is already running, and the thread
+    // also has to run other tasks.
     if tokio::task::try_id().is_none() {
         ADMITTED.with(|admitted| _ = admitted.get_or_init(Admitted::wait));
     }
 }
 
-/// Counts as a running test until it is dropped.
+/// A guard that counts its test as running until the guard is dropped.
 struct Admitted;
 
 impl Admitted {

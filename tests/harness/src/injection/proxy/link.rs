@@ -29,9 +29,10 @@ pub(super) struct Link {
     holds_next_reply: AtomicBool,
     pub(super) connections: AtomicU64,
     pub(super) traffic: Mutex<Traffic>,
-    /// Each open connection holds a clone, so the reference count gives their number.
+    /// Each open connection holds a clone of this `Arc`, so its reference count tells how many
+    /// connections are open.
     pub(super) open: Arc<()>,
-    /// For each direction, the time until which the throttled bandwidth is in use.
+    /// For each direction, the time until which earlier data occupies the throttled bandwidth.
     busy: Mutex<[Instant; 2]>,
     /// Separate links for connections whose first bytes contain a given string.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
@@ -41,9 +42,9 @@ pub(super) struct Link {
 pub(super) struct State {
     pub(super) requests: Flow,
     pub(super) replies: Flow,
-    /// The number of resets so far. Connections opened before the latest one are reset.
+    /// The number of resets so far. A connection is reset if it was opened before the latest reset.
     pub(super) resets: u64,
-    /// Whether those connections stop responding instead of being reset.
+    /// Whether a reset makes the affected connections stop responding instead of closing them.
     pub(super) is_silent: bool,
 }
 
@@ -68,8 +69,8 @@ pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr,
         let bound = async {
             loop {
                 match TcpListener::bind(address).await {
-                    // A forked child process keeps the previous listener open until it calls
-                    // `exec`.
+                    // The address may still be in use, because a forked child process keeps the
+                    // previous listener open until it calls `exec`.
                     Err(error) if error.kind() == ErrorKind::AddrInUse => {
                         // Wait briefly before trying again.
                         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -126,8 +127,8 @@ impl Link {
         self.state.borrow().resets
     }
 
-    /// Returns the separate link for this connection, if any. This relies on the client sending
-    /// first, as Redis clients do.
+    /// Returns the link that was split off for this connection, if any. The choice depends on the
+    /// connection's first bytes, so the client must send first, as Redis clients do.
     async fn branch(&self, client: &TcpStream) -> Option<Arc<Link>> {
         if self.branches.lock().unwrap().is_empty() {
             return None;
@@ -193,8 +194,8 @@ impl Link {
         W: AsyncWrite + Unpin,
     {
         let mut buffer = vec![0; 16 * 1024];
-        // Data that arrived during a delay. Reading ahead keeps a reply that spans two packets from
-        // being delayed twice.
+        // This queue holds the data that arrives during a delay. Without reading ahead, a reply
+        // that spans two packets would be delayed twice.
         let mut early = VecDeque::<(Instant, Vec<u8>)>::new();
         loop {
             let (arrived, data) = if let Some(early) = early.pop_front() {
@@ -266,9 +267,9 @@ impl Link {
         delay + (*busy - now)
     }
 
-    /// Waits while this direction is held, and returns whether a reset has dropped the buffered
-    /// data. Both states are read together, so that no data passes if the hold ends right after a
-    /// reset.
+    /// Waits for as long as the traffic in this direction is held back, and returns whether a reset
+    /// has dropped the buffered data. The hold and the reset are checked together, so that no data
+    /// gets through if the hold ends right after a reset.
     async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
         let mut state = self.state.subscribe();
         let passes = state

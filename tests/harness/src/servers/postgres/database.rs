@@ -1,4 +1,4 @@
-//! Databases on a server that all tests of the process share, and the pgbouncer in front of it.
+//! Gives each test its own database on a shared server, which has a pgbouncer in front of it.
 
 use tokio::sync::OnceCell;
 use uuid::Uuid;
@@ -53,7 +53,7 @@ impl Database {
         )
     }
 
-    /// Returns the database's URL through a pgbouncer in transaction mode.
+    /// Returns the URL for connecting to the database through a pgbouncer in transaction mode.
     pub fn pooled_url(&self) -> String {
         format!(
             "postgres://postgres@{}/{}",
@@ -67,7 +67,7 @@ impl Database {
         self.session.query(sql).await
     }
 
-    /// Runs statements.
+    /// Runs SQL statements in this database.
     pub async fn run(&self, sql: &str) {
         self.query(sql).await;
     }

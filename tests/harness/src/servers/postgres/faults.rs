@@ -1,4 +1,5 @@
-//! Faults in the server itself. Each one has taken effect by the time its method returns.
+//! Injects faults into the server itself. Each fault has taken effect by the time its method
+//! returns.
 
 use std::time::Duration;
 
@@ -76,7 +77,8 @@ fn is_stopped(process: Pid) -> bool {
         .is_none_or(|(_, rest)| rest.starts_with('T'))
 }
 
-/// Polls until `check` passes. It blocks, because signals take effect within microseconds.
+/// Polls until `check` passes. Blocking the thread is fine, because signals take effect within
+/// microseconds.
 fn until(check: impl Fn() -> bool) {
     while !check() {
         // Wait before polling again.

@@ -106,12 +106,14 @@ impl Patroni {
         let body =
             json!({ "leader": name(leader.api_port), "candidate": name(candidate.api_port) });
 
-        // Ignore the reply, because on a slow machine it says that the result is still unknown.
+        // Ignore the reply, because on a slow machine Patroni only reports that the outcome is
+        // still unknown.
         leader.request("POST /switchover", &body.to_string()).await;
         candidate.until_role("primary").await;
     }
 
-    /// Restarts a node's agent, which also starts or demotes its server.
+    /// Restarts a node's Patroni agent. The agent then starts or demotes the node's PostgreSQL
+    /// server.
     pub async fn revive(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.agent = start_agent(&node.folder).await;
@@ -124,7 +126,7 @@ impl Node {
         let address = format!("127.0.0.1:{}", free_port());
         let api_port = free_port();
 
-        // JSON is valid YAML.
+        // Write the configuration as JSON, which is also valid YAML.
         let config = agent_config(&folder, &address, api_port, etcd);
         folder.write("patroni.yml", config.to_string().as_bytes());
         Node {
@@ -202,7 +204,7 @@ fn agent_config(folder: &Folder, address: &str, api_port: u16, etcd: &str) -> Va
         "name": name(api_port),
         "restapi": { "listen": api, "connect_address": api },
         "etcd3": { "hosts": etcd },
-        // A watchdog device would reboot the machine when a test kills the agent.
+        // Turn the watchdog off, because it would reboot the machine when a test kills the agent.
         "watchdog": { "mode": "off" },
         "bootstrap": {
             "initdb": [{ "encoding": "UTF8" }, "no-locale", "no-sync"],

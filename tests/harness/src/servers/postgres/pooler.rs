@@ -21,7 +21,8 @@ impl Pooler {
         Pooler::via(server, &server.address()).await
     }
 
-    /// Starts a pgbouncer that connects to the server through `address`, such as a proxy's.
+    /// Starts a pgbouncer that connects to the server through `address`, which may belong to a
+    /// proxy.
     pub async fn via(server: &Postgres, address: &str) -> Pooler {
         Pooler::with_settings(server, address, "").await
     }

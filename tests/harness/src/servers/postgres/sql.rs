@@ -13,7 +13,7 @@ use crate::runtime::on_runtime;
 /// The values of each row, as text.
 pub type Rows = Vec<Vec<Option<String>>>;
 
-/// The timeout of a query. It allows for a server that shares two cores with a dozen tests.
+/// The timeout for a query. It is long, because the server may share two cores with a dozen tests.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
@@ -33,7 +33,7 @@ impl Postgres {
         Session::start(self.socket("postgres")).await
     }
 
-    /// Whether the server answers within a second.
+    /// Returns whether the server answers within a second.
     pub async fn answers(&self) -> bool {
         query(self.socket("postgres"), "SELECT 1", Duration::from_secs(1))
             .await
@@ -64,7 +64,8 @@ pub(super) async fn query(config: Config, sql: &str, patience: Duration) -> Resu
     rows(on_runtime(timeout(patience, answer)).await, patience)
 }
 
-/// A reusable connection. Starting a session takes longer than running most statements.
+/// A reusable connection. Reuse saves time, because connecting takes longer than running most
+/// statements.
 pub struct Session(Arc<Client>);
 
 impl Session {

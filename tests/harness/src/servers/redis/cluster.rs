@@ -18,9 +18,9 @@ pub struct Cluster {
 }
 
 struct Bus {
-    /// The links to this bus, indexed by the sending node.
+    /// One proxy for each node that sends to this bus, indexed by the sending node.
     links: Vec<Proxy>,
-    /// The listener that these links were split from.
+    /// The listening proxy that `links` were split from.
     _proxy: Proxy,
 }
 
@@ -106,7 +106,8 @@ impl Cluster {
     /// Makes one node the replica of another, and waits until it has caught up.
     async fn make_replica(&self, replica: usize, primary: usize) {
         let (replica, id) = (&self.nodes[replica], self.nodes[primary].id().await);
-        // The replica rejects this until it has learned about the primary through gossip.
+        // Retry, because the replica rejects the command until it has learned about the primary
+        // through gossip.
         let accepts = || async {
             replica
                 .query::<()>(cmd("CLUSTER").arg("REPLICATE").arg(&id))
@@ -123,7 +124,7 @@ impl Cluster {
         };
         eventually("the replica to follow", make_replica).await;
         // Replication only starts with the replica's first acknowledgement, up to a second after
-        // the sync. Wait for it by replicating a write that doesn't create a key.
+        // the sync. To wait until it has started, replicate a write that doesn't create a key.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
         replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
@@ -137,8 +138,9 @@ impl Cluster {
         }
     }
 
-    /// Partitions a node from all others, on the cluster bus and for replication. Clients still
-    /// reach the node if their link was split off. Needs [`Options::linked`].
+    /// Cuts a node off from all other nodes, both on the cluster bus and for replication. Clients
+    /// can still reach the node if they use a proxy that was created with [`Proxy::split`].
+    /// Requires [`Options::linked`].
     pub fn cut_off(&self, node: usize) {
         self.links_of(node).for_each(Proxy::blackhole);
     }
@@ -175,7 +177,7 @@ impl Cluster {
         usize::from(self.slot(key).await) * self.primaries / SLOTS
     }
 
-    /// Returns `count` lock keys whose slots the primary `home` initially owns.
+    /// Returns `count` lock keys that are initially stored on the primary with the index `home`.
     pub async fn keys_at(&self, home: usize, count: usize) -> Vec<String> {
         let mut keys = Vec::new();
         for n in 0.. {
@@ -190,7 +192,8 @@ impl Cluster {
         keys
     }
 
-    /// Returns the first key of [`Self::keys_at`].
+    /// Returns one lock key that is initially stored on the primary `home`. It is the first key
+    /// that [`Self::keys_at`] returns.
     pub async fn key_at(&self, home: usize) -> String {
         self.keys_at(home, 1).await.remove(0)
     }
@@ -239,9 +242,9 @@ impl Cluster {
         self.wait_for_same_epoch().await;
     }
 
-    /// Waits until all nodes know about the latest migration. A node that takes a slot back before
-    /// then may pick the same epoch as the slot's owner. The owner would resolve the collision with
-    /// a higher epoch, and regain the slot.
+    /// Waits until all nodes know about the latest slot migration. Without this wait, a node that
+    /// takes a slot back could pick the same epoch as the slot's current owner. That owner would
+    /// resolve the collision by raising its epoch, and would regain the slot.
     async fn wait_for_same_epoch(&self) {
         let agreed = || async {
             let mut epochs = Vec::new();
@@ -275,15 +278,15 @@ impl Cluster {
         // Start with the old owner, because its gossip would otherwise restore its slots on the
         // other nodes.
         for node in std::iter::once(&self.nodes[from]).chain(&self.nodes) {
-            // Ignore errors, because the old owner comes up twice and has no slots left the second
-            // time.
+            // Ignore errors, because the loop visits the old owner twice, and it has no slots left
+            // the second time.
             let _ = node.query::<()>(&slots("DELSLOTS")).await;
         }
         self.nodes[to].say(&slots("ADDSLOTS")).await;
     }
 
-    /// Lowers the node timeout to 2 s. It starts at 15 s, because a node that shares two cores with
-    /// a dozen tests may be unresponsive for a long time.
+    /// Lowers the cluster's node timeout to 2 s. The initial timeout is 15 s, because a node that
+    /// shares two cores with a dozen tests may be unresponsive for a long time.
     pub async fn be_impatient(&self) {
         for node in &self.nodes {
             node.config("cluster-node-timeout", "2000").await;
@@ -337,7 +340,8 @@ async fn node(options: Options) -> (Server, Option<Proxy>) {
     (node, Some(Proxy::start_before(bus, announced).await))
 }
 
-/// Splits each bus's proxy into one link per sender, using the sender ID in the message header.
+/// Splits the proxy of each cluster bus into one proxy per sending node. The sender is recognized
+/// by its ID in the message header.
 async fn split_by_sender(buses: Vec<Proxy>, nodes: &[Server]) -> Vec<Bus> {
     let mut ids = Vec::new();
     for node in nodes {

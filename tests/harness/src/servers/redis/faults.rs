@@ -1,4 +1,5 @@
-//! Faults in the server itself. Each one has taken effect by the time its method returns.
+//! Injects faults into the server itself. Each fault has taken effect by the time its method
+//! returns.
 
 use redis::cmd;
 
@@ -21,8 +22,8 @@ impl Server {
     /// Runs an endless script, so that the server replies with BUSY until [`Self::end_busy`].
     pub async fn busy(&self) {
         self.config("lua-time-limit", "50").await;
-        // The script replies only when it is killed, with an error. The request may time out
-        // earlier.
+        // Don't wait for the reply. The script only replies, with an error, when it is killed, and
+        // the request may time out before then.
         let endless = cmd("EVAL").arg("while true do end").arg(0).clone();
         runtime().spawn(query_at::<()>(self.url(), endless));
         eventually("BUSY", || self.answers("BUSY")).await;
@@ -37,9 +38,9 @@ impl Server {
     /// [`Self::end_loading`], or for about ten seconds. Existing locks survive. Filler keys are
     /// added to prolong the load.
     pub async fn loading(&self) {
-        // Each of the 20,000 keys takes 0.5 ms to load. The server serves its connections every
-        // 1,024 bytes, which is about 40 keys. Redis 6 always does so every 2 MB, so it needs large
-        // values.
+        // Each of the 20,000 keys takes 0.5 ms to load. While loading, the server answers its
+        // clients after every 1,024 bytes, which is about 40 keys. Redis 6 has a fixed interval of
+        // 2 MB, so it needs large values.
         let mut populate = cmd("DEBUG");
         populate.arg("POPULATE").arg(20_000).arg("loading");
         if self.is_redis_6() {
@@ -51,7 +52,8 @@ impl Server {
         }
         self.query::<()>(&populate).await.unwrap();
         self.config("key-load-delay", "500").await;
-        // The reply comes after the load. The request may time out earlier.
+        // Don't wait for the reply. It only arrives after the load, and the request may time out
+        // before then.
         runtime().spawn(query_at::<()>(
             self.url(),
             cmd("DEBUG").arg("RELOAD").clone(),

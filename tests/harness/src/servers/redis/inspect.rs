@@ -20,7 +20,7 @@ impl Server {
         query_at(self.url(), command.clone()).await
     }
 
-    /// The value of a string key.
+    /// Returns the value of a string key.
     pub async fn get(&self, key: &str) -> Option<String> {
         self.query(cmd("GET").arg(key)).await.unwrap()
     }

@@ -1,4 +1,4 @@
-//! A primary with replicas and real sentinels, and ways to make the primary fail.
+//! Runs a primary with replicas and real sentinels, and lets tests make the primary fail.
 
 use std::fmt::Write;
 use std::ops::Deref;
@@ -17,8 +17,8 @@ use crate::waiting::eventually::{eventually, within};
 /// The service name that the sentinels monitor.
 pub const SERVICE: &str = "orders";
 
-/// The time limit for a failover. A sentinel that isn't scheduled for 2 s enters TILT mode, and
-/// doesn't act for 30 s.
+/// The time limit for a failover. It is long, because a sentinel that gets no CPU time for 2 s
+/// enters TILT mode, and then doesn't act for 30 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credentials for the servers and for the sentinels.
@@ -216,7 +216,8 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
     };
     eventually("the replicas to follow", online).await;
     // Replication only starts with the replica's first acknowledgement, up to a second after the
-    // sync. Wait for it by publishing a message, which is replicated but doesn't create a key.
+    // sync. To wait until it has started, publish a message, which is replicated but doesn't create
+    // a key.
     servers[0]
         .query::<()>(cmd("PUBLISH").arg("followed").arg(""))
         .await
@@ -243,7 +244,8 @@ pub struct Guarded {
 pub enum Fall {
     Killed,
     Frozen,
-    /// `SENTINEL FAILOVER`. The old primary keeps running, and is demoted only after some seconds.
+    /// The failover is requested with `SENTINEL FAILOVER`. The old primary keeps running, and is
+    /// only demoted a few seconds later.
     Commanded,
 }
 
@@ -259,7 +261,8 @@ impl Guarded {
             sentinels.push(Sentinel::start(&servers[0], &passwords).await);
         }
 
-        // Shorter periods speed up the discovery, but Redis 6 can't change them.
+        // Shorten the sentinels' polling periods to speed up discovery. Redis 6 doesn't support
+        // changing them.
         let has_periods = !servers[0].is_redis_6();
         for sentinel in sentinels.iter().filter(|_| has_periods) {
             sentinel.set_periods(100, 100).await;
@@ -307,8 +310,8 @@ impl Guarded {
             Fall::Frozen => self.primary().freeze(),
             Fall::Commanded => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // A new sentinel may reject this for a few seconds, until it has found a suitable
-                // replica.
+                // Retry, because a new sentinel may reject the failover for a few seconds, until it
+                // has found a suitable replica.
                 let accepted = || async { self.sentinels[0].query::<()>(&failover).await.is_ok() };
                 eventually("the sentinel to agree", accepted).await;
             }
@@ -330,7 +333,7 @@ impl Guarded {
     pub async fn successor(&self) -> &Server {
         let named = async {
             loop {
-                // The pause between two polls.
+                // Wait before polling again.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 for sentinel in &self.sentinels {
                     let named = sentinel.named().await;
@@ -369,8 +372,8 @@ impl Server {
     }
 }
 
-/// Starts a mock of a stale sentinel, which always reports `names` as the primary, and returns its
-/// address. It listens until the test process exits.
+/// Starts a mock of an outdated sentinel, and returns its address. The mock always reports the
+/// server `names` as the primary, and listens until the test process exits.
 pub async fn behind(names: &Server, epoch: u64) -> String {
     let port = names.port.to_string();
     let master = format!(

@@ -48,7 +48,7 @@ pub struct Options {
     environment: Vec<(&'static str, String)>,
     pub(crate) linked: bool,
     has_own_clock: bool,
-    /// The server's binary. `None` means the default of [`Self::program`].
+    /// The server's binary. If this is `None`, [`Self::program`] chooses the default.
     program: Option<&'static str>,
 }
 
@@ -100,7 +100,7 @@ impl Options {
         self.program() == REDIS_6
     }
 
-    /// Also listens on a Unix socket.
+    /// Makes the server listen on a Unix socket in addition to TCP.
     pub fn unix_socket(mut self) -> Self {
         self.unix_socket = true;
         self
@@ -152,8 +152,8 @@ impl Options {
     pub async fn start(self) -> Server {
         admit();
 
-        // Another process may bind the port before the server does. Five failures in a row must
-        // have another cause.
+        // Retry with a new port, because another process may bind the port before the server does.
+        // If five attempts fail in a row, something else must be wrong.
         for _ in 0..5 {
             let folder = tempfile::Builder::new()
                 .prefix("distlock-it-")
@@ -187,8 +187,8 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Returns a free port. Redis 6 always puts its cluster bus 10,000 ports higher, which can be
-    /// in the ephemeral range, so check that the bus port is free too.
+    /// Returns a free port. Redis 6 always uses that port plus 10,000 for its cluster bus. The bus
+    /// port can be in the ephemeral range, so this also checks that the bus port is free.
     fn choose_port(&self) -> u16 {
         loop {
             let port = free_port();
@@ -199,7 +199,7 @@ impl Options {
         }
     }
 
-    /// Whether the server's program is missing, or too old for the tests.
+    /// Returns whether the server's binary is missing or too old for the tests.
     pub fn is_missing(&self) -> bool {
         self.program.map_or_else(
             || installed_version().is_none_or(|version| version < MIN_VERSION),
@@ -288,7 +288,7 @@ impl Server {
         self.url_at(&self.address())
     }
 
-    /// Like [`Self::url`], with another address, such as a proxy's.
+    /// Like [`Self::url`], but uses another address, such as that of a proxy.
     pub fn url_at(&self, address: &str) -> String {
         let password = self
             .options
@@ -328,7 +328,7 @@ impl Server {
     /// Shuts the server down gracefully, with `SHUTDOWN SAVE`. [`Self::relaunch`] starts it again
     /// with all its data.
     pub async fn shut_down(&self) {
-        // The server closes the connection without a reply.
+        // Ignore the error, because the server closes the connection without a reply.
         let _ = self.query::<()>(redis::cmd("SHUTDOWN").arg("SAVE")).await;
         let has_ended = || async { self.process.lock().unwrap().try_wait().unwrap().is_some() };
         eventually("the server to shut down", has_ended).await;
@@ -346,7 +346,8 @@ impl Server {
         );
     }
 
-    /// Waits until this process answers on the port. Returns `false` if it has exited.
+    /// Waits until the server process answers on its port. Returns `false` if the process has
+    /// exited.
     async fn wait_until_ready(&self) -> bool {
         let id = self.process.lock().unwrap().id();
         let begin = Instant::now();
@@ -388,9 +389,9 @@ impl Drop for Server {
 /// Returns a free port that no test server or proxy has used recently, because clients from
 /// finished tests may still be releasing locks and saving results on the old ports.
 ///
-/// The port is below the ephemeral range, which starts at 32768. In that range, an outgoing
-/// connection could take the port of a server that is restarting, and a client trying to reach a
-/// dead server could connect to itself.
+/// The port is below the ephemeral range, which starts at 32768. An ephemeral port would be risky
+/// for two reasons: an outgoing connection could take the port of a server that is restarting, and
+/// a client trying to reach a dead server could connect to itself.
 pub fn free_port() -> u16 {
     loop {
         let port = 12_000 + next_port_offset();
