@@ -1,4 +1,4 @@
-//! Store-specific tests: data, protocols, topologies and faults.
+//! Tests that are specific to one store: its data, its protocol, its topologies and its faults.
 
 pub(crate) mod file;
 #[cfg(feature = "redis")]

@@ -1,8 +1,10 @@
-//! Batched requests must get the same responses, and leave the same data, as single requests.
+//! Tests that batched requests get the same responses, and leave the same data in the store, as
+//! requests that are sent one by one.
 //!
-//! Each random walk has [`LANES`] lanes, each with its own keys. In each round, all lanes send
-//! their random requests concurrently, so that the requests are batched. The same requests are then
-//! sent one by one, using a second set of keys.
+//! Each random seed produces one "walk", which consists of [`LANES`] independent sequences of
+//! random requests. Such a sequence is called a lane, and has its own keys. In each round, all
+//! lanes send their next requests concurrently, so that the requests are batched. The same requests
+//! are then sent one by one, using a second set of keys.
 
 use std::iter::successors;
 use std::sync::Mutex;
@@ -20,11 +22,11 @@ const SEEDS: u64 = 6;
 const ROUNDS: usize = 12;
 const LANES: usize = 24;
 
-/// The keys of a lane. Only payments use the last one.
+/// The keys that each lane uses. Only `Ask::Pay` requests use the last key.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// Both durations are long enough that nothing expires during a walk, and far enough apart to tell
-/// them apart in the store.
+/// The ttls that requests use. Both are long enough that nothing expires during the test, and they
+/// differ enough that the stored expiry shows which one was used.
 const TIMES: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(36_000)];
 
 /// The lock mode of each group of callers. Each group has [`GROUP`] callers.
@@ -70,13 +72,13 @@ enum Ask {
         old: Option<String>,
         new: String,
     },
-    /// A complete at-most-once call, because only a call can write a mark.
+    /// A complete at-most-once call, which is the only way to write an at-most-once mark.
     Pay {
         receipt: Option<u32>,
     },
 }
 
-/// The requests of one lane so far.
+/// The requests that one lane has sent so far.
 #[derive(Default)]
 struct Lane {
     /// Each request with its response, for use in failure messages.
@@ -143,7 +145,8 @@ impl Lane {
     }
 }
 
-/// Returns one of a few results. The last one is too long to fit in the reply to an acquisition.
+/// Returns a random result from a small set. One of them is too long to fit in the reply to an
+/// acquisition.
 fn result(random: &mut Rng) -> String {
     match random.u8(..6) {
         5 => "long".repeat(3_000),
@@ -173,11 +176,11 @@ impl Request {
     }
 }
 
-/// One of a lane's two sets of keys: the batched one or the unbatched one.
+/// Sends a lane's requests to one of its two sets of keys: the batched set or the unbatched set.
 struct Side<'a> {
     manager: &'a LockManager,
     prefix: String,
-    /// Whether several locks are sent in a single request, which also makes a release a batch.
+    /// Whether several locks are sent in a single request. If so, releasing them also uses a batch.
     is_batched: bool,
 }
 
@@ -258,7 +261,7 @@ impl Side<'_> {
         paid.split(':').next().unwrap().to_owned()
     }
 
-    /// Describes the holders, the results and the marks of the lane's keys.
+    /// Describes the holders, the saved results and the at-most-once marks of the lane's keys.
     async fn data(&self) -> Vec<String> {
         let store = self.manager.store();
         let hours = |time: Duration| (time.as_secs() + 1_800) / 3_600;
@@ -305,7 +308,8 @@ async fn acquire(store: &dyn Store, locks: &[Lock<'_>]) -> String {
     }
 }
 
-/// Shortens a result. The records of calls are left out, because their tokens and times differ.
+/// Shortens a result for comparison. The JSON records that calls write are replaced with a
+/// placeholder, because their tokens and times differ between the two sets of keys.
 fn summary(result: &str) -> String {
     if result.starts_with('{') {
         return "a record".to_owned();
@@ -313,7 +317,8 @@ fn summary(result: &str) -> String {
     format!("`{result:.12}` of {} bytes", result.len())
 }
 
-/// Compares the two sides in one walk, and returns the number of requests.
+/// Sends the random requests for `seed` both in batches and one by one, and asserts that the
+/// outcomes match. Returns the number of requests.
 async fn walk(manager: &LockManager, seed: u64) -> usize {
     let sides = |name, is_batched| -> Vec<_> {
         let side = |lane| Side {

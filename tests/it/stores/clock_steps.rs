@@ -1,4 +1,4 @@
-//! How the records of the file and MySQL stores behave after the store's clock is set back.
+//! Tests how the records of the file and MySQL stores behave after the store's clock is set back.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -16,8 +16,8 @@ const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 const NOON: u64 = 500_000 * HOUR;
 
-/// A table with a frozen clock. The next reading is behind by `lag`, as if its reader had been
-/// paused.
+/// A table whose clock only changes when the test changes it. The next read returns a time that is
+/// `lag` too early, as if the reading process had been paused.
 #[derive(Debug, Default)]
 struct Table {
     rows: Mutex<HashMap<String, String>>,
@@ -86,7 +86,7 @@ async fn refusal(store: &impl Store) -> Option<u64> {
 async fn a_lease_keeps_its_remaining_time_when_the_clock_is_set_back() {
     let (table, store) = store();
     store.acquire(&[lock("crashed")]).await.unwrap();
-    // The lock has been held for longer than the clock will be set back.
+    // Hold the lock for 100 s, which is longer than the first backward jump of the clock below.
     for _ in 0..5 {
         table.now.fetch_add(20 * SECOND, SeqCst);
         store
@@ -119,7 +119,8 @@ async fn revoke_corrects_a_record_from_an_earlier_version_and_keeps_its_result()
         );
         table.rows.lock().unwrap().insert("k".to_owned(), text);
         assert_eq!(refusal(&store).await, Some(10_802));
-        // A waiter rewrites the record, using the time of the clock that was set back.
+        // A waiter rewrites the record and stamps it with the current time, which is earlier than
+        // the time at which the record was first written.
         let mut waiter = store.wait(lock("waiter"), &|_| ()).unwrap();
         let is_queued = async || table.rows.lock().unwrap()["k"].contains("written");
         tokio::select! { _ = &mut waiter => panic!("granted"), _ = eventually("the waiter", is_queued) => {} }

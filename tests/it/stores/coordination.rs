@@ -30,7 +30,8 @@ use crate::calls::{FOREVER, SHORT_TTL, hold, release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT};
 
-/// Keeps the default ttl, which ZooKeeper's default configuration allows.
+/// Returns a builder with long timeouts. It keeps the default ttl, which is short enough for
+/// ZooKeeper's default configuration.
 fn builder(url: impl Into<String>) -> LockManagerBuilder {
     LockManager::builder()
         .url(url)
@@ -69,8 +70,9 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
         .await
 }
 
-/// Redis and PostgreSQL use the time in microseconds as fencing tokens. An application may have
-/// used one of them since this store issued its last token.
+/// Asserts that each fencing token is greater than the current time in microseconds. Redis and
+/// PostgreSQL use that time as their tokens, and an application may have used one of those stores
+/// since this store issued its last token.
 async fn tokens_are_above_the_time(locks: &LockManager) {
     let mut last = 0;
     for _ in 0..2 {
@@ -95,7 +97,8 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
     }
 }
 
-/// The holder can't remove its own node, and the server won't remove it during the test.
+/// Asserts that another caller takes over a lock once its unreachable holder's ttl has passed. The
+/// holder can't remove its own node, and the server won't remove the node during the test.
 async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn(&str) -> String) {
     let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
     let (silent, other) = (
@@ -112,16 +115,16 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
     assert!(begin.elapsed() > SHORT_TTL && !guard.lease().is_held());
 }
 
-/// The store removes its own expired nodes. It must not treat a node as expired if its renewal has
-/// reached the server but the reply is still pending.
+/// Asserts that the store's cleanup of its own expired nodes spares a node whose renewal has
+/// reached the server, even if the reply hasn't been read yet.
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     let (store, mut lock) = (
         locks.store(),
         distlock::store::Lock::new("in-flight", "token", SHORT_TTL),
     );
     lock.timeout = LONG;
-    // On a slow machine, the first lease may expire before the renewal, or the second before the
-    // check. In that case, we repeat the round.
+    // On a slow machine, the original lease may expire before the renewal, or the renewed lease
+    // before the check. In that case, we retry the whole scenario.
     let is_conclusive = async || {
         let (held, is_extended) = ([lock], std::sync::OnceLock::new());
         store.acquire(&held).await.unwrap();
@@ -149,7 +152,8 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     eventually("a renewal that extends the lease in time", is_conclusive).await;
 }
 
-/// Kills each member in turn, so that both the leader and the member that the client uses go down.
+/// Asserts that locks, results and fencing tokens survive while each member is killed in turn. This
+/// takes down both the leader and the member that the client is connected to.
 async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
     let locks = builder(url)
         .connect_timeout(5 * TIMEOUT)
@@ -231,13 +235,13 @@ impl Drop for Peer {
     }
 }
 
-/// `peer` must request the key `job`, print `acquired` once it holds it, and release it after
-/// reading a line of input.
+/// Asserts that distlock and another client exclude each other. `peer` must request the key `job`,
+/// print `acquired` once it holds the lock, and release the lock after reading a line of input.
 async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl AsyncFn() -> usize) {
     let guard = hold(locks.lock("job")).await;
     let mut peer = Peer::start(peer).await;
     eventually("the peer to queue", async || callers().await == 2).await;
-    // By then, the peer has decided whether it holds the lock.
+    // Give the peer time to decide whether it holds the lock.
     tokio::time::sleep(TIMEOUT).await;
     assert!(!peer.has_printed("acquired"));
     release(guard).await;

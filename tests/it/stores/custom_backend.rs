@@ -1,4 +1,5 @@
-//! A custom `record::Backend` whose requests are slow or never answered, on virtual time.
+//! Tests the record store with a custom `record::Backend` whose requests are slow or never
+//! answered. The tests run on Tokio's paused clock.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -32,7 +33,7 @@ async fn an_unanswered_renewal_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_overtakes_a_stuck_request_whose_caller_is_gone() {
+async fn a_renewal_does_not_wait_for_a_stuck_request_whose_caller_is_gone() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -58,7 +59,7 @@ async fn a_stuck_read_whose_caller_is_gone_does_not_block_a_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_nested_save_overtakes_a_stuck_renewal() {
+async fn a_nested_call_saves_its_result_without_waiting_for_a_stuck_renewal() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
 
     let mut returned = Instant::now();

@@ -1,5 +1,5 @@
-//! Tests of the file store's files. Killing a process in the middle of a write is covered in
-//! `tests/portable`.
+//! Tests how the file store creates, reads and deletes its files. Killing a process in the middle
+//! of a write is covered in `tests/portable`.
 
 pub(crate) mod limits;
 
@@ -216,7 +216,7 @@ async fn only_expired_files_are_swept() {
         .unwrap()
         .set_permissions(sticky)
         .unwrap();
-    // Each lock manager starts its sweep in a random subfolder.
+    // Start many lock managers, because each one starts its sweep in a random subfolder.
     let url = folder.url();
     eventually("the sweep", async || {
         let _sweeping = join_all((0..40).map(|_| connect(&url))).await;

@@ -1,4 +1,4 @@
-//! How much load standbys and job runs put on Redis and PostgreSQL.
+//! Tests how much load scheduled jobs and leader election standbys put on Redis and PostgreSQL.
 
 use std::future::pending;
 use std::time::{Duration, Instant};
@@ -38,8 +38,9 @@ async fn a_standby_sends_at_most_two_redis_commands_per_second() {
         tokio::spawn(standby.lead(|_| pending::<()>()));
     }
 
-    // The run never finishes, so at each later due time one replica queues for the job's lock, and
-    // another acts as that replica's standby.
+    // Start three instances of a service with the same job. The first run never finishes, so
+    // whenever the next run is due, one instance queues for the job's lock and another acts as its
+    // standby.
     for _ in 0..3 {
         let replica = builder(server.url())
             .trigger_poll(None)
@@ -101,7 +102,8 @@ async fn the_first_call_after_an_idle_period_keeps_its_lock_at_maxclients() {
     proxy.reset();
     eventually("closed connections", async || proxy.open_connections() == 0).await;
 
-    // On a slow machine, the watchdog notices the reset only after the first calls.
+    // Keep making calls until both connections are open again, because on a slow machine the
+    // watchdog only notices the reset after the first calls.
     eventually("both connections", async || {
         lock_and_release(&locks, "k").await;
         proxy.open_connections() == 2
@@ -134,7 +136,8 @@ async fn a_job_run_transfers_few_bytes_on_postgres() {
     assert_few_bytes(&proxy, &server.url_at(&proxy.address())).await;
 }
 
-/// Runs a job on four replicas until its history is full, and then counts the bytes of three runs.
+/// Runs a job on four service instances until the job's history is full, and then asserts that the
+/// next three runs transfer few bytes.
 async fn assert_few_bytes(proxy: &Proxy, url: &str) {
     let runs = watch::Sender::new(0);
     for _ in 0..4 {
@@ -159,7 +162,8 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
         await_runs(1).await;
     }
 
-    // On a slow machine, replicas may miss due times, and then they have to read the state.
+    // Retry the measurement, because on a slow machine an instance may miss a scheduled run, and
+    // then has to read the job's state.
     eventually("three runs within the budget", async || {
         let before = proxy.traffic().bytes;
         await_runs(3).await;
@@ -171,8 +175,8 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
     .await;
 }
 
-/// Every write and every row lock uses up a transaction ID, and leaves a row version behind while a
-/// snapshot is open.
+/// Writes matter because every write and every row lock uses up a transaction ID, and leaves a row
+/// version behind while a snapshot is open.
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn a_standby_writes_nothing_to_postgres() {

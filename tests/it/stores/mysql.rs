@@ -124,7 +124,7 @@ async fn format_1_rows_can_be_read_and_expired_rows_are_swept() {
     has_the_records_of_format_1(&locks).await;
 }
 
-/// Returns a server with 1,500 live rows, plus an expired row for each of these keys.
+/// Returns a server with 1,500 live rows, plus an expired row for each key in `expired`.
 async fn littered(expired: &[&str]) -> Mysql {
     let server = Mysql::start("").await;
     connect(&server.url()).await.shutdown(LONG).await;
@@ -167,9 +167,10 @@ async fn short_lived_processes_sweep_all_keys() {
 }
 
 #[tokio::test]
-async fn a_sweep_wraps_around_even_while_ascending_keys_are_added() {
+async fn a_sweep_returns_to_the_first_key_even_while_higher_keys_keep_being_added() {
     let server = littered(&["z"]).await;
-    // Each new page ends with an expired row, whose deletion shows that the sweep has reached it.
+    // Appends a page of 1,000 rows. The last row has expired, so its deletion shows that the sweep
+    // has reached the end of the page.
     let append = async |page: usize| {
         let live = (0..999).map(|key| format!("('', 'z{page:04}-{key}', 1, 0, ~0, '')"));
         insert(&server, live.chain([expired_row(&format!("z{page:04}x"))])).await;
@@ -183,7 +184,8 @@ async fn a_sweep_wraps_around_even_while_ascending_keys_are_added() {
         let begin = Instant::now();
         while count(&server, "expires = 1 AND name > 'z'").await > 2 {
             assert!(begin.elapsed() < LONG, "the sweep has stopped");
-            // Writes keep the sweep going through pages without expired rows.
+            // Make some calls, because the sweep only continues through pages without expired rows
+            // while the lock manager is writing.
             join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
                 .await;
             // Pause between polls.

@@ -1,5 +1,5 @@
-//! Follows the manual's procedure for each store's planned failover, under a stream of `#[once]`
-//! calls, and checks that no work is repeated or left in doubt.
+//! Tests the manual's procedure for a planned failover of each store. Each test makes `#[once]`
+//! calls throughout the failover, and checks that no work is repeated or left in doubt.
 
 mod orders;
 
@@ -51,8 +51,8 @@ async fn sentinel_failover_is_safe() {
     assert_eq!(orders.count_harm().await, Harm::default());
 }
 
-/// A paused primary doesn't respond to the sentinels, so they may fail over before they are told
-/// to.
+/// A paused primary doesn't respond to the sentinels, so they may start a failover before the
+/// operator requests one.
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
 async fn sentinel_failover_during_the_pause_is_safe() {

@@ -1,4 +1,4 @@
-//! The warning that is logged when a `#[once]` function relies on asynchronous replicas.
+//! Tests the warning that is logged when a `#[once]` function relies on asynchronous replicas.
 
 use distlock::{LockError, LockManager, LockManagerBuilder, ServerCheck, once};
 use harness::eventually::eventually;
@@ -30,7 +30,8 @@ fn warnings(address: &str) -> Vec<String> {
     warnings
 }
 
-/// Runs three services. Only the last one should log a warning.
+/// Starts three lock managers, and asserts that only the last one logs a warning. The first doesn't
+/// use `#[once]`, and the second skips the check.
 async fn warns_once(url: &str, address: &str, advice: &str) {
     let plain = connect(url).await;
     lock_and_release(&plain, "k").await;

@@ -1,4 +1,4 @@
-//! The statements that an uncontended call sends to an SQL server, with and without `wait`.
+//! Tests how many statements an uncontended call sends to an SQL server, with and without `wait`.
 
 use std::time::Duration;
 
@@ -53,7 +53,8 @@ async fn expect(url: &str, per_call: [(usize, usize); 3], count: impl AsyncFn() 
         ] {
             let wait = Duration::from_millis(wait);
 
-            // A new connection, a sweep or a timeout adds statements to some rounds.
+            // Retry the measurement, because a new connection, a sweep or a timeout occasionally
+            // adds statements.
             let what = format!("{expected} statements for {kind:?} with a `wait` of {wait:?}");
             eventually(&what, async || {
                 let before = count().await;

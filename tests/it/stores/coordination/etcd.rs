@@ -53,7 +53,7 @@ async fn distlock_and_etcdctl_lock_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn nested_names_are_separate_locks() {
+async fn a_key_and_the_keys_below_its_path_are_separate_locks() {
     let (_etcd, locks) = shared().await;
     let _guards = (
         hold(locks.lock("a/b")).await,
@@ -135,8 +135,8 @@ async fn concurrent_calls_share_transactions_and_leases() {
     );
 }
 
-/// For users other than root, current versions of etcd check the permissions for every key of a
-/// lease on each put.
+/// The limit exists because, for users other than root, current versions of etcd check the
+/// permissions for every key of a lease on each put.
 #[tokio::test]
 async fn the_number_of_keys_per_lease_is_limited_when_logged_in() {
     let etcd = Options::single("").start().await;
@@ -168,7 +168,7 @@ async fn the_number_of_keys_per_lease_is_limited_when_logged_in() {
 
 #[tokio::test]
 async fn a_request_that_the_server_did_not_process_is_resent() {
-    /// An HTTP/2 GOAWAY frame that says that no stream was processed.
+    /// Returns an HTTP/2 GOAWAY frame, which tells the client that no stream was processed.
     fn go_away(_: &[u8]) -> Vec<u8> {
         vec![0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
     }
@@ -188,7 +188,7 @@ async fn a_request_that_the_server_did_not_process_is_resent() {
     let locks = connect(format!("etcd://{}", proxy.address())).await;
     for (times, answer) in (1..).zip([go_away, refuse]) {
         proxy.arm("crossed", 0, Trip::Answer(answer));
-        // Unlike an acquisition, this request isn't retried after a broken connection.
+        // Use `status`, because an acquisition would be retried after any broken connection anyway.
         locks.status("crossed").await.unwrap();
         proxy.tripped(times).await;
     }
@@ -263,10 +263,14 @@ async fn a_result_of_the_maximum_size_is_saved() {
     }
 }
 
-/// Restarting etcd resets every lease, so only the hour counter can expire this result.
+/// Restarting etcd resets the time left on every lease, so distlock also counts the hours that
+/// pass, and deletes a result after enough of them. The test starts each new hour by deleting the
+/// `%hour` key.
 #[rstest::rstest]
 #[tokio::test]
-async fn a_result_is_deleted_by_the_hour_counter(#[values((600, 2), (7_200, 4))] case: (u64, u32)) {
+async fn a_result_is_deleted_after_enough_hours_have_been_counted(
+    #[values((600, 2), (7_200, 4))] case: (u64, u32),
+) {
     let (seconds, hours) = case;
     let (etcd, locks) = single().await;
     eventually("the first hour", async || {
@@ -297,7 +301,7 @@ async fn a_result_is_deleted_by_the_hour_counter(#[values((600, 2), (7_200, 4))]
 }
 
 #[tokio::test]
-async fn a_full_quota_suggests_compaction_and_still_allows_releases_and_replays() {
+async fn an_exceeded_quota_fails_new_locks_with_a_hint_but_allows_releases_and_replays() {
     let etcd = Options::single("--quota-backend-bytes 300000")
         .start()
         .await;
@@ -333,7 +337,7 @@ async fn a_full_quota_suggests_compaction_and_still_allows_releases_and_replays(
 }
 
 #[tokio::test]
-async fn logins_expire_and_rotate() {
+async fn bad_logins_are_rejected_and_a_rotated_password_is_picked_up() {
     let (etcd, anonymous) = single().await;
     for line in [
         "user add root:root",
@@ -377,7 +381,7 @@ async fn logins_expire_and_rotate() {
         .unwrap();
     let guard = hold(locks.lock("k").fencing_token(true)).await;
     password.send_replace("second");
-    // This also invalidates the user's auth tokens.
+    // Recreating the user also invalidates its auth tokens.
     for line in [
         "user delete app",
         "user add app:second",
@@ -398,7 +402,7 @@ async fn logins_expire_and_rotate() {
 }
 
 #[tokio::test]
-async fn tls_verifies_both_sides() {
+async fn tls_verifies_the_server_and_client_certificates() {
     let (files, port) = (Certificates::new(), free_port());
     let [authority, certificate, key, client, client_key, stranger] = [
         "ca.pem",

@@ -1,13 +1,14 @@
-//! These stores forget a result in two requests: a read, then a deletion that only applies if the
-//! result is unchanged.
+//! Checks `forget` on etcd and Kubernetes. These stores forget a result in two requests: a read,
+//! then a deletion that only applies if the result is unchanged.
 
 use distlock::store::Lock;
 use harness::proxy::Trip;
 
 use super::*;
 
-/// Replaces a result while a proxy delays its deletion, which is the request that contains
-/// `deletion`. `url_at` returns the store's URL for a given address.
+/// Asserts that a delayed deletion doesn't remove a result that was saved in the meantime. A proxy
+/// delays the request that contains the string `deletion`. `url_at` returns the store's URL for a
+/// given address.
 pub(super) async fn spares_a_newer_result(
     address: &str,
     url_at: impl Fn(&str) -> String,
@@ -40,7 +41,8 @@ pub(super) async fn spares_a_newer_result(
         pay(2).await
     };
 
-    // On a slow machine, the delayed deletion may arrive first and succeed.
+    // Ignore the outcome of `forget`, because on a slow machine the delayed deletion may arrive
+    // first and succeed.
     let (_, second) = tokio::join!(store.forget(lock), replace);
     assert_eq!([second, pay(3).await], [2, 2]);
 }

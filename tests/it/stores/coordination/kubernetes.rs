@@ -68,7 +68,8 @@ async fn lease(cluster: &Kubernetes, namespace: &str, name: &str) -> Option<Valu
         .find(|lease| lease["metadata"]["name"] == name)
 }
 
-/// Each rule is a list of verbs and a list of Lease names. With no names, it applies to all Leases.
+/// Replaces the rules of the `distlock` Role. Each rule is a list of verbs and a list of Lease
+/// names. A rule without names applies to all Leases.
 async fn set_role(cluster: &Kubernetes, namespace: &str, rules: &[(&[&str], &[&str])]) {
     let path = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{namespace}/roles/distlock");
     let grant = |(verbs, names): &(&[&str], &[&str])| json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs, "resourceNames": names });
@@ -87,7 +88,8 @@ fn write_kubeconfig(cluster: &Kubernetes) {
     std::fs::write(cluster.files.path("kubeconfig"), config.to_string()).unwrap();
 }
 
-/// The proxy speaks HTTP/1.1 without TLS, and handles authentication itself.
+/// Checks that locks work through `kubectl proxy`, which speaks HTTP/1.1 without TLS and handles
+/// authentication itself.
 async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockManager) {
     let port = free_port();
     let mut command = tied::tied(program("kubectl"));
@@ -120,7 +122,8 @@ async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockMan
     release(next).await;
 }
 
-/// `kube-scheduler` elects its leader with client-go.
+/// Checks that distlock and `kube-scheduler`, which elects its leader with client-go, exclude each
+/// other.
 async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     let mut command = tied::tied(program("kube-scheduler"));
     command.args(["--kubeconfig", &cluster.files.path("kubeconfig")]).args(words(
@@ -158,8 +161,9 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     );
 }
 
-/// A cron job makes a single attempt, without having observed the Lease before. The holder's
-/// `renewTime` alone must never expire a Lease.
+/// Checks that a new process, such as a cron job, can take over an expired Lease in a single
+/// attempt, without having observed the Lease before. An old `renewTime`, which the holder writes,
+/// must never be enough to treat a Lease as expired.
 async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     cluster.create_namespace("jobs").await;
     let crashed = async |name: &str, seconds: u32, labels: Value| {
@@ -280,7 +284,7 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
         locks.ping().await.is_err()
     })
     .await;
-    // Each 401 closes the connection that these requests share.
+    // These requests share a connection, which each 401 closes. They must all still report the 401.
     for refused in join_all((0..16).map(|_| locks.status("k"))).await {
         assert!(
             refused
@@ -402,7 +406,8 @@ async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
 }
 
 /// Some clusters use the time in nanoseconds as their `resourceVersion`. To simulate that, we edit
-/// etcd's last compaction, which is where it resumes after a restart.
+/// the revision of the last compaction in etcd's data file, because etcd continues from that
+/// revision after a restart.
 #[tokio::test]
 async fn fencing_tokens_increase_with_19_digit_resource_versions() {
     const REVISION: u64 = 1_768_821_682_186_527_019;

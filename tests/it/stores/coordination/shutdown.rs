@@ -1,5 +1,5 @@
-//! A shutdown waits for a running sweep. Otherwise, a service with short-lived processes might
-//! never delete its expired data.
+//! Checks that a shutdown waits for a running sweep of expired data. Otherwise, a service with
+//! short-lived processes might never delete that data.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,9 @@ use crate::fixture::{LONG, TIMEOUT, builder};
 /// How long a sweep may delay a shutdown, measured from the start of the sweep.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// Shuts processes down while a proxy delays `request` in their first sweep. Each process must stay
-/// alive for [`MAX_DELAY`]. `url_at` returns the store's URL for a given address.
+/// Shuts down lock managers while a proxy delays the request in their first sweep that contains
+/// `request`. Asserts that each shutdown finishes no sooner than [`MAX_DELAY`] after the manager
+/// started. `url_at` returns the store's URL for a given address.
 pub(super) async fn waits_for_the_sweep(
     address: &str,
     url_at: impl Fn(&str) -> String,

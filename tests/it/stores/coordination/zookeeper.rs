@@ -19,7 +19,8 @@ use super::*;
 
 const PERSISTENT: CreateOptions<'_> = CreateMode::Persistent.with_acls(Acls::anyone_all());
 
-/// Uses a long session timeout, because heartbeats queue behind the test's other requests.
+/// Starts a server and connects to it. The session timeout is long, because heartbeats queue behind
+/// the test's other requests.
 async fn single() -> (ZooKeeper, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
     let locks = connect(format!("{}?session_timeout=600", server.url())).await;
@@ -100,7 +101,8 @@ async fn more_requests_are_sent_while_the_first_write_is_stuck() {
     let _connecting = JoinSet::from_iter([builder(url).connect_timeout(FOREVER).build()]);
     proxy.tripped(1).await;
 
-    // Even without our reads, two requests could follow: the second write and one ping.
+    // The client would send two more requests in any case: the second write and one ping. Wait for
+    // a request beyond those.
     let others = proxy.traffic().requests + 2;
     eventually("a request", async || proxy.traffic().requests > others).await;
     assert_eq!(proxy.connections(), 1);
@@ -209,10 +211,10 @@ async fn a_lost_reply_does_not_leave_a_duplicate_node() {
 
 /// The ttl is longer than the test, so no renewal runs that could notice the loss.
 #[tokio::test]
-async fn losing_the_session_stops_its_functions() {
+async fn losing_the_session_stops_all_running_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
-    // While ZooKeeper is still loading its data, it leaves connections open without replying, so
-    // only the timeout ends such an attempt.
+    // Use a shorter connect timeout. While ZooKeeper is still loading its data, it leaves
+    // connections open without replying, so only the timeout ends such a connection attempt.
     let url = format!("{}?session_timeout=900", server.url());
     let locks = builder(url)
         .connect_timeout(LONG / 6)
@@ -230,8 +232,8 @@ async fn losing_the_session_stops_its_functions() {
         nodes(&server, "a").await + nodes(&server, "b").await == 2
     })
     .await;
-    // A server that has lost its data doesn't recognize any session. It rejects clients that have
-    // seen later writes.
+    // Restart the server without its data. It then doesn't recognize any session, and rejects
+    // clients that have seen writes that it no longer has.
     server.members[0].kill();
     std::fs::remove_dir_all(server.folder.path().join("m0/version-2")).unwrap();
     server.restart().await;
@@ -268,7 +270,7 @@ async fn expired_results_are_deleted() {
             .filter(|(_, data, _)| data.starts_with(keep.as_bytes()))
             .count()
     };
-    // Each lock manager starts its sweep in a random folder.
+    // Each lock manager starts its sweep in a random folder, so keep starting new managers.
     let mut managers = Vec::new();
     while count("1000\n").await > 490 {
         assert!(managers.len() < 300, "nothing is deleted");
@@ -278,7 +280,7 @@ async fn expired_results_are_deleted() {
 }
 
 #[tokio::test]
-async fn a_login_protects_the_nodes() {
+async fn nodes_created_with_a_login_are_not_readable_by_other_clients() {
     let folder = tempfile::tempdir().unwrap();
     let jaas = folder.path().join("jaas.conf");
     std::fs::write(
@@ -318,7 +320,7 @@ async fn a_login_protects_the_nodes() {
 }
 
 #[tokio::test]
-async fn tls_verifies_both_sides() {
+async fn tls_verifies_the_server_and_client_certificates() {
     let (files, port) = (Certificates::new(), free_port());
     std::fs::write(
         files.path("server.pem"),
@@ -356,7 +358,7 @@ async fn tls_verifies_both_sides() {
     }
 }
 
-/// The server doesn't delete any container nodes during this test.
+/// The server's own cleanup of container nodes is postponed, so only distlock can delete a parent.
 #[tokio::test]
 async fn only_parent_nodes_created_by_distlock_are_deleted() {
     let flags = "-Dznode.container.checkIntervalMs=3600000".to_owned();
@@ -458,8 +460,7 @@ async fn a_tenant_needs_permissions_only_on_its_own_subtree() {
     }
 }
 
-/// If a permission is missing, the function must not start, only for its save or release to fail
-/// later.
+/// Otherwise the function would run, and then saving its result or releasing its lock would fail.
 #[tokio::test]
 async fn a_missing_permission_is_detected_before_a_function_starts() {
     const RIGHTS: [Permission; 4] = [
@@ -500,7 +501,8 @@ async fn a_missing_permission_is_detected_before_a_function_starts() {
     }
 }
 
-/// Returns how far a payment gets. If it runs, its result must be saved, and its lock released.
+/// Tries a payment, and returns at which stage it failed, or `works`. If the payment runs, asserts
+/// that its result was saved and its lock was released.
 async fn try_a_payment(url: String) -> &'static str {
     let Ok(locks) = builder(url).build().await else {
         return "no connection";
@@ -511,7 +513,7 @@ async fn try_a_payment(url: String) -> &'static str {
     }
     let status = locks.status("k").await.unwrap();
     assert!(status.result.is_some() && !status.is_held(), "{status:?}");
-    // `diagnose` also writes a mark and a job's state.
+    // Run `diagnose`, because it also writes an at-most-once mark and a job's state.
     let findings = locks.diagnose().await;
     let all_work = |finding: &Finding| finding.found.contains("all supported features work");
     if !findings.iter().any(all_work) {

@@ -1,4 +1,5 @@
-//! Settings that a process inherits: its file descriptor limit and its umask.
+//! Tests that the file store works with a low file descriptor limit and a strict umask, both of
+//! which a process inherits from its parent.
 
 use futures_util::future::try_join_all;
 use rustix::fs::Mode;

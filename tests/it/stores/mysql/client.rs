@@ -1,4 +1,5 @@
-//! Which server the client connects to, how its connections open and close, and what it sends.
+//! Tests which server the MySQL client connects to, how it opens and closes connections, and what
+//! it sends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -111,7 +112,7 @@ async fn a_host_that_was_writable_alongside_the_primary_is_never_used() {
 }
 
 #[tokio::test]
-async fn a_process_on_the_second_host_stops_while_the_first_is_writable() {
+async fn a_process_using_the_second_host_fails_calls_while_the_first_is_also_writable() {
     let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
     first.run("SET GLOBAL read_only = 1").await;
     let locks = connect(&first.url_at(&format!("{},{}", first.address(), second.address()))).await;
@@ -119,7 +120,7 @@ async fn a_process_on_the_second_host_stops_while_the_first_is_writable() {
         first
             .run(&format!("SET GLOBAL read_only = {is_read_only}"))
             .await;
-        // This checks all hosts immediately.
+        // `diagnose` makes the lock manager check all hosts immediately.
         locks.diagnose().await;
         eventually("the survey", async || {
             locks.status("k").await.is_ok() == is_read_only
@@ -128,8 +129,8 @@ async fn a_process_on_the_second_host_stops_while_the_first_is_writable() {
     }
 }
 
-/// A primary that is waiting for a missing replica simulates a group's primary that has lost its
-/// majority.
+/// The old primary blocks while it waits for a missing replica. This simulates the primary of a
+/// replication group that has lost its majority.
 #[tokio::test]
 async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
@@ -145,7 +146,7 @@ async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     old.run("SET GLOBAL rpl_semi_sync_master_timeout = 600000, rpl_semi_sync_master_enabled = 1")
         .await;
     new.run("SET GLOBAL read_only = 0").await;
-    // This checks all hosts immediately.
+    // `diagnose` makes the lock manager check all hosts immediately.
     locks.diagnose().await;
     old.kill();
     let _held = hold(locks.lock("after").wait(LONG)).await;
@@ -168,12 +169,12 @@ async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
     let old = connect(&url).await;
     lock_and_release(&old, "before").await;
 
-    // The node looks for a cluster that doesn't exist.
+    // Make the node lose its quorum by pointing it at a cluster that doesn't exist.
     let nowhere = format!("gcomm://127.0.0.1:{}?pc.wait_prim=no", free_port());
     node.run(&format!("SET GLOBAL wsrep_cluster_address = '{nowhere}'"))
         .await;
     healthy.run("SET GLOBAL read_only = 0").await;
-    // This checks all hosts immediately.
+    // `diagnose` makes the lock manager check all hosts immediately.
     old.diagnose().await;
     let _held = [
         hold(old.lock("old").wait(LONG)).await,
@@ -184,8 +185,8 @@ async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
 
 #[tokio::test]
 async fn doctor_reports_a_host_that_could_not_take_over() {
-    // MySQL enables the binary log by default, and `doctor` would then need permission to list the
-    // replicas.
+    // Disable the binary log, which MySQL enables by default, because `doctor` would otherwise need
+    // permission to list the replicas.
     let (primary, replica) = tokio::join!(Mysql::start("--skip-log-bin"), Mysql::start(""));
     replica.run("SET GLOBAL read_only = 1").await;
     let hosts = [
@@ -250,7 +251,7 @@ async fn a_mariadb_replica_that_looks_promoted_blocks_only_new_processes() {
 }
 
 #[tokio::test]
-async fn a_primary_that_rejects_the_login_is_not_skipped() {
+async fn a_login_rejected_by_the_primary_fails_instead_of_using_the_next_host() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
     let error =
@@ -297,14 +298,14 @@ async fn a_proxy_or_an_old_server_never_causes_two_holders() {
 }
 
 #[tokio::test]
-async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
+async fn an_uncontended_call_takes_two_round_trips_unless_the_clock_has_jumped() {
     // Disable prepared statements, because the proxy can only fake the clock in a statement's text.
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
     let (requests, has_jumped) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // This is `key` in hex.
+        // Count the requests that contain `key`, which is sent in hex.
         shared
             .0
             .fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
@@ -320,7 +321,8 @@ async fn a_free_key_takes_two_round_trips_unless_the_clock_has_jumped() {
     })
     .await;
     let (locks, other) = (connect(&url).await, connect(&url).await);
-    // On a slow machine, the estimate of the server's clock may be off.
+    // Retry, because on a slow machine the client's estimate of the server's clock may be wrong,
+    // which costs extra round trips.
     eventually("two round trips", async || {
         requests.store(0, SeqCst);
         lock_and_release(&locks, "key").await;
@@ -359,12 +361,13 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
         // These are `key` and `slow` in hex.
         count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
         if replace(query, "x'736c6f77'", "x'736c6f77'") {
-            // This blocks the proxy for all connections, which delays the next login.
+            // Sleeping blocks the proxy for all connections, which delays the next login.
             std::thread::sleep(Duration::from_millis(300));
         }
     })
     .await;
-    // On a slow machine, the estimate of the server's clock may be off.
+    // Retry, because on a slow machine the client's estimate of the server's clock may be wrong,
+    // which costs extra round trips.
     eventually("one round trip", async || {
         let locks = connect(&url).await;
         let guard = locks.lock("key").acquire().await.unwrap();
@@ -388,7 +391,7 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
         })
         .await;
         let locks = connect(&url).await;
-        // If a write guessed the server's time wrong, it is resent.
+        // A write is resent if the client's estimate of the server's time was wrong.
         let expected = if epoch == "1970-01-01" { 2 } else { 4 };
         eventually(epoch, async || {
             let before = status(&server, "Com_stmt_execute").await;
@@ -531,7 +534,8 @@ async fn an_uncommitted_row_does_not_affect_calls_for_other_keys() {
     let _session = server
         .run(&format!("BEGIN; {inserted}; DELETE FROM shop.distlock_records WHERE prefix = '' AND name = 'deleted'"))
         .await;
-    // Counts the inserts of a stuck key: those sent alone, and those sent in a batch.
+    // Count the inserts for the two keys whose rows are uncommitted. The first counter is for
+    // inserts that are sent alone, and the second is for inserts in a batch.
     let inserts = Arc::new([AtomicUsize::new(0), AtomicUsize::new(0)]);
     let counted = inserts.clone();
     let url = editing(&server, move |_, query| {
@@ -546,7 +550,7 @@ async fn an_uncommitted_row_does_not_affect_calls_for_other_keys() {
     })
     .await;
     for round in 0..5 {
-        // A new lock manager has seen neither row.
+        // Use a new lock manager each time, so that it hasn't seen either of the uncommitted rows.
         let locks = connect(&url).await;
         let others =
             try_join_all((0..20).map(|key| locks.lock(format!("{round}:{key}")).acquire()));
@@ -569,7 +573,7 @@ async fn an_uncommitted_row_does_not_affect_calls_for_other_keys() {
 async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
     let server = Mysql::start("").await;
     connect(&server.url()).await;
-    // The server skips `init_connect` for administrators.
+    // Create an ordinary user, because the server skips `init_connect` for administrators.
     let setup = "CREATE USER plain; GRANT SELECT, INSERT, UPDATE, DELETE ON shop.* TO plain; \
         SET GLOBAL init_connect = 'START TRANSACTION', GLOBAL completion_type = 'CHAIN'";
     server.run(setup).await;
@@ -611,8 +615,8 @@ async fn a_wrong_clock_guess_does_not_affect_other_writes_in_the_batch() {
         was_mixed.load(SeqCst)
     })
     .await;
-    // An acquisition and a release each need a guess, a read and a write. A sweep may add one more
-    // request for a key.
+    // The acquisition and the release each need three requests: a write with the wrong time, a
+    // read, and a second write. A sweep may add one more request for a key.
     let requests = *requests.lock().unwrap();
     assert!(requests.iter().all(|count| *count <= 7), "{requests:?}");
 }
@@ -642,7 +646,7 @@ async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
         let error = pay_at_most_once(request).await.unwrap_err();
         assert!(error.to_string().contains(code), "{error}");
 
-        // The circuit breaker's pings and the cleanup also log in, but they pause in between.
+        // The circuit breaker's pings and the cleanup also log in, but they pause between attempts.
         let logins = proxy.connections() - before;
         assert!(logins <= 50 * (begin.elapsed().as_secs() + 1), "{logins}");
     }

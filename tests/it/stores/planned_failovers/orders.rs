@@ -1,4 +1,4 @@
-//! A stream of `#[once]` calls, which records how often each order was charged.
+//! Makes `#[once]` calls continuously, and records how often each order was charged.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -50,7 +50,8 @@ pub(super) struct Harm {
 }
 
 impl Orders {
-    /// Starts the stream, with distlock's default settings. Returns once it is under way.
+    /// Starts making calls with distlock's default settings. Returns once [`CALLS`] of them have
+    /// succeeded.
     pub(super) async fn start(url: &str) -> Orders {
         // This lock manager creates the tables.
         connect(url).await;

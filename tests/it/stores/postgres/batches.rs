@@ -1,5 +1,5 @@
-//! Group commit. In each test, the calls become ready at the same time, because a single task polls
-//! them all.
+//! Tests that concurrent calls are batched into one PostgreSQL transaction. In each test, the calls
+//! become ready at the same time, because a single task polls them all.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -100,7 +100,7 @@ async fn only_one_acquisition_per_key_succeeds_in_a_batch() {
     );
 }
 
-/// Requests `key` once for each of these modes, in one batch. Returns how many requests were
+/// Requests `key` once for each entry in `modes`, all in one batch. Returns how many requests were
 /// granted.
 async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
     let acquire = async |key, mode| {
@@ -109,7 +109,7 @@ async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
         (lock.mode, lock.timeout) = (mode, LONG);
         matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
     };
-    // The first request is sent alone.
+    // The first request is always sent alone, so start with one for an unrelated key.
     let (_, won) = tokio::join!(biased; acquire("first", Read), join_all(modes.iter().map(|mode| acquire(key, *mode))));
     won.into_iter().filter(|won| *won).count()
 }
@@ -234,8 +234,8 @@ async fn a_batch_of_releases_frees_only_the_locks_that_are_still_held() {
     assert_eq!(left, [[Some("taken".to_owned())]]);
 }
 
-/// The batch reads the holders, and then waits for the row. It may give up and be retried, with the
-/// same outcome.
+/// The batch reads the current holders, and then waits for the lock's row, which another
+/// transaction has locked. The batch may time out and be retried, but the outcome must be the same.
 #[tokio::test]
 async fn a_batch_counts_permits_granted_while_it_waits_for_the_row() {
     let database = Database::create().await;
@@ -348,7 +348,7 @@ async fn a_grant_batched_with_a_refusal_still_commits_synchronously() {
 }
 
 #[tokio::test]
-async fn a_locked_row_fails_only_its_own_renewal() {
+async fn a_row_locked_by_another_transaction_fails_only_one_renewal_in_a_batch() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),
@@ -372,7 +372,8 @@ async fn a_locked_row_fails_only_its_own_renewal() {
             Acquired::Granted(_)
         ));
     }
-    // A reader's renewal doesn't need the row of its lock.
+    // Lock the rows that the renewals of `a` and `c` need. Locking `d` in `distlock_locks` must
+    // have no effect, because renewing a read lock doesn't use that table's row.
     let rows = "distlock_locks WHERE key IN ('a', 'd') FOR UPDATE; SELECT FROM distlock_callers WHERE key = 'c' FOR UPDATE";
     operator
         .batch_execute(&format!("BEGIN; SELECT FROM {rows}"))

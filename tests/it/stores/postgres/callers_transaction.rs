@@ -1,4 +1,5 @@
-//! Functions whose lock stays held by their caller's transaction.
+//! Tests functions that receive a transaction from their caller, and whose lock stays held until
+//! that transaction ends.
 
 use std::time::Duration;
 
@@ -47,8 +48,9 @@ async fn the_end_of_a_transaction_wakes_the_waiter(
     let waiter = tokio::task::spawn_blocking(move || wait_without_timers(&store, mode));
     let listeners = "SELECT FROM pg_stat_activity \
                      WHERE datname = current_database() AND query = 'LISTEN distlock'";
-    // Starting the subscription also wakes the waiter. No event tells us when that is over, so we
-    // sleep. On a slow machine, this can hide a bug, but it can't fail the test.
+    // Starting the subscription also wakes the waiter. No event tells us when the waiter is waiting
+    // again, so we sleep. On a slow machine, too short a sleep can hide a bug, but it can't fail
+    // the test.
     eventually("the subscription", async || {
         !database.query(listeners).await.is_empty()
     })
@@ -92,7 +94,10 @@ async fn a_transaction_without_waiters_sends_no_notification() {
 #[case(IsolationLevel::RepeatableRead, "REPEATABLE READ")]
 #[case(IsolationLevel::Serializable, "SERIALIZABLE")]
 #[tokio::test]
-async fn a_stale_snapshot_gives_a_clear_error(#[case] level: IsolationLevel, #[case] name: &str) {
+async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error(
+    #[case] level: IsolationLevel,
+    #[case] name: &str,
+) {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let pool = PgPool::connect(&database.url()).await.unwrap();

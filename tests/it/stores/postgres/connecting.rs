@@ -1,4 +1,4 @@
-//! Which URLs are accepted, and the errors for those that aren't.
+//! Tests which PostgreSQL URLs are accepted, and which errors the others return.
 
 use std::process::Command;
 
@@ -206,7 +206,7 @@ async fn certificate_verification_follows_sslmode() {
             );
         }
     }
-    // A rotated file takes effect on the next connection.
+    // If the certificate file is replaced, the next connection uses the new one.
     let rotated = files.path().join("rotated.pem");
     std::fs::copy(&known, &rotated).unwrap();
     let manager = locks(&format!(
@@ -222,7 +222,7 @@ async fn certificate_verification_follows_sslmode() {
     // A user who sets certificates relies on them, so distlock must not fall back to plaintext.
     let plain = builder(Database::create().await.url()).root_certificates(read("ca.pem"));
     assert!(plain.build().await.is_err(), "the server has no TLS");
-    // The builder takes certificates, too.
+    // Root certificates can also be passed to the builder instead of in the URL.
     let url = format!("postgres://postgres@localhost:{port}/?sslmode=verify-full");
     builder(url)
         .root_certificates(read("ca.pem"))
@@ -232,7 +232,7 @@ async fn certificate_verification_follows_sslmode() {
 }
 
 #[tokio::test]
-async fn a_pasted_url_connects_and_enforces_tls() {
+async fn a_url_with_quotes_and_an_unescaped_password_connects_and_respects_sslmode() {
     let server = Postgres::options().password("a?b/c@d").start().await;
     let url = server.url().replace("postgres:/", "PostgreSQL:/");
     locks(&format!(" '{url}?schema=shop&connection_limit=5'\r\n")).await;

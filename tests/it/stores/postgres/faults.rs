@@ -1,4 +1,5 @@
-//! Servers that freeze, crash or are replaced, and connections that break.
+//! Tests what happens when a PostgreSQL server freezes, crashes or is replaced, or when a
+//! connection breaks.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -41,7 +42,8 @@ async fn a_request_that_arrives_too_late_leaves_no_lock() {
 #[tokio::test]
 async fn a_call_survives_a_broken_connection(#[case] trip: Trip) {
     let server = Postgres::start().await;
-    // Behind a pooler, no statement is prepared, so each request contains its function's name.
+    // Use a pooler, so that statements aren't prepared and the proxy can recognize each request by
+    // the name of its SQL function.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
     let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
@@ -54,7 +56,7 @@ async fn a_call_survives_a_broken_connection(#[case] trip: Trip) {
             tokio::time::sleep(SHORT_TTL).await;
             call.lease().ensure_held().unwrap();
         }
-        // An error here only means that the outcome isn't known yet.
+        // Ignore an error from the release, which only means that its outcome isn't known yet.
         let _ = call.release().await;
         proxy.tripped(times).await;
         lock_and_release(&locks, "order:42").await;
@@ -118,7 +120,8 @@ async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// The key appears in the request that executes the statement, not in the one that prepares it.
+/// The proxy triggers on the key, which appears in the request that executes the statement but not
+/// in the one that prepares it.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
 #[case::late(Trip::Late(Duration::from_millis(1_500)))]
@@ -201,7 +204,7 @@ async fn a_clock_that_jumps_ahead_and_back_does_not_cause_two_holders() {
     drop(reader);
 }
 
-/// There are many more calls than connections.
+/// The test makes many more calls than there are connections, so most calls have to queue.
 #[tokio::test]
 async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
     let server = Postgres::start().await;
@@ -239,7 +242,8 @@ async fn a_reply_lost_behind_a_pooler_leaves_no_lock() {
 #[tokio::test]
 async fn a_lost_reply_leaves_no_lock() {
     let server = Postgres::start().await;
-    // Behind a pooler, no statement is prepared, so each request contains its function's name.
+    // Use a pooler, so that statements aren't prepared and the proxy can recognize each request by
+    // the name of its SQL function.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
     let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;

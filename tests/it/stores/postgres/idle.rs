@@ -1,4 +1,5 @@
-//! An idle lock manager lets its server sleep, but stays ready for its next call.
+//! Tests that an idle lock manager doesn't keep the server awake, but is still ready for its next
+//! call.
 
 use std::time::Duration;
 
@@ -63,7 +64,8 @@ async fn the_first_call_after_an_idle_period_keeps_its_lock_on_a_full_server() {
             .await;
     };
 
-    // On a slow machine, a call can come before the watchdog has seen its connection close.
+    // Try three times, because on a slow machine a call can start before the watchdog has noticed
+    // that its connection was closed.
     let refusal = async {
         for _ in 0..3 {
             lock_and_release(&locks, "k").await;
@@ -82,8 +84,8 @@ async fn the_first_call_after_an_idle_period_keeps_its_lock_on_a_full_server() {
     let error = refusal.await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
-    // Another replica may need that last connection, so it must be closed even after a ping has
-    // reopened it.
+    // Another instance of the service may need the only available connection, so the lock manager
+    // must close it, even after a ping has reopened it.
     eventually("a ping", async || locks.ping().await.is_ok()).await;
     eventually("the lone connection to close", async || {
         connections(&database, &role).await == 0
@@ -103,7 +105,8 @@ async fn a_holder_reconnects_long_before_its_next_renewal() {
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;
     let _guard = hold(locks.lock("k")).await;
-    // Do this twice, because the first reconnect may come from the cleanup.
+    // Close the connections twice, because the first reconnect may come from the cleanup of expired
+    // rows instead of from the watchdog.
     for _ in 0..2 {
         close_all(&database, &role).await;
         eventually("a connection", async || {

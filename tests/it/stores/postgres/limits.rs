@@ -1,4 +1,5 @@
-//! Statements and transactions must not keep running for long after their request has ended.
+//! Tests that statements and transactions don't keep running on the server for long after their
+//! request has ended.
 
 use distlock::LockError;
 use futures_util::future::join_all;
@@ -91,7 +92,8 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
     .await;
 }
 
-/// The server blocks on writing its replies to full buffers, and only commits afterwards.
+/// If the client stops reading, the server blocks once its send buffers are full. Any transaction
+/// that it hasn't committed by then keeps its rows locked.
 #[tokio::test]
 async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
     let server = Postgres::start().await;
@@ -164,7 +166,7 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     database.run(slow).await;
     lock_and_release(&locks, "long").await;
 
-    // The first attempt gets half of `wait`, and the server must give up before then.
+    // The first attempt times out after half of `wait`, so the server's timeout must be shorter.
     eventually("a call with short timeouts", async || {
         let request = locks
             .lock(uuid::Uuid::new_v4().to_string())
@@ -182,7 +184,8 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     assert_eq!(database.query(unlimited).await.len(), 0);
 }
 
-/// The release first tries the acquisition's `statement_timeout`, which is less than a second.
+/// The release first runs with the `statement_timeout` that the acquisition set, which is less than
+/// a second.
 #[tokio::test]
 async fn a_slow_release_succeeds_after_a_short_wait() {
     let database = Database::create().await;

@@ -1,4 +1,4 @@
-//! The index that `doubts` and `jobs` use, and how it is added to a live database.
+//! Tests the index that `doubts` and `jobs` use, and how a migration adds it to a live database.
 
 use distlock::postgres::migration;
 use distlock::{LockError, LockManager};
@@ -14,7 +14,8 @@ use crate::fixture::{LONG, builder};
 const BUILDS: &str = "FROM pg_stat_progress_create_index
     WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
 
-/// Returns a database with 1,500 marks among 30,000 results, and no index.
+/// Returns a database without the index. It has 30,000 rows in `distlock_results`, of which 1,500
+/// are at-most-once marks.
 async fn unindexed() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -30,7 +31,7 @@ async fn is_indexed(database: &Database) -> bool {
     !database.query(valid).await.is_empty()
 }
 
-/// Lists all marks, and returns the number of pages.
+/// Lists all at-most-once marks, and returns the number of pages in the listing.
 async fn pages(locks: &LockManager) -> usize {
     let store = locks.store();
     let pages = store.list_results("", "%distlock.mark", LONG);
@@ -69,7 +70,7 @@ async fn the_index_build_outlives_its_process_despite_connection_checks() {
 }
 
 #[tokio::test]
-async fn replicas_can_start_and_save_results_while_a_backup_delays_the_index() {
+async fn lock_managers_can_start_and_save_results_while_a_backup_delays_the_index_build() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -156,12 +157,12 @@ async fn a_migration_succeeds_even_if_it_cannot_build_the_index() {
 }
 
 #[tokio::test]
-async fn a_small_table_is_indexed_behind_a_pooler() {
+async fn a_migration_behind_a_pooler_adds_the_index_if_the_table_is_small() {
     let database = Database::create().await;
     let locks = locks(&database.pooled_url()).await;
     let old = "DROP INDEX distlock_results_listed; INSERT INTO distlock_results VALUES ('k', '', 'infinity')";
     database.run(old).await;
-    // The cleanup may be using the table.
+    // Retry the migration, because the cleanup of expired rows may be using the table.
     eventually("the index", async || {
         locks.migrate().await.unwrap();
         is_indexed(&database).await

@@ -1,13 +1,16 @@
-//! The plain SQL that is used for calls that aren't batched.
+//! Tests the plain SQL statements that are used for calls that aren't batched.
 
 use harness::postgres::Database;
 
 use super::{fencing_token, locks};
 
-/// Behind a pooler, the stored functions do all the work.
+/// The test also runs behind a pooler, where distlock calls stored functions instead of using plain
+/// SQL.
 #[rstest::rstest]
 #[tokio::test]
-async fn only_grants_commit_synchronously(#[values(false, true)] is_pooled: bool) {
+async fn acquisitions_commit_synchronously_and_releases_do_not(
+    #[values(false, true)] is_pooled: bool,
+) {
     let database = Database::create().await;
     let url = if is_pooled {
         database.pooled_url()

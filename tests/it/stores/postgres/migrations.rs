@@ -1,4 +1,4 @@
-//! How the tables are created and migrated.
+//! Tests how the PostgreSQL tables are created and migrated.
 
 use distlock::postgres;
 use futures_util::future::join_all;
@@ -122,8 +122,8 @@ async fn permission_errors_list_the_required_privileges() {
     acquire_and_release(weak.lock("order:42")).await;
 }
 
-/// Older versions use this function for cleanup. Rows of released locks must not pile up, and their
-/// fencing tokens must never be reissued.
+/// Older versions of distlock clean up by calling `distlock_clean`. Rows of released locks must not
+/// pile up, and their fencing tokens must never be reissued.
 #[tokio::test]
 async fn old_rows_are_removed_and_fencing_tokens_keep_increasing() {
     let database = Database::create().await;
@@ -163,8 +163,8 @@ async fn migrations_and_cleanup_do_not_wait_for_open_transactions() {
     other.batch_execute("COMMIT").await.unwrap();
 }
 
-/// A session caches its plans, so a plan with a sequential scan would become slow once the table
-/// grows.
+/// A session caches its query plans, so a sequential scan that was chosen for a small table would
+/// become slow once the table grows.
 #[tokio::test]
 async fn queries_use_indexes_even_while_the_tables_are_small() {
     let database = Database::create().await;

@@ -1,5 +1,5 @@
-//! Payments on a real Patroni cluster, both with the hosts listed in the URL and behind a load
-//! balancer.
+//! Tests that no order is charged twice during failovers of a real Patroni cluster. Each test runs
+//! both with the hosts listed in the URL and behind a load balancer.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::fixture::builder;
 
-/// All replicas receive the same new order at this interval.
+/// How often a new order arrives. Every instance of the service receives the same orders.
 const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy)]
@@ -39,7 +39,9 @@ async fn clients_follow_a_switchover(#[values(Route::Listed, Route::Haproxy)] ro
 #[rstest]
 #[ignore = "run by `cargo xtask full patroni`"]
 #[tokio::test]
-async fn a_crashed_primary_is_replaced(#[values(Route::Listed, Route::Haproxy)] route: Route) {
+async fn clients_follow_the_failover_after_the_primary_crashes(
+    #[values(Route::Listed, Route::Haproxy)] route: Route,
+) {
     let mut cluster = Patroni::start().await;
     let mut shop = Shop::open(&cluster, route).await;
 
@@ -55,7 +57,7 @@ async fn a_crashed_primary_is_replaced(#[values(Route::Listed, Route::Haproxy)] 
 #[rstest]
 #[ignore = "run by `cargo xtask full patroni`"]
 #[tokio::test]
-async fn clients_leave_a_primary_whose_agent_has_died(
+async fn clients_stop_using_a_primary_whose_patroni_agent_has_died(
     #[values(Route::Listed, Route::Haproxy)] route: Route,
 ) {
     let mut cluster = Patroni::start().await;
@@ -80,7 +82,8 @@ async fn clients_do_not_follow_a_manual_promotion(
     let cluster = Patroni::start().await;
     let mut shop = Shop::open(&cluster, route).await;
 
-    // Pause the agent, so that each replica checks the server before the agent demotes it again.
+    // Pause the Patroni agent, so that every lock manager sees the promoted server before the agent
+    // demotes it again.
     let stray = cluster.node(cluster.find("async").await);
     stray.agent.freeze();
     query_at(&stray.url(), "SELECT pg_promote()").await.unwrap();
@@ -92,7 +95,8 @@ async fn clients_do_not_follow_a_manual_promotion(
     shop.expect_payments(&cluster).await;
 }
 
-/// The replicas of a service. Each has its own lock manager, and submits every order several times.
+/// A service with several instances. Each instance has its own lock manager, and submits every
+/// order several times.
 struct Shop {
     url: String,
     opened: Instant,
@@ -146,8 +150,8 @@ impl Shop {
         });
     }
 
-    /// Checks that the running replicas and a new one use Patroni's primary, and that retrying
-    /// every order so far doesn't charge any of them twice.
+    /// Checks that the running service instances and a new one all use Patroni's primary, and that
+    /// retrying every order so far doesn't charge any order twice.
     async fn expect_payments(&mut self, cluster: &Patroni) {
         let primary = cluster.node(cluster.find("primary").await);
         self.add_replica();
@@ -159,7 +163,7 @@ impl Shop {
         let earlier = charges();
         eventually("payments", async || charges().len() > earlier.len() + 20).await;
         for order in earlier {
-            // An order that was interrupted is in doubt.
+            // Ignore errors, because an order whose payment was interrupted is in doubt.
             let _ = pay(&self.replicas[0], order, &self.charges).await;
         }
 

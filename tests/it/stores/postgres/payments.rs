@@ -1,5 +1,5 @@
-//! Payments whose order, receipt and saved result commit together, in processes that are killed at
-//! any moment.
+//! Tests that a payment's order, receipt and saved result commit together, even if the process is
+//! killed at a random moment.
 
 use std::time::Instant;
 
@@ -15,7 +15,8 @@ use crate::fixture::builder;
 const ORDERS: i64 = 200;
 const KILLS: i64 = 40;
 /// Finds orders that were paid more than once, or whose receipt or saved result doesn't match. This
-/// must be a single statement, because the server may still commit what a killed process sent.
+/// must be a single statement, because the server may still commit a killed process's transaction
+/// between two statements.
 const WRONG: &str =
     "SELECT FROM orders WHERE charged > 1 OR charged <> (SELECT count(*) FROM receipts WHERE receipts.id = orders.id)
     OR charged <> (SELECT count(*) FROM distlock_results WHERE key = 'order:' || orders.id)";

@@ -1,4 +1,4 @@
-//! How many connections a lock manager opens, and what it does when it can't open any more.
+//! Tests how many connections a lock manager opens, and what it does when it can't open any more.
 
 use std::pin::pin;
 use std::slice::from_ref;
@@ -158,8 +158,9 @@ async fn a_tcp_proxy_is_not_mistaken_for_a_pooler() {
     .await;
 }
 
-/// On a slow link, opening a connection takes most of a lease. Here it takes forever, and the only
-/// open connection is constantly in use, as it is during a round of cleanup.
+/// On a slow link, opening a connection can take most of a lease. In this test, the new connection
+/// never opens, and the only open connection is constantly in use, as it would be while expired
+/// rows are cleaned up.
 #[tokio::test]
 async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() {
     let server = Postgres::start().await;
@@ -174,7 +175,8 @@ async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() 
     let store = locks.store();
     let mut lock = Lock::new("k", "token", LONG);
     lock.timeout = 10 * LONG;
-    // Only the first message of a connection has this parameter.
+    // Make the next new connection hang. Only a connection's startup message contains this
+    // parameter.
     proxy.arm("client_encoding", 0, Trip::Silence);
     let reads = async {
         loop {
@@ -191,8 +193,8 @@ async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() 
     proxy.tripped(1).await;
 }
 
-/// The pooler queues an additional session instead of rejecting it, in this case for the whole
-/// test.
+/// When it is full, the pooler queues a new session instead of rejecting it. In this test, the
+/// session stays queued until the end.
 #[tokio::test]
 async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let server = Postgres::start().await;
@@ -206,7 +208,8 @@ async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let is_queued = tokio::time::timeout(TIMEOUT, third_session.simple_query("SELECT 1")).await;
     assert!(is_queued.is_err(), "the pooler isn't full");
 
-    // These requests are never batched. The first task never leaves its connection idle for long.
+    // `status` requests are never batched. The spawned task sends them back to back, so its
+    // connection is never idle for long.
     let reader = locks.clone();
     let steady_reads = tokio::spawn(async move { while reader.status("k").await.is_ok() {} });
     for _ in 0..20 {
@@ -223,7 +226,8 @@ async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     guard.lease().ensure_held().unwrap();
 }
 
-/// More workers block with a request in flight than there are connections in the shared pool.
+/// Each worker blocks its runtime while it has a request in flight, and there are more workers than
+/// connections in the shared pool.
 #[tokio::test]
 async fn blocked_runtimes_do_not_tie_up_shared_connections() {
     let database = Database::create().await;

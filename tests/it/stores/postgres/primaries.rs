@@ -1,4 +1,4 @@
-//! Which server the client connects to when a URL lists several.
+//! Tests which PostgreSQL server the client connects to when a URL lists several.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,8 @@ use crate::fixture::{LONG, builder};
 /// After being idle for this long, a lock manager checks the other hosts before its next request.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 
-/// Starts a primary with distlock's tables, and an asynchronous standby. The user `app` can't read
-/// the timeline.
+/// Starts a primary with distlock's tables, and an asynchronous standby. The user `app` isn't
+/// allowed to read a server's WAL timeline.
 async fn pair() -> (Postgres, Postgres) {
     capture_logs();
     let primary = Postgres::start().await;
@@ -112,7 +112,7 @@ async fn several_poolers_for_one_server_are_treated_as_one_server() {
 }
 
 #[tokio::test]
-async fn a_single_host_may_be_restored_to_an_earlier_timeline() {
+async fn locks_keep_working_after_a_single_host_is_restored_to_an_earlier_timeline() {
     let (_former, server) = pair().await;
     server.promote().await;
     let locks = locks(&server.url()).await;
@@ -124,7 +124,7 @@ async fn a_single_host_may_be_restored_to_an_earlier_timeline() {
 }
 
 #[tokio::test]
-async fn a_whole_cluster_may_be_restored_to_an_earlier_timeline() {
+async fn locks_keep_working_after_a_whole_cluster_is_restored_to_an_earlier_timeline() {
     let (first, second) = pair().await;
     first.kill();
     second.promote().await;
@@ -169,12 +169,13 @@ async fn doctor_reports_a_host_that_is_down() {
 /// No connection breaks, so only the periodic check can notice the promotion.
 #[rstest]
 #[tokio::test]
-async fn a_running_process_leaves_a_primary_that_was_replaced(
+async fn a_running_process_stops_using_a_primary_that_was_replaced(
     #[values("postgres", "app")] user: &str,
 ) {
     let (former, promoted) = pair().await;
     let locks = connect(user, &former, &promoted).await;
-    // A slow standby may have missed the first check.
+    // Keep making calls until the other host is checked again, because a slow standby may not have
+    // answered the first check in time.
     for _ in 0..IDLE_TIME.as_secs() {
         assert!(locks_on(&locks, &former).await);
         sleep(Duration::from_secs(1)).await;
@@ -221,7 +222,8 @@ async fn a_new_process_that_cannot_tell_two_primaries_apart_uses_neither() {
     promoted.promote().await;
     let url = url("app", &former.address(), &promoted.address());
 
-    // On a slow machine, the second login can finish too late for the first choice of primary.
+    // Retry, because on a slow machine the lock manager may choose a primary before its login to
+    // the second server has finished.
     let error = soon("a connection to fail", async {
         loop {
             if let Err(error) = builder(&url).build().await {
@@ -242,7 +244,7 @@ async fn a_new_process_that_cannot_tell_two_primaries_apart_uses_neither() {
 }
 
 #[tokio::test]
-async fn a_standby_that_was_promoted_for_a_test_may_be_rebuilt() {
+async fn the_client_returns_to_the_primary_once_a_promoted_standby_is_rebuilt() {
     let (primary, standby) = pair().await;
     standby.promote().await;
     let locks = connect("postgres", &primary, &standby).await;
@@ -256,7 +258,7 @@ async fn a_standby_that_was_promoted_for_a_test_may_be_rebuilt() {
 }
 
 #[tokio::test]
-async fn a_stray_standby_on_a_later_timeline_only_causes_a_warning() {
+async fn a_demoted_standby_on_a_later_timeline_only_causes_a_warning() {
     let (primary, stray) = pair().await;
     stray.promote().await;
     let running = connect("postgres", &primary, &stray).await;
@@ -309,7 +311,7 @@ async fn a_standby_of_the_new_primary_keeps_new_processes_off_the_old_primary() 
 }
 
 #[tokio::test]
-async fn a_logical_cutover_is_not_undone() {
+async fn the_client_does_not_return_to_the_old_server_after_a_logical_cutover() {
     let (new, old) = (Postgres::start().await, Postgres::start().await);
     let set_read_only = async |value: &str| {
         let setting = "default_transaction_read_only";
@@ -340,7 +342,8 @@ async fn a_third_host_that_is_promoted_alongside_a_healthy_pair_is_not_used() {
     let pair = format!("{},{}", primary.address(), standby.address());
     let url = url("postgres", &pair, &third.address());
 
-    // On a slow machine, a login can finish too late for the first choice of primary.
+    // Retry, because on a slow machine the lock manager may choose a primary before all of its
+    // logins have finished.
     eventually("a connection to fail", async || {
         let locks = builder(&url).build().await;
         locks.is_err_and(|error| error.to_string().contains("won't use either"))
@@ -366,7 +369,7 @@ async fn an_idle_process_waits_for_a_distant_standby_only_after_its_promotion(
         (locks_on(&locks, server).await, begin.elapsed())
     };
 
-    // If a call does wait, it gives the other host one second to respond.
+    // A call that waits for the other host gives it one second to respond.
     let second = Duration::from_secs(1);
     if is_promoted {
         proxy.delay(Way::Replies, Duration::from_millis(80));

@@ -1,4 +1,4 @@
-//! The result of an idempotent call commits together with the work.
+//! Tests that the result of an idempotent call commits in the same transaction as its work.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use tokio_postgres::{Client, IsolationLevel};
 use super::{client, locks};
 use crate::calls::SHORT_TTL;
 
-/// Pays in a transaction, and ends it with the statement in `end`.
+/// Writes a receipt and saves it as the result in one transaction, then ends the transaction with
+/// the SQL statement in `end`.
 #[distributed_lock(key = "order:<id>", wait = "30s", idempotent = "24h", skip(receipt, end), lease = lease, manager = locks)]
 async fn pay(
     locks: &LockManager,
@@ -127,7 +128,7 @@ const MARKS: &str = "SELECT FROM distlock_results WHERE key LIKE '%.mark'";
 
 /// The lock manager is gone before the commit, as if its process had exited.
 #[tokio::test]
-async fn a_commit_after_the_call_leaves_no_mark() {
+async fn committing_after_the_call_returns_deletes_the_at_most_once_mark() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;
@@ -139,7 +140,7 @@ async fn a_commit_after_the_call_leaves_no_mark() {
 }
 
 #[tokio::test]
-async fn committing_a_plain_sql_distlock_save_leaves_no_mark() {
+async fn the_at_most_once_mark_is_deleted_after_a_save_in_plain_sql_commits() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     let saves = async {
@@ -182,7 +183,7 @@ async fn serializable_saves_of_different_keys_do_not_conflict() {
 }
 
 #[tokio::test]
-async fn recover_replaces_a_rejected_result_only_for_the_same_request() {
+async fn a_result_recovered_after_a_failed_save_is_returned_only_for_the_same_request() {
     let (database, locks, _) = shop().await;
     let refusal = "ALTER TABLE distlock_results ADD CHECK (result NOT LIKE '%refuse me%')";
     database.run(refusal).await;
@@ -206,8 +207,8 @@ async fn recover_replaces_a_rejected_result_only_for_the_same_request() {
     );
 }
 
-/// As its last step, the task that watches the transaction records in the mark that the attempt has
-/// ended.
+/// A background task watches the transaction. Just before it finishes, it updates the at-most-once
+/// mark to say that the attempt has ended.
 #[tokio::test]
 async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
     let (database, locks, mut client) = shop().await;
@@ -222,7 +223,8 @@ async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
     assert!(locks.doubt("k").await.unwrap().is_some());
 }
 
-/// Otherwise the other requests in its batch would have to wait for the transaction.
+/// If the request waited for the transaction, the other requests in its batch would have to wait as
+/// well.
 #[tokio::test]
 async fn replacing_a_mark_deleted_by_an_open_transaction_fails_without_waiting() {
     let (_database, locks, mut client) = shop().await;
@@ -238,7 +240,7 @@ async fn replacing_a_mark_deleted_by_an_open_transaction_fails_without_waiting()
 }
 
 #[tokio::test]
-async fn batches_create_replace_and_delete_marks() {
+async fn batched_calls_create_replace_and_delete_at_most_once_marks() {
     let (database, locks, _) = shop().await;
     let pay = |order: u32| {
         let request = locks
@@ -270,7 +272,7 @@ async fn batches_create_replace_and_delete_marks() {
 
 /// The result appears after the caller has checked for it, but before the caller acquires the lock.
 #[tokio::test]
-async fn a_result_that_appears_at_the_last_moment_is_found() {
+async fn a_result_saved_just_before_the_lock_is_acquired_is_replayed() {
     let (database, locks, mut client) = shop().await;
     pay(&locks, &mut client, 42, "first", "COMMIT")
         .await
@@ -365,7 +367,8 @@ async fn saving_a_result_fails_if_the_call_is_not_idempotent() {
     );
 }
 
-/// A transaction may see the lease as it was at the time of its first statement.
+/// At the stricter isolation levels, a transaction sees the lease as it was at the time of its
+/// first statement, without the later renewals.
 #[rstest]
 #[case(IsolationLevel::ReadCommitted)]
 #[case(IsolationLevel::RepeatableRead)]

@@ -1,4 +1,4 @@
-//! The fast path for a read lock or a permit that isn't batched.
+//! Tests the fast path that acquires a read lock or a permit when the request isn't batched.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use super::{client, locks};
 use crate::calls::hold;
 use crate::fixture::LONG;
 
-/// The statement reads the holders, and then waits for the row.
+/// The request reads the current holders, and then waits for the lock's row, which another
+/// transaction has locked.
 #[tokio::test]
 async fn a_permit_request_counts_permits_granted_while_it_waits_for_the_row() {
     let database = Database::create().await;
@@ -20,8 +21,8 @@ async fn a_permit_request_counts_permits_granted_while_it_waits_for_the_row() {
         "BEGIN; SELECT distlock_acquire_or_queue('{k}', '{t}', 'other', 2, 600000, '{}', false, 0)";
     operator.batch_execute(grant).await.unwrap();
     let commit = async {
-        // On a slow machine, the request may arrive after the commit, in which case the test proves
-        // less.
+        // Give the request time to block. On a slow machine, it may arrive after the commit, in
+        // which case the test passes without exercising the race.
         tokio::time::sleep(Duration::from_millis(50)).await;
         operator.batch_execute("COMMIT").await.unwrap();
     };
@@ -44,7 +45,7 @@ async fn a_grant_commits_synchronously_and_a_release_does_not() {
                  DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",
         )
         .await;
-    // The second reader finds that the key's row already exists.
+    // Acquire the lock twice, to cover both a new key and a key whose row already exists.
     for _ in 0..2 {
         let reader = hold(locks.lock("k").mode(Mode::Read).ttl(10 * LONG)).await;
         reader.release().await.unwrap();

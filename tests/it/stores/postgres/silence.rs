@@ -1,4 +1,4 @@
-//! Connections that stop responding without being closed.
+//! Tests what happens when a connection stops responding without being closed.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     })
     .await;
 
-    // The second login has to finish, too. The next renewal is due after a third of the ttl.
+    // Wait for the second connection's login to finish. There is enough time, because the next
+    // renewal isn't due until a third of the ttl has passed.
     sleep(TTL / 7).await;
     proxy.forget();
     timeout(TTL, guard.lease().lost()).await.unwrap_err();

@@ -1,4 +1,5 @@
-//! Suspended locks, together with open transactions, poolers and lost replies.
+//! Tests that suspending and resuming a lock works with open transactions, poolers and lost
+//! replies.
 
 use std::time::Duration;
 
@@ -17,7 +18,9 @@ use crate::fixture::{LONG, connect_fail_fast};
 #[case::direct(Database::url)]
 #[case::pooled(Database::pooled_url)]
 #[tokio::test]
-async fn only_resuming_waits_for_an_open_transaction(#[case] url: fn(&Database) -> String) {
+async fn an_open_transaction_blocks_resuming_a_lock_but_not_suspending_it(
+    #[case] url: fn(&Database) -> String,
+) {
     let database = Database::create().await;
     let url = url(&database);
     let (issuer, resumer) = (locks(&url).await, connect_fail_fast(&url).await);
@@ -45,7 +48,7 @@ async fn only_resuming_waits_for_an_open_transaction(#[case] url: fn(&Database) 
 }
 
 #[tokio::test]
-async fn the_table_has_a_hash_of_the_ticket() {
+async fn the_table_stores_a_hash_instead_of_the_ticket() {
     let database = Database::create().await;
     let guard = hold(locks(&database.url()).await.lock("k")).await;
     let ticket = guard.suspend(FOREVER).await.unwrap();
@@ -59,7 +62,7 @@ async fn the_table_has_a_hash_of_the_ticket() {
 }
 
 #[tokio::test]
-async fn a_transfer_survives_a_lost_request_or_reply() {
+async fn suspending_and_resuming_survive_a_lost_request_or_reply() {
     let server = Postgres::start().await;
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), free_port()).await;

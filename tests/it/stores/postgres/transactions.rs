@@ -1,4 +1,4 @@
-//! A function's transaction keeps the lock held, even after the lease has expired.
+//! Tests that a function's transaction keeps the lock held, even after the lease has expired.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::fixture::builder;
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// The lease expires in the store, as it would while a process is paused.
+/// The test expires the lease in the store, as would happen while the holder's process is paused.
 #[rstest]
 #[tokio::test]
 async fn an_expired_lock_stays_held_until_its_transaction_ends(
@@ -76,7 +76,8 @@ async fn a_transaction_fails_if_another_caller_holds_the_lock(#[case] level: Iso
             .start()
             .await
             .unwrap();
-        // A transaction may see the data as it was at the time of its first statement.
+        // Take the snapshot now. At the stricter isolation levels, a transaction sees the data as
+        // it was at the time of its first statement.
         transaction
             .query("SELECT FROM distlock_locks", &[])
             .await
@@ -180,7 +181,7 @@ async fn the_hold_statement_detects_a_lost_lock() {
     assert!(!guard.lease().is_held(), "the lease ends with the loss");
 }
 
-/// A writer also waits for a transaction that holds a read lock or a permit.
+/// A writer must wait for a transaction that holds a read lock or a permit.
 #[rstest]
 #[case::reader(|locks: &LockManager| locks.lock("prices").mode(Mode::Read))]
 #[case::permit(|locks: &LockManager| locks.lock("prices").permits(3))]
@@ -208,7 +209,7 @@ async fn a_transaction_keeps_a_shared_lock_held(
 /// Within a process, a lock is normally handed from one caller to the next without a request to the
 /// store. That would bypass the check for an open transaction.
 #[tokio::test]
-async fn callers_of_the_same_process_wait_for_the_transaction_too() {
+async fn a_waiter_in_the_holders_process_waits_for_the_holders_transaction() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let first = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
@@ -229,7 +230,8 @@ async fn callers_of_the_same_process_wait_for_the_transaction_too() {
     );
 }
 
-/// The next call in this process may reuse the same token.
+/// The next call in this process may reuse the same lock token, so the token alone doesn't prove
+/// that the task still holds the lock.
 #[tokio::test]
 async fn a_task_that_outlives_its_call_cannot_hold_the_lock() {
     let database = Database::create().await;

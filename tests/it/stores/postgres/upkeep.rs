@@ -1,4 +1,4 @@
-//! Cleanup of expired rows, and the warnings about where the tables are stored.
+//! Tests the cleanup of expired rows, and the warnings about where the tables are stored.
 
 use distlock::postgres::migration;
 use futures_util::future::join_all;
@@ -33,7 +33,7 @@ async fn until_left(database: &Database, expected: &str) {
     .await;
 }
 
-/// Raises an error for each statement that deletes more than `most` rows.
+/// Adds triggers that raise the error `code` for each statement that deletes more than `most` rows.
 async fn limit_deletes(database: &Database, most: u32, code: &str) {
     let trigger = format!(
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -61,7 +61,7 @@ async fn a_new_process_cleans_up_in_batches_and_skips_locked_rows() {
 }
 
 #[tokio::test]
-async fn a_statement_timeout_makes_the_batches_smaller() {
+async fn the_cleanup_uses_smaller_batches_after_a_statement_timeout() {
     let database = littered().await;
     limit_deletes(&database, 200, "query_canceled").await;
     let _locks = locks(&database.url()).await;
@@ -69,10 +69,10 @@ async fn a_statement_timeout_makes_the_batches_smaller() {
 }
 
 #[tokio::test]
-async fn a_cleanup_round_finishes_even_while_ascending_keys_are_added() {
+async fn a_sweep_finishes_even_while_higher_keys_keep_being_added() {
     let database = Database::create().await;
     database.run(&migration("public")).await;
-    // Each batch appends as many live rows as it has scanned.
+    // The trigger appends as many live rows after each cleanup batch as the batch has scanned.
     let rows = "CREATE SEQUENCE keys START 1000000;
         INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 3000);
         CREATE FUNCTION append() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -97,8 +97,8 @@ async fn is_swept(database: &Database) -> bool {
     database.query(finished).await.len() == 3
 }
 
-/// Analyzes the table, because otherwise the planner would expect few rows and sort all of them for
-/// each batch.
+/// Returns a database with 5,500 held locks. The table is analyzed, because otherwise the planner
+/// would expect few rows and sort all of them for each batch.
 async fn with_live_locks() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -137,10 +137,10 @@ async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
 }
 
 #[tokio::test]
-async fn short_lived_processes_continue_a_sweep() {
+async fn short_lived_processes_complete_a_sweep_between_them() {
     let database = with_live_locks().await;
-    // Covers the first sweep, the sweep of the next period, and a sweep after the server's clock
-    // was set back.
+    // The three shifts simulate the first sweep, the next periodic sweep, and a sweep after the
+    // server's clock was set back.
     for shift in ["0 s", "-11 min", "1 day"] {
         let change = format!(
             "INSERT INTO distlock_locks (key) VALUES ('old');

@@ -1,4 +1,4 @@
-//! The documented ACL rules are sufficient, and each is necessary.
+//! Tests that the ACL rules in the manual are sufficient, and that each of them is necessary.
 
 use super::*;
 
@@ -43,11 +43,12 @@ fn documented_server(user: &str) -> Options {
         .user(user)
 }
 
-/// Uses every feature with a key on `server`, and asserts that nothing was denied and no warning
+/// Uses every feature with a key on `server`, and asserts that no command was denied and no warning
 /// was logged.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
     events::capture_logs();
-    // An earlier test may have had a server at the same address.
+    // Count the existing warnings, because an earlier test may have had a server at the same
+    // address.
     let warnings = || events::logs_containing(Level::WARN, &server.address());
     let earlier = warnings().len();
 
@@ -180,13 +181,13 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
         }
         "+time" => lock().fencing_token(true).acquire().await.unwrap_err(),
         "+scan" => manager.list("").into_vec().await.unwrap_err(),
-        // Needed for shared locks.
+        // `EXISTS` is needed for shared locks.
         "+exists" => lock()
             .mode(distlock::Mode::Read)
             .acquire()
             .await
             .unwrap_err(),
-        // Needed by a caller that has waited in the queue.
+        // These commands are needed by a caller that has waited in the queue.
         "+zrem" | "+zcard" => {
             held().await;
             let waiter = tokio::spawn(lock().wait(LONG).acquire());
@@ -225,7 +226,8 @@ async fn the_error_names_each_missing_rule() {
     for right in words.into_iter().filter(|word| !FOR_CALLS.contains(word)) {
         let server = Server::options().user(&without(right)).start().await;
         let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
-        // Without these, a lock could be acquired, and then neither renewed nor released.
+        // Connecting must fail without these commands, because a lock could be acquired but then
+        // not renewed or released.
         let manager = if ["+get", "+del", "+pexpire", "+eval", "+evalsha"].contains(&right) {
             assert_named(&url(&server), &format!("'{}'", &right[1..])).await;
             builder().build_lazy().unwrap()
@@ -265,7 +267,7 @@ async fn a_forbidden_renewal_is_logged() {
 
 /// Waiters aren't notified when it is their turn, but they still acquire the lock.
 #[tokio::test]
-async fn waiters_poll_without_pub_sub() {
+async fn waiters_fall_back_to_polling_if_pub_sub_is_forbidden() {
     events::capture_logs();
     for right in FOR_CALLS {
         let server = Server::options().user(&without(right)).start().await;
@@ -337,7 +339,8 @@ async fn the_error_names_a_missing_key_pattern() {
         .unwrap();
 }
 
-/// If a script fails halfway, its earlier writes aren't rolled back.
+/// This is a risk because Redis doesn't roll back the earlier writes of a script that fails
+/// halfway.
 #[tokio::test]
 async fn a_missing_rule_never_leaves_a_key_without_an_expiry() {
     for rule in documented_acl()

@@ -58,7 +58,7 @@ async fn a_call_returns_without_waiting_for_the_reply_to_its_release() {
     }
 }
 
-/// The calls must succeed without any retries.
+/// Each call must succeed without retrying, even if the previous call's release is still in flight.
 #[tokio::test]
 async fn the_next_call_acquires_the_lock_right_away() {
     let server = Server::start().await;
@@ -122,7 +122,10 @@ async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
 #[case::waiting(true, Duration::ZERO)]
 #[case::late_refusal(false, 3 * LATE)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_late_release_does_not_fail_local_calls(#[case] waits: bool, #[case] delay: Duration) {
+async fn a_delayed_release_does_not_fail_local_calls_for_the_same_key(
+    #[case] waits: bool,
+    #[case] delay: Duration,
+) {
     let (_server, link, manager, other) = releasing_late().await;
     link.arm(&redis_key("k"), 0, Trip::LateReply(delay));
     let outcome = if waits {
@@ -193,7 +196,7 @@ async fn a_shutdown_waits_for_the_release() {
 }
 
 #[tokio::test]
-async fn a_runtime_shutdown_leaves_no_lock() {
+async fn the_lock_is_released_even_if_its_runtime_shuts_down() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     call_elsewhere(&manager).await.shutdown_background();
@@ -207,9 +210,9 @@ async fn a_runtime_shutdown_leaves_no_lock() {
         .unwrap();
 }
 
-/// This happens in a synchronous program that uses `block_on` for each call.
+/// A runtime goes idle like this in a synchronous program that uses `block_on` for each call.
 #[tokio::test]
-async fn an_idle_runtime_leaves_no_lock() {
+async fn the_lock_is_released_even_if_its_runtime_goes_idle() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let runtime = call_elsewhere(&manager).await;
@@ -217,7 +220,8 @@ async fn an_idle_runtime_leaves_no_lock() {
     runtime.shutdown_background();
 }
 
-/// Otherwise a crash could cause work to be repeated after its caller was told that it was done.
+/// If the call returned earlier, a crash could cause the work to be repeated after the caller was
+/// told that it was done.
 #[tokio::test]
 async fn an_idempotent_call_waits_for_its_save() {
     let server = Server::start().await;

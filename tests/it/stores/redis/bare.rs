@@ -84,7 +84,7 @@ impl Topology {
             > replies.len()
     }
 
-    /// Releases that lock, even if only a minority granted it.
+    /// Releases a lock that `set_nx` acquired, even if only a minority of the servers granted it.
     async fn free(&self, name: &str) {
         let script =
             "if redis.call('GET', KEYS[1]) == 'theirs' then redis.call('DEL', KEYS[1]) end";
@@ -175,7 +175,8 @@ async fn application_data_is_always_left_untouched(
         &["SET", "cached", "s3cr3t", "EX", "600"],
         &["SET", "path", &path, "EX", "600"],
         &["HSET", "hash", "s3cr3t", "1"],
-        // In the tagged layout, these would be an expired reader, and a counter without permits.
+        // In the tagged layout, these two entries would look like an expired reader, and like a
+        // permit counter without any holders.
         &["ZADD", "scores:{1}", "1", &share],
         &["ZADD", "scores:{2}", "1e16", "#5"],
         // With an empty prefix, this is where the tagged layout stores the result for `k`.
@@ -213,10 +214,12 @@ async fn application_data_is_always_left_untouched(
     drop(guard);
 }
 
-/// Redisson's lock is a hash with an expiry.
+/// Redisson, a Java client, stores its locks as hashes with an expiry.
 #[rstest]
 #[tokio::test]
-async fn a_lock_stored_as_a_hash_is_busy(#[values("single", "cluster", "redlock")] name: &str) {
+async fn another_programs_lock_stored_as_a_hash_is_reported_as_busy(
+    #[values("single", "cluster", "redlock")] name: &str,
+) {
     let topology = Topology::start(name).await;
     let locks = topology.connect("").await;
     topology.send(&["HSET", "{k}", "s3cr3t", "1"]).await;
@@ -299,7 +302,7 @@ async fn a_warning_is_logged_the_first_time_that_escaping_changes_a_key() {
 }
 
 #[tokio::test]
-async fn the_escaped_key_warning_works_through_a_wrapper() {
+async fn the_warning_about_an_escaped_key_is_logged_even_if_the_store_is_wrapped() {
     #[distlock::distributed_lock(key = "queue:<name>:lock")]
     async fn behind_a_wrapper(name: &str) -> Result<(), LockError> {
         Ok(())
@@ -347,9 +350,9 @@ async fn the_escaped_key_warning_works_through_a_wrapper() {
     assert_eq!(warnings.len(), 1, "{warnings:?}");
 }
 
-/// This pins the stored format.
+/// This test pins the names of the Redis keys that store results and fencing counters.
 #[tokio::test]
-async fn helper_keys_have_their_own_namespace() {
+async fn results_and_fencing_counters_are_stored_in_their_own_namespace() {
     let server = Server::start().await;
     let locks = connect(&format!("{}?keys=bare", server.url())).await;
     for key in ["order:42", "order:{42}", "a}b"] {

@@ -1,5 +1,5 @@
-//! Group commit. In each test, the calls become ready at the same time, because a single task polls
-//! them all.
+//! Tests that concurrent calls are batched into one Redis script. In each test, the calls become
+//! ready at the same time, because a single task polls them all.
 
 use futures_util::future::try_join_all;
 
@@ -21,7 +21,7 @@ async fn scripts(server: &Server) -> u64 {
     scripts.map(|(_, count)| count).sum()
 }
 
-/// Pays 100 new orders, and returns how many scripts that took.
+/// Pays 100 new orders, and returns how many scripts the server ran for them.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
     let pay_each = |factor: usize| {
         try_join_all((0..100).map(move |id: usize| async move {
@@ -81,7 +81,8 @@ async fn a_failing_request_does_not_fail_its_batch(#[case] pattern: &str, #[case
     assert!(error.to_string().contains(said), "{error}");
 }
 
-/// Users connect with `protocol=resp2` when they go through a proxy.
+/// Users connect with `protocol=resp2` when they go through a proxy, so the server behind such a
+/// URL may be sharded.
 #[tokio::test]
 async fn requests_are_not_batched_unless_the_server_is_known_to_be_standalone() {
     let server = Server::start().await;
@@ -128,7 +129,8 @@ async fn a_batched_release_does_not_free_another_holders_lock() {
     );
 }
 
-/// Each caller learns whether its own lock was still held, and a waiter gets its turn.
+/// Even in a batch, each caller must learn whether its own lock was still held, and a waiter must
+/// receive the released lock.
 #[tokio::test]
 async fn plain_releases_are_batched() {
     let server = Server::start().await;

@@ -1,4 +1,4 @@
-//! The warnings about a server's configuration.
+//! Tests the warnings that are logged about a Redis server's configuration.
 
 use distlock::ServerCheck;
 
@@ -38,7 +38,7 @@ async fn a_well_configured_server_triggers_no_warning() {
 }
 
 #[tokio::test]
-async fn each_risk_is_logged() {
+async fn each_risky_server_setting_logs_a_warning() {
     events::capture_logs();
     let any = sound()
         .directive("maxmemory-policy", "allkeys-lru")
@@ -98,7 +98,7 @@ async fn skipped_checks_log_nothing() {
             .fold(builder(), LockManagerBuilder::skip_check),
     )
     .await;
-    // Reading the command statistics is an `INFO` call too.
+    // Expect one more `INFO` call, because reading the command statistics also uses `INFO`.
     assert_eq!(
         server.calls().await["info"],
         before + 1,
@@ -113,7 +113,7 @@ async fn skipped_checks_log_nothing() {
 }
 
 #[tokio::test]
-async fn a_reconnect_logs_only_new_risks() {
+async fn a_reconnect_warns_only_about_settings_that_were_not_reported_before() {
     events::capture_logs();
     let server = Server::start().await;
     let manager = connect(&server.url()).await;

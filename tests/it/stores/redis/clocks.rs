@@ -1,4 +1,4 @@
-//! Wall clocks that jump, in a client and in a server.
+//! Tests that leases still work when the wall clock of a client or of the server jumps.
 
 use distlock::store::{Acquired, Lock, LockMode, Renewed};
 use harness::faketime::FakeClock;
@@ -78,8 +78,8 @@ async fn a_renewal_uses_the_new_time_after_the_server_clock_is_set_back() {
     }
 }
 
-/// A script sets expiries using the live clock, but checks them against the time at which it
-/// started.
+/// Inside a script, Redis sets expiries using the live clock, but checks them against the time at
+/// which the script started.
 #[tokio::test]
 async fn keys_still_expire_if_the_clock_is_set_back_during_a_script() {
     const SHARES: &str = include_str!(

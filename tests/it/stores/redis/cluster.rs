@@ -1,4 +1,4 @@
-//! Discovery and routing in a cluster.
+//! Tests how the client discovers the nodes of a Redis Cluster and routes requests to them.
 
 mod failover;
 mod links;
@@ -142,7 +142,7 @@ async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
     soon("the manager to subscribe", found).await
 }
 
-/// This matters behind NAT, for example, where a node's own IP address is unreachable.
+/// Host names matter behind NAT, for example, where a node's own IP address is unreachable.
 #[tokio::test]
 async fn announced_host_names_are_used() {
     let options = Server::options()

@@ -1,4 +1,4 @@
-//! What a call sends, and what it stores.
+//! Tests which commands a call sends to Redis, and what it stores there.
 
 use super::*;
 
@@ -187,9 +187,10 @@ async fn keys_are_escaped_into_one_hash_tag() {
     }
 }
 
-/// On a runtime's worker thread, Tokio would otherwise run the writer task right after each caller.
+/// Unless the client takes care, Tokio runs the connection's writer task right after each caller on
+/// a worker thread, so each command would be written separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn concurrent_commands_share_a_write() {
+async fn concurrent_commands_share_a_socket_write() {
     const CALLS: u64 = 100;
     let server = Server::start().await;
     let locks = connect(&server.url()).await;

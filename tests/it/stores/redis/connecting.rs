@@ -1,9 +1,9 @@
-//! URLs, and the errors for failed connections.
+//! Tests which Redis URLs are accepted, and which errors are returned when connecting fails.
 
 use super::*;
 
 #[tokio::test]
-async fn a_unix_socket_works() {
+async fn a_lock_can_be_acquired_over_a_unix_socket() {
     let server = Server::options().unix_socket().start().await;
     let _guard = connect(&server.unix_url())
         .await
@@ -155,8 +155,8 @@ async fn a_wrong_password_is_a_permanent_error() {
     }
 }
 
-/// A request that hits a closed connection has an unknown outcome, which keeps the watchdog alive
-/// for ten seconds.
+/// A request that hits a closed connection has an unknown outcome, so the watchdog and its
+/// connection stay alive for another ten seconds.
 #[tokio::test]
 async fn a_dropped_manager_closes_its_connections() {
     let server = Server::start().await;
@@ -172,7 +172,7 @@ async fn a_dropped_manager_closes_its_connections() {
 }
 
 #[tokio::test]
-async fn a_pasted_url_connects() {
+async fn a_url_with_quotes_and_an_unescaped_password_connects() {
     let server = Server::options()
         .user("app on >a/b?c#d@e ~* +@all")
         .start()

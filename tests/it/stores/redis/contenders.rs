@@ -1,4 +1,5 @@
-//! Callers that compete for one lock, and detect if two of them hold it at the same time.
+//! Provides callers that compete for one lock, and that panic if two of them hold it at the same
+//! time.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

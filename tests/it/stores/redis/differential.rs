@@ -1,4 +1,4 @@
-//! Redis and the memory store must give the same responses to random requests.
+//! Tests that Redis and the memory store give the same responses to random requests.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store};
 
@@ -41,7 +41,7 @@ impl Step {
     async fn answer(self, store: &dyn Store, keys: &[String]) -> String {
         let token = format!("{:08}-0000-4000-8000-000000000000", self.caller);
         let locks = keys[self.keys.0..self.keys.1].iter().map(|key| {
-            // No lease expires during a walk.
+            // The ttl is long enough that no lease expires during the test.
             let mut lock = Lock::new(key, &token, Duration::from_secs(600));
             (lock.mode, lock.asked_before, lock.timeout) =
                 (mode(self.caller), self.asked_before, LONG);
@@ -77,7 +77,7 @@ impl Step {
     }
 }
 
-/// Each caller always uses the same mode.
+/// Returns the lock mode of a caller. Each caller always uses the same mode.
 fn mode(caller: usize) -> LockMode {
     match caller {
         0 | 1 => LockMode::Exclusive,

@@ -1,4 +1,4 @@
-//! Fencing counters that are lost or corrupt.
+//! Tests fencing tokens on Redis, especially when their counter is lost or corrupt.
 
 use distlock::FencingToken;
 
@@ -61,8 +61,8 @@ async fn a_corrupt_counter_is_reported_and_left_untouched() {
     until_free(&server, "k").await;
 }
 
-/// This can happen if another program wrote the counter, or if the server's clock was wrong for a
-/// while.
+/// A counter can be corrupt because another program wrote to it, or because the server's clock was
+/// wrong for a while.
 #[tokio::test]
 async fn a_corrupt_counter_does_not_affect_other_keys() {
     let server = Server::start().await;
@@ -131,7 +131,7 @@ async fn tokens_used_in_local_hand_overs_are_not_reissued_after_data_loss() {
 }
 
 #[tokio::test]
-async fn a_nested_call_raises_the_lagging_counter() {
+async fn a_nested_multi_key_call_raises_the_lower_of_its_two_fencing_counters() {
     for (ahead, behind) in [("a", "b"), ("b", "a")] {
         let (server, last) = (Server::start().await, future_token());
         server

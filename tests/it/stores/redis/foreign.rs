@@ -1,4 +1,4 @@
-//! Data that other programs have stored under a lock's Redis keys.
+//! Tests how distlock treats data that other programs have stored under a lock's Redis keys.
 
 use redis::Cmd;
 
@@ -134,8 +134,8 @@ async fn foreign_sorted_sets_are_left_untouched() {
         ("a huge score", 2_000_000_000_000_000),
     ] {
         let members = ["alice", "red", "r", "p", "parrot", "#", "#tag", &share];
-        // A share with a plausible expiry would look like one of ours, so only use it with the huge
-        // score.
+        // The last member looks like a real reader's entry if its score is a plausible expiry, so
+        // only use that member with the huge score.
         for member in &members[..if score > soon_to_be { 8 } else { 7 }] {
             let what = format!("a sorted set with `{member}` and {what}");
             is_left_alone(&server, &what, &[set(member, score)]).await;
@@ -149,10 +149,10 @@ async fn foreign_sorted_sets_are_left_untouched() {
     }
 }
 
-/// A lock that another client takes with a hand-written `SET NX` is the same lock as one of
-/// distlock's plain locks.
+/// A lock that another client acquires with a hand-written `SET NX` uses the same Redis key as one
+/// of distlock's plain locks.
 #[tokio::test]
-async fn hand_written_locks_exclude_all_modes() {
+async fn a_hand_written_lock_and_every_lock_mode_exclude_each_other() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let name = redis_key("k");
@@ -237,8 +237,8 @@ async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
     }
 }
 
-/// A retrying writer finds that its reservation was replaced by another value, either before or
-/// after it acquires the lock.
+/// A writer that is retrying reserves the lock, to keep new readers out. In this test, the
+/// reservation is replaced with another value, either before or after the writer acquires the lock.
 #[tokio::test]
 async fn a_replaced_reservation_does_not_block_the_writer() {
     let server = Server::start().await;
@@ -336,9 +336,10 @@ async fn long_foreign_values_are_not_downloaded() {
     }
 }
 
-/// A share that never expires isn't one of ours, so there is no point in waiting for its expiry.
+/// distlock never writes a shared lock entry that doesn't expire, so there is no point in waiting
+/// for such an entry to expire.
 #[tokio::test]
-async fn a_share_that_never_expires_does_not_cause_busy_polling() {
+async fn a_shared_lock_entry_that_never_expires_does_not_cause_busy_polling() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     for (mode, share) in [(Read, "r"), (Permits(1), "p1")] {
@@ -366,7 +367,8 @@ async fn a_share_that_never_expires_does_not_cause_busy_polling() {
     }
 }
 
-/// The current holder keeps the lock, even though our lease said that it was still ours.
+/// Another program has overwritten the lock while our lease was still valid. That program must keep
+/// the lock.
 #[tokio::test]
 async fn a_release_does_not_delete_a_foreign_value() {
     let server = Server::start().await;
@@ -395,7 +397,8 @@ async fn a_release_does_not_delete_a_foreign_value() {
     }
 }
 
-/// The first waiter queries the store on behalf of the others.
+/// Only the first waiter in a process queries the store, so it must pass the error on to the
+/// others.
 #[tokio::test]
 async fn a_foreign_value_fails_all_local_waiters() {
     let server = Server::start().await;

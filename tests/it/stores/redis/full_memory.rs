@@ -1,5 +1,5 @@
-//! A server at `maxmemory` rejects new locks, but still renews, releases and hands over existing
-//! ones.
+//! Tests that a server at `maxmemory` rejects new locks, but still renews, releases and hands over
+//! existing ones.
 
 use harness::dns::MovingName;
 
@@ -7,7 +7,7 @@ use super::*;
 
 #[rstest]
 #[tokio::test]
-async fn locks_are_renewed_and_handed_over(
+async fn locks_are_renewed_and_handed_over_while_the_server_is_out_of_memory(
     #[values(Plain, Read, Permits(1))] mode: Mode,
     #[values(0, 1)] acks: u32,
 ) {

@@ -1,10 +1,11 @@
-//! Unanswered requests, which may have acquired a lock or may still acquire it later.
+//! Tests how distlock handles an unanswered request, which may have acquired a lock or may still
+//! acquire it later.
 
 use super::*;
 
 /// With only one permit, a caller that didn't recognize its own token would wait for itself.
 #[tokio::test]
-async fn a_retry_recognises_its_own_lock() {
+async fn a_retry_after_a_lost_reply_recognises_its_own_lock() {
     let (server, link, manager) = proxied().await;
     let cases = [Plain, Read, Permits(1)]
         .into_iter()
@@ -50,7 +51,8 @@ async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Rea
     until_empty(&server).await;
 }
 
-/// The lock that the first request set is released, and then the second request sets it again.
+/// The watchdog releases the lock that the first request set, and then the delayed second request
+/// sets the lock again.
 #[tokio::test]
 async fn two_unanswered_requests_are_both_undone() {
     let (server, link, manager) = proxied().await;
@@ -63,11 +65,13 @@ async fn two_unanswered_requests_are_both_undone() {
     until_empty(&server).await;
 }
 
-/// The waiter's release overtakes its heartbeat, and finds either its place in the queue or a lock
-/// that was handed over.
+/// A cancelled waiter's release reaches the server before its delayed heartbeat. The release finds
+/// either the waiter's entry in the queue, or a lock that was already handed over to the waiter.
 #[rstest]
 #[tokio::test]
-async fn a_late_heartbeat_is_undone(#[values(false, true)] is_handed_over: bool) {
+async fn a_cancelled_waiters_delayed_heartbeat_leaves_nothing_behind(
+    #[values(false, true)] is_handed_over: bool,
+) {
     let (server, link, manager) = proxied().await;
     let guard = hold(connect(&server.url()).await.lock("k")).await;
     let waiter = tokio::spawn(manager.lock("k").wait(LONG).acquire());

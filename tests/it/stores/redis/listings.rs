@@ -1,4 +1,4 @@
-//! Listings that start at the same time share a scan.
+//! Tests listings on Redis, where listings that start at the same time share one `SCAN`.
 
 use distlock::KeyLayout;
 use futures_util::{FutureExt, TryStreamExt};
@@ -98,12 +98,14 @@ async fn each_listing_returns_only_its_own_keys(
 
 #[rstest]
 #[tokio::test]
-async fn listings_survive_a_stalled_or_dropped_listing(#[values(false, true)] is_dropped: bool) {
+async fn a_listing_finishes_even_if_another_that_shares_its_scan_stalls_or_is_dropped(
+    #[values(false, true)] is_dropped: bool,
+) {
     let server = Server::start().await;
     fill(&server, "%25distlock.job").await;
     let manager = connect(&server.url()).await;
 
-    // The first poll joins the group, and the second sends a request.
+    // A listing's first poll joins the shared scan, and its second poll sends a request.
     let [mut stalled, mut other] = [JOB; 2].map(|suffix| Box::pin(results(&manager, suffix)));
     assert!(stalled.as_mut().now_or_never().is_none());
     assert!(other.as_mut().now_or_never().is_none());
@@ -122,7 +124,7 @@ async fn listing_jobs_respects_a_long_command_timeout() {
     let proxy = Proxy::start(&server).await;
     let manager = connect(&proxy.url()).await;
 
-    // This is longer than a listing's minimum timeout.
+    // Delay the reply for longer than a listing's minimum timeout.
     proxy.arm("SCAN", 0, Trip::LateReply(Duration::from_secs(6)));
 
     assert!(manager.jobs("").await.unwrap().is_empty());

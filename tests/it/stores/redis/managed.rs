@@ -1,11 +1,11 @@
-//! The ways in which managed Redis services behave differently.
+//! Tests how distlock handles the restrictions of managed Redis services.
 
 use super::*;
 
 /// A single-node cluster rejects commands that span several slots, just like a proxy in front of
 /// shards.
 #[tokio::test]
-async fn several_keys_work_behind_a_sharded_endpoint() {
+async fn multi_key_locks_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;
     let locks = connect(&cluster.nodes[0].url()).await;
     let fenced = |keys: &[&str]| locks.lock_all(keys.iter().copied()).fencing_token(true);

@@ -1,4 +1,5 @@
-//! The marks of `at_most_once` under faults that are specific to Redis.
+//! Tests how at-most-once marks behave under faults that are specific to Redis. A mark is the
+//! record that an `at_most_once` call writes before it starts its function.
 
 use distlock::store::Lock;
 use distlock::{AtMostOnceRequest, LockError};
@@ -9,7 +10,7 @@ fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
     request.wait(LONG).idempotent(10 * LONG).at_most_once()
 }
 
-/// Starts a call, and returns once its body has started.
+/// Starts an at-most-once call, and returns once its function is running.
 async fn charge(request: LockRequest) -> (Body, JoinHandle<Result<u32, LockError>>) {
     let body = Body::default();
     let call = tokio::spawn(once(request.ttl(SHORT_TTL)).run(body.clone().future(Ok(7))));
@@ -181,8 +182,8 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     );
 }
 
-/// A failover of the result's shard may lose the save, while the deletion on the mark's shard
-/// survives.
+/// A failover of the result's shard may lose the saved result. If the mark had been deleted on
+/// another shard, nothing would stop the work from being repeated.
 #[tokio::test]
 async fn a_mark_on_another_shard_keeps_the_key_in_doubt_if_the_result_is_lost() {
     let cluster = Cluster::start(3, 0).await;
@@ -221,9 +222,10 @@ async fn a_mark_on_another_shard_keeps_the_key_in_doubt_if_the_result_is_lost() 
     assert!(apart > 0, "all marks are on the node of their locks");
 }
 
-/// Simulates an earlier version that has read the mark under its lock, and is about to write it.
+/// Simulates an earlier version of distlock, which locks the mark's own key, reads the mark, and is
+/// about to write it.
 #[tokio::test]
-async fn a_mark_is_not_created_while_its_own_key_is_locked() {
+async fn a_mark_is_not_created_while_an_older_version_holds_a_lock_on_it() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
@@ -254,7 +256,7 @@ async fn a_mark_is_not_created_while_its_own_key_is_locked() {
             .at_most_once();
         request.run(async { Ok::<_, LockError>(1) })
     };
-    // First a single call, then a batch.
+    // Cover both a single call and a batch.
     let mut outcomes = vec![call(&keys[0]).await];
     outcomes.extend(join_all(keys[1..].iter().map(call)).await);
     for outcome in outcomes {
@@ -320,9 +322,10 @@ async fn forget_deletes_any_value_even_on_a_full_server() {
     }
 }
 
-/// The mark is only cleared if the store records it as sent before the reply arrives.
+/// The cancelled call's mark is only cleared if the store records that the mark was sent, without
+/// waiting for the reply.
 #[tokio::test]
-async fn a_call_cancelled_before_its_grant_leaves_no_mark() {
+async fn a_call_cancelled_while_acquiring_its_lock_leaves_no_mark() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let locks = connect(&link.url()).await;

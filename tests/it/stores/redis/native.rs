@@ -1,4 +1,4 @@
-//! Valkey 9 and Redis 8, which have native compare-and-delete and compare-and-set commands.
+//! Tests the native compare-and-delete and compare-and-set commands of Valkey 9 and Redis 8.
 
 use super::*;
 
@@ -112,7 +112,7 @@ async fn without_lua() -> Server {
 }
 
 #[tokio::test]
-async fn missing_lua_is_logged() {
+async fn a_server_without_lua_causes_a_warning() {
     events::capture_logs();
     let server = without_lua().await;
     connect(&server.url()).await;
@@ -130,7 +130,8 @@ async fn plain_locks_work_without_lua() {
     let locks = connect(&server.url()).await;
     let call = Call::holding(&locks, "k", SHORT_TTL).await;
     until_renewed(&server, "k").await;
-    // The second attempt has to check what the first one left behind.
+    // A retry has to check whether the previous attempt left a lock behind, which must work without
+    // Lua.
     let retries = tokio::spawn(
         locks
             .lock("k")

@@ -1,4 +1,5 @@
-//! The queue with dead and malformed entries, and without notifications.
+//! Tests that the queue of waiters copes with dead waiters, malformed entries and broken
+//! subscriptions.
 
 use super::*;
 
@@ -25,7 +26,7 @@ async fn dead_waiters_are_skipped_and_expire() {
 }
 
 #[tokio::test]
-async fn readers_overtake_a_dead_writer() {
+async fn a_dead_writer_in_the_queue_does_not_block_readers() {
     let (server, link, dead) = proxied().await;
     let manager = connect(&server.url()).await;
     let _reader = hold(Read.lock(&manager, "k")).await;
@@ -86,7 +87,9 @@ async fn malformed_entries_are_skipped() {
 
 #[rstest]
 #[tokio::test]
-async fn waiters_reconnect(#[values("closed connections", "a restart without data")] fault: &str) {
+async fn waiters_acquire_the_lock_after_a_disconnect_or_a_server_restart(
+    #[values("closed connections", "a restart without data")] fault: &str,
+) {
     let server = Server::start().await;
     let guard = hold(connect(&server.url()).await.lock("k")).await;
     let waiters = [

@@ -1,8 +1,9 @@
-//! Connections that break, hang, or point to a demoted server.
+//! Tests that the client recovers from connections that break, hang, or lead to a demoted server.
 
 use super::*;
 
-/// With RESP3, the client is notified of the close. With RESP2, it finds out on the next command.
+/// With RESP3, the client is notified when a connection closes. With RESP2, it only finds out when
+/// it sends the next command.
 #[rstest]
 #[tokio::test]
 async fn a_closed_idle_connection_does_not_fail_any_request(
@@ -24,8 +25,8 @@ async fn a_closed_idle_connection_does_not_fail_any_request(
     }
 }
 
-/// Only a call with a short timeout has noticed the silence, and the connection has been unused
-/// since then.
+/// The connection stops responding. Only one call with a short timeout notices that, and then the
+/// connection is left unused for a while.
 #[tokio::test]
 async fn a_connection_that_went_silent_does_not_fail_later_calls() {
     const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,14 +35,15 @@ async fn a_connection_that_went_silent_does_not_fail_later_calls() {
     let manager = builder(link.url()).command_timeout(COMMAND_TIMEOUT);
     let manager = manager.build().await.unwrap();
 
-    // A slow machine may time out on the new connection, too.
+    // Retry the whole scenario, because on a slow machine even the new connection can time out.
     eventually("a call right after the silence", async || {
         drop(hold(manager.lock("before").wait(LONG)).await);
         link.forget();
         let impatient = manager.lock("short").ttl(COMMAND_TIMEOUT / 2);
         impatient.acquire().await.unwrap_err();
 
-        // The watchdog replaces its own connection, and the circuit breaker closes.
+        // Give the watchdog time to replace its own connection, and the circuit breaker time to
+        // close.
         sleep(3 * COMMAND_TIMEOUT).await;
         manager.lock("after").acquire().await.is_ok()
     })
@@ -78,7 +80,7 @@ async fn cancelled_calls_do_not_cancel_a_reconnect() {
     .await;
 }
 
-/// A failure to connect is cached for longer than these retries take.
+/// The client caches a failure to connect for longer than all the retries in this test take.
 #[tokio::test]
 async fn one_failed_connect_does_not_use_up_all_retries() {
     let (_server, link, manager) = proxied().await;
@@ -177,8 +179,8 @@ async fn the_login_and_database_are_restored_after_a_restart() {
     }
 }
 
-/// This is how a managed Redis fails over. The primary becomes a replica with its connections still
-/// open, and the DNS name moves to the promoted replica, which has the lock.
+/// A managed Redis fails over by moving its DNS name to the promoted replica, which has a copy of
+/// the lock. The old primary becomes a replica, and its connections stay open.
 #[tokio::test]
 async fn a_lease_survives_a_dns_failover() {
     let (old, new) = (Server::start().await, Server::start().await);

@@ -1,5 +1,5 @@
-//! The error paths of Redis 6.2, which wraps the errors of scripts and redirects differently during
-//! a slot migration. `cargo xtask full versions` runs the behavior suite on that version.
+//! Tests error handling on Redis 6.2, which wraps the errors of scripts and redirects differently
+//! during a slot migration. `cargo xtask full versions` runs the behavior suite on that version.
 
 use super::acl::{documented_acl_with, url, without};
 use super::*;

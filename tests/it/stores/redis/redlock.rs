@@ -1,4 +1,4 @@
-//! A quorum of five independent servers, some of which fail.
+//! Tests Redlock with five independent servers, some of which fail.
 
 mod fencing;
 mod votes;
@@ -80,7 +80,8 @@ async fn is_free(servers: &[Server], key: &str) {
     .await;
 }
 
-/// The timeouts are longer than the test, so it only passes if nothing waits for the minority.
+/// The timeouts are longer than the test, so it only passes if nothing waits for the failed
+/// servers.
 #[rstest]
 #[tokio::test]
 async fn locks_keep_working_while_a_minority_has_failed(

@@ -1,4 +1,4 @@
-//! Renewals in batches, and over connections that fail.
+//! Tests that locks are renewed in batches, and that renewals survive failing connections.
 
 use super::*;
 
@@ -62,7 +62,7 @@ async fn a_batch_renews_each_lock_with_its_own_ttl_and_outcome() {
 }
 
 #[tokio::test]
-async fn a_blocking_closure_keeps_its_lock_renewed() {
+async fn a_lock_is_renewed_while_its_spawn_blocking_closure_is_running() {
     let (server, (_end, ended)) = (Server::start().await, std::sync::mpsc::channel::<()>());
     let guard = hold(connect(&server.url()).await.lock("k").ttl(SHORT_TTL)).await;
     drop(guard.lease().spawn_blocking(move || ended.recv()));

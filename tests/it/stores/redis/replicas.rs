@@ -1,4 +1,5 @@
-//! With `replica_acks`, locks and results only take effect once enough replicas have them.
+//! Tests that, with `replica_acks`, locks and results only take effect once enough replicas have
+//! confirmed them.
 
 use super::*;
 
@@ -85,7 +86,7 @@ async fn an_unconfirmed_lock_is_released(
         .await
         .unwrap();
     fault(&replica);
-    // A slow primary may not report in time how many replicas have acknowledged the write.
+    // Retry, because a slow primary may not report the number of acknowledgements in time.
     eventually(text, async || {
         manager
             .lock("k")
@@ -109,7 +110,7 @@ async fn an_unconfirmed_lock_is_released(
 }
 
 #[tokio::test]
-async fn a_pending_wait_does_not_block_other_requests() {
+async fn a_request_that_is_waiting_for_a_replica_does_not_block_other_requests() {
     let (primary, replica) = with_a_replica().await;
     let manager = acks(&primary.url(), 1)
         .command_timeout(LONG)
@@ -174,7 +175,7 @@ async fn a_lost_confirmation_is_retried() {
 }
 
 #[tokio::test]
-async fn a_handed_over_lock_is_confirmed() {
+async fn a_waiter_receives_a_lock_only_after_the_replica_has_confirmed_it() {
     let (primary, replica) = with_a_replica().await;
     let manager = || {
         acks(&primary.url(), 1)
@@ -200,7 +201,8 @@ async fn a_handed_over_lock_is_confirmed() {
     until_free(&primary, "k").await;
 }
 
-/// Otherwise each lock would need its own round trip to the replica, one after another.
+/// If locks didn't share a `WAIT`, each would need its own round trip to the replica, one after
+/// another.
 #[tokio::test]
 async fn concurrent_locks_share_a_confirmation() {
     let (primary, replica) = with_a_replica().await;
@@ -313,7 +315,7 @@ async fn other_stores_reject_replica_acks() {
 }
 
 #[tokio::test]
-async fn the_mark_and_result_of_a_multi_key_call_are_confirmed() {
+async fn replicas_confirm_the_at_most_once_mark_and_the_result_of_a_multi_key_call() {
     let (primary, _replica) = with_a_replica().await;
     let locks = acks(&primary.url(), 1)
         .command_timeout(LONG)

@@ -1,11 +1,13 @@
-//! Each runtime has one connection, which closes when the runtime shuts down.
+//! Tests a lock manager that is used from several Tokio runtimes. Each runtime has one connection,
+//! which closes when the runtime shuts down.
 
 use futures_util::FutureExt;
 use tokio::runtime::Builder;
 
 use super::*;
 
-/// Uses a thread, because a hung `spawn_blocking` task would prevent the test from failing.
+/// Runs `work` on a new thread. It doesn't use `spawn_blocking`, because a hung blocking task would
+/// prevent the test from failing.
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let thread = std::thread::spawn(work);
     eventually("the thread", async || thread.is_finished()).await;

@@ -1,4 +1,4 @@
-//! Passwords must never appear in errors, their causes, `Debug` output or log events.
+//! Tests that passwords never appear in errors, their causes, `Debug` output or log events.
 
 use crate::events::SECRET;
 use std::error::Error;
@@ -13,7 +13,7 @@ const PASSWORD: &str = "p@s3cr3t/%:#?";
 
 const ENCODED: &str = "p%40s3cr3t%2F%25%3A%23%3F";
 
-/// Returns every way of formatting an error and its causes.
+/// Formats an error and all of its causes with both `Display` and `Debug`.
 fn all_of(error: &LockError) -> String {
     let mut text = format!("{error} {error:?} {error:#?}");
     let mut cause = error.source();
@@ -76,7 +76,7 @@ async fn stranger() -> String {
 /// The other tests rely on all log events being checked for secrets. This shows that the check
 /// works.
 #[tokio::test]
-async fn a_leak_would_be_noticed() {
+async fn the_log_check_detects_a_leaked_secret() {
     events::capture_logs();
     tracing::info!(target: "secrets::selftest", "this is {SECRET}");
     assert!(

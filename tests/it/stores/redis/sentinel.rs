@@ -1,4 +1,4 @@
-//! Finding the primary through sentinels that are down, wrong or out of date.
+//! Tests that the client finds the primary even if some sentinels are down, wrong or out of date.
 
 pub(crate) mod failover;
 mod isolation;
@@ -38,7 +38,7 @@ async fn until_moved(manager: &LockManager, successor: &Server) {
 }
 
 #[tokio::test]
-async fn errors_name_the_primary() {
+async fn errors_include_the_primarys_address_and_the_service_name() {
     let guarded = Guarded::start(0).await;
     let manager = connect(&format!(
         "redis-sentinel://{}/3?protocol=resp2#{SERVICE}",
@@ -71,7 +71,7 @@ async fn dead_and_frozen_sentinels_are_skipped() {
 }
 
 #[tokio::test]
-async fn a_known_primary_works_without_sentinels() {
+async fn a_connected_manager_keeps_working_after_all_sentinels_die() {
     let guarded = Guarded::start(0).await;
     let manager = connect(&guarded.url()).await;
     let guard = manager.lock("k").ttl(SHORT_TTL).acquire().await.unwrap();
@@ -115,7 +115,8 @@ async fn a_wrong_sentinel_is_outvoted() {
     }
     guarded.sentinels[0].kill();
     locks_on(guarded.primary(), &url).await;
-    // Now the vote is tied. The wrong sentinel's server is first down, and then a replica.
+    // Now the two remaining sentinels disagree. The server that the wrong one reports is first
+    // down, and then comes back as a replica.
     guarded.sentinels[1].kill();
     other.kill();
     locks_on(guarded.primary(), &url).await;
@@ -137,7 +138,7 @@ async fn a_stale_sentinel_is_ignored() {
     until_moved(&manager, successor).await;
     guarded.primary().thaw();
     locks_on(successor, &url).await;
-    // The vote is tied, so the epoch decides.
+    // With two sentinels left that disagree, the one with the higher epoch wins.
     guarded.sentinels[0].kill();
     guarded.sentinels[1].kill();
     locks_on(successor, &url).await;
@@ -145,8 +146,8 @@ async fn a_stale_sentinel_is_ignored() {
         guarded.primary().is_primary().await,
         "it was made a replica: then this test can't fail"
     );
-    // Only the stale sentinel is left. This manager knows that it is outdated, although a new
-    // manager wouldn't.
+    // Leave only the stale sentinel running. This lock manager knows that the sentinel is out of
+    // date, although a new manager wouldn't.
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }

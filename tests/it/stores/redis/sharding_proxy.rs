@@ -1,5 +1,5 @@
-//! A proxy that shards keys and never returns `CROSSSLOT`, like Envoy. The tests use a stand-in
-//! proxy in front of two real servers.
+//! Tests distlock behind a proxy that shards keys and never returns `CROSSSLOT`, like Envoy. The
+//! tests use a fake proxy in front of two real servers.
 
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
@@ -20,7 +20,7 @@ struct Sharded {
 }
 
 impl Sharded {
-    /// The proxy stops when the test's runtime shuts down.
+    /// Starts two servers and the proxy. The proxy stops when the test's runtime shuts down.
     async fn start(protocol: &str) -> Sharded {
         let shards = [Server::start().await, Server::start().await];
         let misrouted = Misrouted::default();
@@ -130,7 +130,7 @@ async fn charge(locks: &LockManager, key: &str, receipt: u32) -> u32 {
 }
 
 #[tokio::test]
-async fn a_rejected_hello_suggests_the_protocol_parameter() {
+async fn the_error_for_a_rejected_hello_suggests_the_protocol_parameter() {
     let proxy = Sharded::start("resp2").await;
     let url = proxy.url.replace("?protocol=resp2", "");
 
@@ -164,7 +164,7 @@ async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: M
 
 /// The acquisition never reaches the server, so any command for the lock must be its release.
 #[tokio::test]
-async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
+async fn an_unrecognized_error_reply_is_permanent_and_followed_by_a_release() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let locks = connect_fail_fast(&link.url()).await;
@@ -182,7 +182,7 @@ async fn an_unknown_err_is_permanent_and_followed_by_a_release() {
 }
 
 #[tokio::test]
-async fn redlock_also_releases_after_an_unknown_err() {
+async fn redlock_sends_a_release_after_an_unrecognized_error_reply() {
     let servers = tokio::join!(Server::start(), Server::start(), Server::start());
     let servers = <[Server; 3]>::from(servers);
     let links = join_all(servers.iter().map(Proxy::start)).await;
@@ -228,7 +228,8 @@ impl Store for Wrapper {
     harness::forward_store!(inner: check, connect, shard, ping, forget, replace_result, status);
 }
 
-/// Charges `k` through a wrapper, and returns an unwrapped lock manager.
+/// Makes an at-most-once call for `k` through a wrapped store, and returns a lock manager that uses
+/// the store directly.
 async fn charge_through_a_wrapper(url: &str) -> LockManager {
     let locks = connect(url).await;
     let inner = locks.store();
@@ -238,11 +239,13 @@ async fn charge_through_a_wrapper(url: &str) -> LockManager {
     locks
 }
 
-/// A failover of the result's shard may lose the save, while the deletion on the mark's shard
-/// survives.
+/// The at-most-once mark and the result may be on different shards. If the mark were deleted and a
+/// failover then lost the result, nothing would stop the work from being repeated.
 #[rstest]
 #[tokio::test]
-async fn behind_a_proxy_a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] protocol: &str) {
+async fn a_wrapped_store_keeps_the_at_most_once_mark_behind_a_proxy(
+    #[values("resp2", "resp3")] protocol: &str,
+) {
     let proxy = Sharded::start(protocol).await;
     let locks = charge_through_a_wrapper(&proxy.url).await;
     assert_mark_expires_first(&locks, "k").await;
@@ -250,7 +253,7 @@ async fn behind_a_proxy_a_wrapper_keeps_the_mark(#[values("resp2", "resp3")] pro
 }
 
 #[tokio::test]
-async fn without_a_proxy_a_wrapper_deletes_the_mark() {
+async fn a_wrapped_store_deletes_the_at_most_once_mark_if_there_is_no_proxy() {
     let server = Server::start().await;
     charge_through_a_wrapper(&server.url()).await;
     assert_eq!(server.keys().await, [result_of("k")]);

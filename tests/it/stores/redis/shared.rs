@@ -1,4 +1,5 @@
-//! The sorted set of a shared lock, and its reservation.
+//! Tests the sorted set that stores the holders of a shared lock, and the reservation with which a
+//! retrying writer keeps new readers out.
 
 use super::*;
 
@@ -100,7 +101,7 @@ async fn a_busy_error_mentions_the_holders_smaller_limit() {
     assert_eq!(server.keys().await, [""; 0]);
 }
 
-/// An owner may contain any of the characters that separate the parts of a share.
+/// An owner's name may contain any of the characters that separate the fields of a holder's entry.
 #[tokio::test]
 async fn owners_may_contain_separators() {
     let server = Server::start().await;
@@ -129,7 +130,7 @@ async fn owners_may_contain_separators() {
     }
 }
 
-/// Nobody removes the reservation of a dropped call.
+/// A reservation must expire soon, because nobody removes it if its call is dropped.
 #[tokio::test]
 async fn reservations_cover_all_keys_and_expire_soon() {
     let server = Server::start().await;

@@ -1,4 +1,4 @@
-//! Responses of the `Store` trait that aren't visible through a lock manager.
+//! Tests the responses of the Redis `Store` that aren't visible through a lock manager.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, StoreError, WaitEvent};
 use futures_util::FutureExt;
@@ -30,7 +30,7 @@ async fn granted(store: &dyn Store, lock: Lock<'_>) {
     assert!(matches!(answer, Ok(Acquired::Granted(_))), "{answer:?}");
 }
 
-/// Returns the responses in the same order as the locks.
+/// Releases the locks, and returns the responses in the same order as the locks.
 async fn released(store: &dyn Store, locks: &[Lock<'_>]) -> Vec<Released> {
     let answers = Mutex::new(Vec::new());
     store
@@ -117,7 +117,7 @@ async fn a_batch_of_mixed_modes_returns_one_response_per_lock() {
     assert_eq!(server.dbsize().await, 7);
 }
 
-/// The second request can't connect, but the first one has already set the lock.
+/// The retry can't connect, but the first request has already set the lock.
 #[tokio::test]
 async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
     let (server, link, manager) = proxied().await;
@@ -135,7 +135,7 @@ async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
 }
 
 #[tokio::test]
-async fn a_release_queued_behind_a_dropped_request_is_settled() {
+async fn a_release_sent_after_a_dropped_acquisition_frees_the_lock_and_reports_settled() {
     let (server, link, manager) = proxied().await;
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
@@ -237,7 +237,8 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     warm_up(&manager).await;
     join_all(servers.iter().map(until_empty)).await;
     links[0].refuse().await;
-    // The server sets the value, but its reply and its connection are lost, and so is the rollback.
+    // Server 1 sets the lock, but its reply is lost, and its connection breaks before the rollback
+    // reaches it.
     links[1].hold(Way::Replies);
     links[1].arm(&redis_key("k"), 1, Trip::Reset);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
@@ -254,7 +255,8 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     join_all(servers.iter().map(until_empty)).await;
 }
 
-/// The batch script can't handle a lock that has readers, so the request needs the full script.
+/// The batch script can't handle a lock that has readers, so such a request is normally resent with
+/// the full script.
 #[tokio::test]
 async fn a_cancelled_request_in_a_batch_is_not_resent() {
     let server = Server::start().await;
@@ -282,7 +284,7 @@ async fn a_cancelled_request_in_a_batch_is_not_resent() {
 #[tokio::test]
 async fn a_script_that_is_polled_late_still_receives_its_reply() {
     for is_batched in [true, false] {
-        // A slow machine may really time out, so retry with longer timeouts.
+        // Retry with longer timeouts, because on a slow machine the request may really time out.
         let mut timeout = TIMEOUT;
         while let Err(error) = acquire_and_poll_late(is_batched, timeout).await {
             assert!(timeout < LONG, "{error}");

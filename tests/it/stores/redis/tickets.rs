@@ -1,4 +1,4 @@
-//! Suspended locks: their stored value, their waiters, and their replication.
+//! Tests how suspended locks are stored, handed over to waiters, and replicated.
 
 use distlock::Ticket;
 
@@ -9,12 +9,13 @@ pub(super) async fn suspend(request: LockRequest) -> Ticket {
     Box::pin(guard.suspend(FOREVER)).await.unwrap()
 }
 
-/// Returns the shape of a value, in which each hexadecimal digit is `x`.
+/// Replaces each hexadecimal digit with `x`, so that the formats of two values can be compared.
 fn shape(value: &str) -> String {
     value.replace(|it: char| it.is_ascii_hexdigit(), "x")
 }
 
-/// Older versions treat such a value like any other holder's.
+/// Because the format is the same, older versions of distlock treat a suspended lock like any other
+/// held lock.
 #[rstest]
 #[case::prefixed("", &redis_key("k"))]
 #[case::bare("?keys=bare&prefix=", "k")]
@@ -58,17 +59,19 @@ async fn a_ticket_does_not_touch_another_programs_lock() {
 }
 
 #[tokio::test]
-async fn a_transfer_keeps_the_waiter_flag() {
+async fn suspending_and_resuming_a_lock_keeps_its_waiter_flag() {
     let server = Server::start().await;
     let (holder, waiter) = (connect(&server.url()).await, connect(&server.url()).await);
 
-    // A release skips a waiter that a slow machine has kept silent.
+    // Retry the whole scenario, because on a slow machine the waiter can miss its heartbeat, and
+    // the release then skips it.
     eventually("a hand-over", async || {
         let guard = hold(holder.lock("k")).await;
         let waiting = tokio::spawn(waiter.lock("k").wait(LONG).acquire());
         waiter_flag::until_flagged(&server, "k").await;
 
-        // A heartbeat would restore a missing flag, so look at what the transfers themselves write.
+        // A heartbeat would restore a missing waiter flag, so check what the suspend and resume
+        // commands themselves write.
         let monitor = server.monitor().await;
         let ticket = guard.suspend(FOREVER).await.unwrap();
         let resumed = hold(holder.lock("k").resume(ticket)).await;
@@ -83,7 +86,7 @@ async fn a_transfer_keeps_the_waiter_flag() {
 }
 
 #[tokio::test]
-async fn replicas_must_confirm_a_transfer() {
+async fn suspending_and_resuming_a_lock_wait_for_replica_confirmation() {
     let servers = followed(1, Server::options()).await;
     let (primary, replica) = (&servers[0], &servers[1]);
     let acks = || builder(primary.url()).replica_acks(1);

@@ -1,4 +1,4 @@
-//! TLS in each topology, with a private certificate authority.
+//! Tests TLS in each Redis topology, using a private certificate authority.
 
 use harness::certificates::Certificates;
 use harness::tied;
@@ -19,7 +19,8 @@ async fn secure() -> Secure {
     secure_for("no").await
 }
 
-/// `clients` is `yes` or `no`, depending on whether clients need a certificate.
+/// Starts a server that accepts TLS. `clients` is `yes` or `no`, depending on whether clients need
+/// a certificate.
 async fn secure_for(clients: &str) -> Secure {
     secure_with(clients, Server::options()).await
 }

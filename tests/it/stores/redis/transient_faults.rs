@@ -1,4 +1,4 @@
-//! States in which a server temporarily rejects requests.
+//! Tests that calls survive the states in which a Redis server temporarily rejects requests.
 
 use super::*;
 

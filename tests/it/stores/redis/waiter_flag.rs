@@ -1,4 +1,5 @@
-//! The flag in a lock's value that tells its holder that others are waiting.
+//! Tests the waiter flag, which is a suffix of a lock's value that tells the holder that others are
+//! waiting.
 
 use super::*;
 
@@ -21,7 +22,8 @@ async fn flagged_locks_are_renewed_and_handed_over(
 ) {
     let server = Server::start().await;
     let (holder, waiter) = (owned(&server, "holder").await, connect(&server.url()).await);
-    // On a slow machine, a waiter can miss its heartbeat, and the release then skips it.
+    // Retry the whole scenario, because on a slow machine the waiter can miss its heartbeat, and
+    // the release then skips it.
     eventually("a hand-over", async || {
         let guard = hold(holder.lock_all(keys.to_vec()).ttl(SHORT_TTL)).await;
         assert!(value(&server, "k").await.ends_with('/'));
@@ -42,7 +44,7 @@ async fn flagged_locks_are_renewed_and_handed_over(
 }
 
 #[tokio::test]
-async fn a_retry_recognises_its_flagged_lock() {
+async fn a_retry_recognises_its_own_lock_even_if_a_waiter_has_flagged_it() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let (holder, waiter) = (connect(&link.url()).await, connect(&server.url()).await);

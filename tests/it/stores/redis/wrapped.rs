@@ -1,4 +1,4 @@
-//! A custom store that forwards only documented methods to Redis.
+//! Tests a custom store that wraps the Redis store and forwards only the documented methods.
 
 use distlock::store::{
     Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
@@ -16,7 +16,7 @@ impl Store for Wrapper {
 }
 
 #[tokio::test]
-async fn a_new_candidate_lets_standbys_go_first() {
+async fn a_new_leader_candidate_waits_so_that_existing_standbys_can_go_first() {
     let server = Server::start().await;
     let inner = connect(&server.url()).await.store();
     let builder = LockManager::builder().store(Wrapper { inner });

@@ -1,4 +1,5 @@
-//! The long leases that marks use are revoked once they are empty, but never while they have a key.
+//! Tests that the long-lived etcd leases used for at-most-once marks are revoked once they are
+//! empty, but never while a key is attached to them.
 
 use serde_json::Value;
 use tokio::time::sleep;
@@ -44,7 +45,7 @@ async fn a_process_revokes_its_own_empty_leases() {
     pay_once(&locks, "second", Ok(1)).await;
     assert_eq!(long_leases(&etcd).await.len(), 1);
     locks.shutdown(LONG).await;
-    // This cancels the timer that would otherwise revoke the lease later.
+    // Dropping the lock manager cancels the timer that would otherwise revoke the lease later.
     drop(locks);
     eventually("the revocation", async || {
         long_leases(&etcd).await.is_empty()
@@ -71,9 +72,10 @@ async fn a_new_process_revokes_empty_leases_left_by_other_processes() {
     assert!(reader.doubt("doubt").await.unwrap().is_some());
 }
 
-/// Another process has closed the lease, and is about to revoke it.
+/// A process closes a lease, by deleting its `%leases/revocable/` key, just before revoking it. The
+/// test simulates another process that has done so.
 #[tokio::test]
-async fn no_key_is_attached_to_a_closed_lease() {
+async fn no_key_is_attached_to_a_lease_that_is_about_to_be_revoked() {
     let (etcd, locks) = single().await;
     pay_once(&locks, "first", Ok(1)).await;
     let closed = long_leases(&etcd).await;

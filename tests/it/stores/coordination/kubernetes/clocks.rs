@@ -1,4 +1,4 @@
-//! A client whose clock differs from the API server's.
+//! Tests a client whose clock differs from the API server's.
 
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
@@ -7,8 +7,8 @@ use distlock::store::Lock;
 
 use super::*;
 
-/// From the client's point of view, a server in the year 2100 is the same as its own clock being
-/// behind.
+/// The fake server reports a date in the year 2100. To the client, that looks the same as if its
+/// own clock were behind.
 #[tokio::test]
 async fn a_client_clock_that_is_behind_does_not_expire_a_result_early() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,5 @@
-//! A server that accepts connections but doesn't process any requests, like a draining proxy.
+//! Tests the client against a server that accepts connections but doesn't process any requests,
+//! like a draining proxy.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -38,7 +39,8 @@ async fn unprocessed_requests_are_resent_with_backoff() {
     let builder = builder(url).command_timeout(Duration::from_secs(1));
     let locks = builder.build_lazy().unwrap();
 
-    // On a slow machine, a request can time out before it is resent.
+    // Retry the whole scenario, because on a slow machine a request can time out before it is
+    // resent.
     harness::eventually::eventually("a resent request", async || {
         let error = locks.status("k").await.unwrap_err();
         let count = connections.swap(0, Relaxed);

@@ -1,5 +1,5 @@
-//! A namespace that has reached its quota, and users who are read-only or can't list their
-//! permissions.
+//! Tests what still works if a namespace has reached its quota, or if the user is read-only or
+//! can't list its own permissions.
 
 use distlock::Severity;
 
@@ -53,7 +53,8 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
     );
 }
 
-/// This test needs its own server, because it disables the permission review that other tests need.
+/// This test needs its own server, because it stops users from listing their permissions, which
+/// other tests rely on.
 #[tokio::test]
 async fn permissions_are_probed_if_they_cannot_be_listed() {
     let cluster = Kubernetes::start().await;

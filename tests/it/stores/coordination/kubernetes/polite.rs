@@ -1,5 +1,5 @@
-//! The load on the API server. Its metrics count requests per `FlowSchema`, so each namespace gets
-//! its own.
+//! Checks how much load distlock puts on the API server. The server's metrics count requests per
+//! `FlowSchema`, so each namespace gets its own `FlowSchema`.
 
 use futures_util::future::join_all;
 use harness::proxy::Way;
@@ -45,7 +45,7 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     const CALLS: u64 = 8;
     let locks = counted_manager(cluster, "calls").await;
     let sent = async || requests(cluster, "calls", "dispatched").await;
-    // The first token creates the Lease that holds the counter.
+    // Issue one fencing token before counting, because the first one creates the counter's Lease.
     token(&locks).await;
 
     let call = async |kind: &str, number: u64| {
@@ -168,8 +168,8 @@ async fn requests_of_unanswered_calls(
     sent / CALLS
 }
 
-/// The ttl is longer than the test, so the standby can only learn of the release by watching or
-/// polling.
+/// Checks that a caller that waits for a lock sends few requests. The ttl is longer than the test,
+/// so the caller can only learn of the release by watching or polling.
 pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     let standby = async |namespace: &str, verbs: &[&str], seconds_per_request: u64| {
         cluster.create_namespace(namespace).await;
@@ -211,7 +211,8 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     );
 }
 
-/// One request per Lease would overload the server, because every saved result has a Lease.
+/// Checks that listing the locks takes a single request. One request per Lease would overload the
+/// server, because every saved result has a Lease.
 pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     const LEASES: u64 = 8;
     let locks = counted_manager(cluster, "listed").await;
@@ -234,8 +235,9 @@ pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     assert!(listed.iter().all(|lock| lock.result.is_some()));
 }
 
-/// A priority level without seats serves one request at a time. It rejects the others with a
-/// `Retry-After` of at least one second.
+/// Checks that the client respects `Retry-After`. A priority level with no concurrency shares
+/// serves one request at a time, and rejects the others with a `Retry-After` of at least one
+/// second.
 pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     const CALLS: u64 = 16;
     cluster.create_namespace("throttled").await;
@@ -265,8 +267,8 @@ pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     let begin = Instant::now();
     eventually("a 429", async || rejected().await > 0).await;
     for _ in 0..10 {
-        // Each call may be rejected twice per pause: once for its acquisition, and once for its
-        // release.
+        // Each call may be rejected twice per `Retry-After` period: once for its acquisition, and
+        // once for its release.
         let sent = rejected().await;
         assert!(
             sent <= 2 * CALLS * (1 + begin.elapsed().as_secs()),

@@ -1,5 +1,6 @@
-//! Group commit. The calls become ready at the same time, because a single task polls them all and
-//! the reply to the first one is delayed.
+//! Tests that concurrent calls are batched into one ZooKeeper transaction. The calls become ready
+//! at the same time, because a single task polls them all and the reply to the first call is
+//! delayed.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +11,8 @@ use harness::proxy::Way;
 
 use super::*;
 
-/// A batch only collects members for a few milliseconds. If a slow machine splits it, the test
-/// starts over with new keys.
+/// How many times a test may start over with new keys. A batch only collects requests for a few
+/// milliseconds, so a slow machine may split the requests into several batches.
 const MAX_ROUNDS: usize = 100;
 
 async fn proxied() -> (ZooKeeper, Proxy, LockManager) {
@@ -94,8 +95,8 @@ fn enqueue(locks: &LockManager, key: &str) -> Acquiring {
     call
 }
 
-/// Returns once the server has applied a call's write, and therefore all earlier requests of the
-/// session.
+/// Starts a call, and returns once the server has applied its write. By then, the server has also
+/// applied all earlier requests of the session.
 async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquiring {
     let call = enqueue(locks, key);
     eventually("the write", async || nodes(server, key).await == 1).await;
@@ -144,8 +145,8 @@ async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
             drop(enqueue(&locks, &format!("cancelled-{round}-{member}")));
         }
         let after = written(&server, &locks, "kept-after").await;
-        // If these two share a transaction, the calls between them were cancelled as members of
-        // that batch.
+        // If the two `kept-` calls share a transaction, the calls between them were part of the
+        // same batch when they were cancelled.
         let is_one_batch =
             matches!(creations(&server, "kept-").await[..], [one, other] if one == other);
         let cancelled = creations(&server, "cancelled-").await;
@@ -174,7 +175,7 @@ async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_held_key_does_not_break_up_its_batch() {
+async fn requests_stay_batched_even_if_one_of_their_keys_is_held() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     proxy.delay(Way::Replies, Duration::from_millis(50));

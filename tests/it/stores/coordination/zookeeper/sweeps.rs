@@ -1,4 +1,4 @@
-//! Deleting expired results and nodes, when some of the deletions fail.
+//! Tests the sweep that deletes expired results and nodes, especially when some deletions fail.
 
 use distlock::store::Lock;
 use futures_util::future::join_all;
@@ -48,7 +48,7 @@ async fn a_slow_first_connect_only_delays_the_sweep() {
     litter(&server.client().await, async |_| {}).await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
 
-    // This is longer than a sweep waits for a connection.
+    // Delay the reply for longer than a sweep waits for a connection.
     proxy.arm("%results", 0, Trip::LateReply(Duration::from_secs(7)));
     let locks = builder(format!("zookeeper://{}", proxy.address()));
     let _locks = locks.build_lazy().unwrap();
@@ -64,7 +64,7 @@ async fn an_unreadable_result_is_skipped() {
     let acl = [Acl::new(Permission::ADMIN, AuthId::anyone())];
     let secret = CreateMode::Persistent.with_acls(Acls::new(&acl));
     litter(&client, async |folder| {
-        // The server lists children in hash order, so these come first.
+        // The server lists children in hash order, so these names come before the expired result.
         for name in '@'..='C' {
             let path = format!("{folder}/{name}");
             client.create(&path, b"0\n", &secret).await.unwrap();

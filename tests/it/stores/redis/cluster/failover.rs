@@ -1,8 +1,8 @@
-//! Nodes that die, freeze and come back.
+//! Tests what happens when the nodes of a Redis Cluster die, freeze and come back.
 
 use super::*;
 
-/// Longer than a failover takes.
+/// A ttl that is longer than a failover takes.
 const LEASE: Duration = Duration::from_secs(30);
 
 async fn fall(cluster: &Cluster, fall: Fall) -> &Server {
@@ -37,7 +37,7 @@ async fn leases_survive_failover(#[values(Fall::Killed, Fall::Frozen, Fall::Comm
     call.finished().await.unwrap();
     contenders.take_turns(5).await;
     if how == Fall::Frozen {
-        // Wait this long, because no lock manager trusts a view of the cluster that is any older.
+        // Wait until every lock manager's cached view of the cluster is too old to be trusted.
         sleep(Duration::from_secs(3)).await;
         cluster.nodes[0].thaw();
     }
@@ -54,7 +54,8 @@ async fn the_first_call_after_an_idle_period_finds_the_new_primary() {
     let (key, manager) = (cluster.key_at(0).await, connect(&cluster.url()).await);
     lock_and_release(&manager, &key).await;
     cluster.replicated(0).await;
-    // Wait until the lock manager has stopped refreshing its view, and no longer trusts it.
+    // Wait until the idle lock manager has stopped refreshing its view of the cluster, and no
+    // longer trusts that view.
     sleep(Duration::from_secs(16)).await;
 
     let successor = fall(&cluster, Fall::Frozen).await;
@@ -137,8 +138,8 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
             .exists(&format!("{}:line", redis_key(&keys[node])))
             .await
     };
-    // The first attempt releases the first two locks again. Once the caller queues for the third,
-    // it keeps them.
+    // The caller's first attempt fails and releases the first two locks. Once the caller queues for
+    // the third lock, it keeps the first two.
     eventually("the caller to queue for the third lock", || has_queue(2)).await;
     let rival = tokio::spawn(rival.lock(&keys[0]).wait(LONG).acquire());
     eventually("the rival to queue for the first lock", || has_queue(0)).await;
@@ -155,7 +156,7 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
 }
 
 #[tokio::test]
-async fn failed_requests_share_one_discovery() {
+async fn many_failed_requests_do_not_each_trigger_a_cluster_discovery() {
     let cluster = Cluster::start(3, 0).await;
     let manager = connect_fail_fast(&cluster.url()).await;
     let guards = join_all((0..200).map(|key| hold(manager.lock(key.to_string())))).await;

@@ -1,4 +1,4 @@
-//! Multi-key calls whose request to one node is late or lost.
+//! Tests multi-key calls whose request to one cluster node is delayed or lost.
 
 use super::*;
 
@@ -7,13 +7,13 @@ async fn linked() -> (Cluster, Vec<String>, LockManager) {
     let manager =
         connect_fail_fast(&format!("redis-cluster://{}", cluster.nodes[0].announced())).await;
     let keys = spread(&cluster).await;
-    // This loads the scripts.
+    // Make one call first, so that the nodes load the scripts.
     release(hold(manager.lock_all(&keys)).await).await;
     (cluster, keys, manager)
 }
 
 #[tokio::test]
-async fn one_lost_reply_releases_all_keys() {
+async fn all_keys_are_released_if_the_reply_from_one_node_is_lost() {
     let (cluster, keys, manager) = linked().await;
     cluster.nodes[1]
         .link()

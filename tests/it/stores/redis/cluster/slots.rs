@@ -1,4 +1,4 @@
-//! Slot migrations, and nodes that join or leave.
+//! Tests that locks keep working while slots migrate, and while nodes join or leave the cluster.
 
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
@@ -148,7 +148,7 @@ async fn a_lock_is_renewed_and_released_on_either_side_of_a_migration(
 }
 
 #[tokio::test]
-async fn a_lock_is_suspended_and_resumed_on_either_side() {
+async fn a_lock_is_suspended_and_resumed_on_either_side_of_a_migration() {
     let halfway = Halfway::new().await;
     let manager = connect(&halfway.cluster.url()).await;
     let lock = || manager.lock(&halfway.key);
@@ -229,7 +229,7 @@ async fn a_fenced_call_reports_the_migration_in_its_error() {
 }
 
 #[tokio::test]
-async fn a_result_is_saved_after_the_migration() {
+async fn a_result_produced_during_a_migration_is_saved_once_the_migration_ends() {
     let halfway = Halfway::new().await;
     let paid = halfway
         .manager
@@ -269,7 +269,8 @@ async fn a_result_is_replayed_during_the_migration() {
     }
 }
 
-/// Some tools update the old owner first, so for a moment the two nodes redirect to each other.
+/// Some resharding tools update the slot's old owner first, so for a moment the two nodes redirect
+/// to each other.
 #[tokio::test]
 async fn a_redirect_loop_is_retried() {
     let halfway = Halfway::new().await;
@@ -293,8 +294,9 @@ async fn a_redirect_loop_is_retried() {
     call.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// The node owned a slot, gave it back, and joined another cluster with higher epochs, as with
-/// `redis-cli --cluster del-node` and `add-node`. Its view no longer describes our cluster.
+/// The node owned a slot, gave it back, and then joined another cluster with higher epochs, as with
+/// `redis-cli --cluster del-node` and `add-node`. The topology that it reports no longer describes
+/// our cluster.
 #[tokio::test]
 async fn a_node_of_another_cluster_is_ignored() {
     let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);

@@ -1,10 +1,10 @@
-//! Fencing tokens across changing majorities.
+//! Tests that Redlock's fencing tokens keep increasing when different majorities grant the lock.
 
 use harness::faketime::FakeClock;
 
 use super::*;
 
-/// Each round uses a new lock manager, which hasn't seen any token yet.
+/// Each acquisition uses a new lock manager, which hasn't seen any token yet.
 #[tokio::test]
 async fn tokens_increase_across_different_majorities() {
     let (five, mut last) = (Five::start().await, future_token());
@@ -20,8 +20,8 @@ async fn tokens_increase_across_different_majorities() {
     }
 }
 
-/// Either somebody has written a huge number to the counter, or a server's clock is wrong by more
-/// than a day.
+/// A token can be far ahead because somebody has written a huge number to the counter, or because a
+/// server's clock is wrong by more than a day. The test covers both causes.
 #[tokio::test]
 async fn a_server_whose_token_is_far_ahead_is_ignored() {
     let clock = FakeClock::new();

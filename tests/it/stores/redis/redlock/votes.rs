@@ -1,11 +1,12 @@
-//! Servers that miss a lock, receive it late, or can't vote.
+//! Tests how Redlock handles servers that miss a lock request, receive it late, or can't vote on
+//! it. A server votes for a caller by granting it the lock.
 
 use tokio::runtime::Builder;
 
 use super::*;
 
 #[tokio::test]
-async fn a_failed_attempt_does_not_leave_a_lock_behind_later() {
+async fn a_failed_attempt_leaves_no_lock_on_slow_servers() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     warm_up(&manager).await;
@@ -32,7 +33,7 @@ async fn a_failed_attempt_does_not_leave_a_lock_behind_later() {
 }
 
 #[tokio::test]
-async fn the_votes_of_a_dropped_call_are_undone() {
+async fn a_dropped_call_releases_its_lock_on_every_server() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     five.fail(Fault::LostAnswers, 5);
@@ -45,7 +46,7 @@ async fn the_votes_of_a_dropped_call_are_undone() {
 }
 
 #[tokio::test]
-async fn a_vote_that_arrives_after_the_release_is_undone() {
+async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     let five = Five::start().await;
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
     let (server, link) = (&five.servers[4], &five.links[4]);
@@ -150,7 +151,7 @@ async fn a_foreign_value_on_a_minority_is_outvoted() {
     let calls = calls.map(|request| {
         tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() })
     });
-    // By then, both callers have tried several times.
+    // Give both callers time to try several times.
     sleep(Duration::from_millis(500)).await;
     guard.release().await.unwrap();
     for call in calls {
@@ -246,8 +247,9 @@ async fn closed_idle_connections_do_not_fail_any_call() {
     }
 }
 
-/// Tests a limit that is documented in `docs/stores/redis.md`: a lock with a bare majority doesn't
-/// survive an early expiry on one server.
+/// Tests a limit that is documented in `docs/stores/redis.md`: a lock that is held on only three of
+/// five servers doesn't survive an early expiry on one of them. A renewal avoids this by copying
+/// the lock to the other servers.
 #[tokio::test]
 async fn only_a_renewed_lock_survives_an_early_expiry() {
     let five = Five::start().await;

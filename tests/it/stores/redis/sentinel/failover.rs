@@ -1,8 +1,8 @@
-//! Failovers that are performed by sentinels.
+//! Tests what happens to locks when the sentinels perform a failover.
 
 use super::*;
 
-/// Longer than a failover takes, even if a vote has to be repeated.
+/// A ttl that is longer than a failover takes, even if the sentinels have to repeat their vote.
 const LEASE: Duration = Duration::from_secs(36);
 
 #[rstest]
@@ -75,7 +75,7 @@ async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_pa
     }
     let successor = guarded.fall(fall).await;
     guarded.names(successor).await;
-    // A lock manager trusts the sentinels' answer for two seconds.
+    // Wait for longer than the two seconds for which a lock manager trusts the sentinels' answer.
     sleep(Duration::from_millis(2_500)).await;
     guarded.primary().thaw();
     child.say("");
@@ -93,7 +93,8 @@ async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_pa
 async fn an_unreplicated_lock_is_lost_but_tokens_still_increase() {
     let guarded = Guarded::start(1).await;
     let manager = connect(&guarded.url()).await;
-    // The primary has no password, so it rejects a replica that sends one.
+    // Cut off the replica by making it send a password, which the primary rejects because it has
+    // none.
     guarded.servers[1].config("masterauth", "none").await;
     guarded.primary().kill_clients("replica").await;
     let cut = || async {

@@ -1,5 +1,5 @@
-//! A primary is only treated as isolated if both its replicas and most sentinels are unreachable. A
-//! real partition is tested in `tests/partitions`.
+//! Tests that a primary is only treated as isolated if both its replicas and most sentinels are
+//! unreachable. A real partition is tested in `tests/partitions`.
 
 use super::*;
 
