@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 use serde_json::Value;
 
-/// With a test among the targets, Cargo selects the same features as for `cargo xtask test stores`,
-/// so nothing is built twice.
+/// The Cargo arguments that build the command. They include a test target, so that Cargo selects
+/// the same features as for `cargo xtask test stores` and builds nothing twice.
 const BUILD: &str = "build --workspace --all-features --bin distlock --test behavior \
                      --message-format json-render-diagnostics";
 
@@ -18,13 +18,14 @@ pub(crate) fn path() -> &'static str {
     PATH.get().expect("`main` must call `prepare` first")
 }
 
-/// Builds the command, unless `cargo xtask` has done so. In that case, other test programs may
-/// already be running it.
+/// Builds the command, unless `cargo xtask` has already built it. In that case it must not be
+/// rebuilt, because other test programs may already be running it.
 pub(crate) fn prepare() {
     PATH.get_or_init(|| std::env::var("BEHAVIOR_COMMAND").unwrap_or_else(|_| build()));
 }
 
-/// Cargo doesn't build another package's binary for a test, and only Cargo knows whether an existing
+/// Runs Cargo to build the command, and returns the binary's path. This is necessary because Cargo
+/// doesn't build another package's binary for a test, and only Cargo knows whether an existing
 /// binary is up to date.
 fn build() -> String {
     let mut cargo = Command::new(env!("CARGO"));

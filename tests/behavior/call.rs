@@ -10,11 +10,12 @@ use tokio::task::JoinHandle;
 
 use crate::context::{LONG, TTL};
 
-/// All bodies have this type, so that the library's generic code is compiled once.
+/// The code that runs under a lock, which the tests call the call's *body*. All bodies have this
+/// type, so that the library's generic code is compiled only once.
 pub(crate) type Work<'a> = BoxFuture<'a, Outcome>;
 pub(crate) type Outcome = Result<u32, LockError>;
 
-/// A body that yields once.
+/// Creates a body that yields once and then returns `value`.
 pub(crate) fn returns(value: u32) -> Work<'static> {
     tokio::task::yield_now().map(move |()| Ok(value)).boxed()
 }
@@ -109,7 +110,7 @@ impl Body {
     }
 }
 
-/// A call in its own task, whose body is running and will return 7.
+/// A call that runs in its own task. Its body has started, and will return 7.
 pub(crate) struct Call {
     pub(crate) body: Body,
     task: JoinHandle<Outcome>,

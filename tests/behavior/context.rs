@@ -11,7 +11,8 @@ use crate::call::Mode;
 use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start, unshared};
 use crate::spy::Spy;
 
-/// The default ttl. It is longer than any test, so a free lock must have been released.
+/// The default ttl. It is longer than any test, so if a lock is free, it must have been released
+/// rather than have expired.
 pub(crate) const TTL: Duration = Duration::from_secs(600);
 
 /// The ttl in tests that wait for a real renewal.
@@ -25,15 +26,15 @@ const MAX_TEST_TIME: Duration = LONG.saturating_mul(2);
 pub(crate) struct Context {
     /// Annotated functions use this lock manager. Its owner is `ours`.
     pub(crate) locks: LockManager,
-    /// Simulates another process. Its owner is `other`.
+    /// A second lock manager, which simulates another process. Its owner is `other`.
     pub(crate) other: LockManager,
     pub(crate) namespace: String,
     capabilities: &'static [Capability],
     managers: RefCell<Vec<LockManager>>,
     pub(crate) fixture: Arc<dyn Fixture>,
     start: Arc<Start>,
-    /// The time after which the test is considered hung. `None` while the test starts servers,
-    /// because that has its own timeout.
+    /// The time after which the test is considered hung. This is `None` while the test starts
+    /// servers, because starting them has its own timeout.
     deadline: Cell<Option<Instant>>,
 }
 
@@ -138,7 +139,8 @@ impl Context {
             .await
     }
 
-    /// Connects a lock manager whose requests go through a spy.
+    /// Connects a lock manager whose requests go through a [`Spy`], which records them and can
+    /// inject faults.
     pub(crate) async fn spied(&self) -> (LockManager, Arc<Spy>) {
         let spy = Spy::around(self.builder().build().await.unwrap().store());
         (

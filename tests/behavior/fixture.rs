@@ -41,7 +41,8 @@ pub(crate) enum Capability {
     Results,
     /// Locks can be suspended, and resumed by another process.
     Tickets,
-    /// See [`Servers`]. A test that requires this capability runs on dedicated servers.
+    /// The store has servers that a test can disrupt through the [`Servers`] trait. A test that
+    /// requires this capability runs on dedicated servers.
     Servers,
     /// The subset of [`Servers`] that doesn't affect other tests: network faults, and changes
     /// inside the test's namespace. A test that needs only this may run on shared servers.
@@ -91,8 +92,8 @@ pub(crate) trait Fixture: Send + Sync + 'static {
         connect_to(&url, prefix.as_deref())
     }
 
-    /// Lists the entries with their keys. Skips fencing counters and reservations, because they
-    /// outlive the callers that created them.
+    /// Lists the holders, waiters and results in a namespace, each with its key. Skips fencing
+    /// counters and reservations, because they outlive the callers that created them.
     async fn entries(&self, namespace: &str) -> Vec<(String, Entry)>;
 
     /// Expires the leases of all holders of a key, without notifying anyone.
@@ -110,8 +111,8 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     fn servers(&self) -> Option<&dyn Servers>;
 
     /// Returns the same servers behind new proxies, or `None` if a test that uses proxies needs
-    /// dedicated servers. That applies to Redis, whose topologies announce the addresses of their
-    /// proxies, and to the SQL stores, where tests count all sessions on the server.
+    /// dedicated servers. Redis needs them because its topologies announce the addresses of their
+    /// proxies. The SQL stores need them because tests count all sessions on the server.
     async fn behind_new_proxies(&self) -> Option<Arc<dyn Fixture>> {
         None
     }
@@ -131,7 +132,7 @@ pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
 /// job runs.
 const AGE: Duration = Duration::from_secs(2 * 3_600);
 
-/// An object on a server, such as a row or a watch.
+/// An object on a server, such as a table row or a watch.
 #[derive(Debug)]
 pub(crate) struct Object {
     pub(crate) kind: &'static str,
@@ -173,8 +174,8 @@ impl Entry {
         }
     }
 
-    /// Parses an etcd, ZooKeeper or Kubernetes node. Skips reservations, which can be recognized
-    /// because their wait time equals their ttl.
+    /// Parses an etcd, ZooKeeper or Kubernetes node. Returns `None` for a reservation, which is a
+    /// node whose wait time equals its ttl.
     fn of_node(data: &[u8]) -> Option<Entry> {
         let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else {
             return Some(Entry::Unknown);
@@ -220,8 +221,9 @@ pub(crate) trait Servers: Sync {
 
     async fn set_last_fencing_token(&self, namespace: &str, key: &str, token: u64);
 
-    /// Returns each permission that the store may need, paired with a URL that has every permission
-    /// except that one. The first URL has all required permissions. Keys must start with `k`.
+    /// Returns a list of permissions, each paired with a URL that has every permission except that
+    /// one. The first entry omits a permission that the store doesn't need, so its URL must work.
+    /// Tests that use these URLs must use keys that start with `k`.
     async fn restrict(&self, namespace: &str) -> Vec<(String, String)>;
 
     /// Reverts any effect that [`restrict`](Self::restrict) had on other users.

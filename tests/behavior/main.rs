@@ -1,4 +1,4 @@
-//! Runs each test of `suite` on each store, under a name like `postgres::queue::fifo_across_modes`.
+//! Runs each test in `suite` on each store, under a name like `postgres::store::conformance`.
 //!
 //! To add a store, implement `Fixture`, and add a line to `stores`.
 
@@ -44,7 +44,8 @@ const ALL: &[Capability] = &[
     Queue, Shared, Fencing, Results, Tickets, Servers, Proxies, Url,
 ];
 
-/// On etcd and ZooKeeper, only the process that acquired a lock can renew it.
+/// The capabilities of etcd and ZooKeeper. These stores don't support tickets, because only the
+/// process that acquired a lock can renew it.
 const WITHOUT_TICKETS: &[Capability] = &[Queue, Shared, Fencing, Results, Servers, Proxies, Url];
 
 fn stores() -> Vec<Store> {
@@ -106,41 +107,41 @@ fn stores() -> Vec<Store> {
 /// request, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
-    "store::capabilities",
-    "renewal::every_lease_outlasts_its_ttl",
+    "store::declared_capabilities_match_what_the_store_supports",
+    "renewal::renewals_keep_every_kind_of_lock_held_beyond_its_ttl",
     "loss::stale_release_does_not_free_the_next_holders_lock",
-    "exclusion::under_contention",
-    "queue::fifo_across_modes",
-    "multi_key::opposite_orders_do_not_deadlock",
+    "exclusion::contending_callers_never_hold_conflicting_modes_together",
+    "queue::waiters_in_different_modes_are_served_in_arrival_order",
+    "multi_key::calls_that_list_keys_in_opposite_orders_do_not_deadlock",
     "fencing::tokens_increase_after_release_and_expiry",
-    "idempotent::waiters_get_the_result",
+    "idempotent::all_waiters_receive_the_first_calls_result",
     "at_most_once::crash_leaves_the_key_in_doubt",
     "at_most_once::definite_error_does_not_leave_the_key_in_doubt",
     "at_most_once::recovered_result_is_saved",
     "at_most_once::success_leaves_no_mark",
-    "at_most_once::success_takes_few_requests",
+    "at_most_once::a_successful_call_takes_two_to_four_requests",
     "doubts::only_in_doubt_keys_are_listed",
     "jobs::a_failed_run_is_recorded",
     "jobs::triggers_and_pauses_reach_the_replicas",
-    "standby::sends_one_request_a_second",
-    "standby::takes_over_twice_in_a_row",
+    "standby::a_standby_polls_about_once_a_second",
+    "standby::three_candidates_take_over_from_each_other_in_turn",
     "names::a_process_follows_a_dns_change",
     "needs::work_does_not_start_if_a_required_permission_is_missing",
-    "bystanders::impatient_calls_harm_no_others",
-    "outages::acquire_fails_closed",
-    "outages::restart_keeps_locks_and_tokens",
+    "bystanders::calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail",
+    "outages::acquire_and_release_return_store_errors_during_an_outage",
+    "outages::locks_and_fencing_tokens_survive_a_server_restart",
     "silence::renewals_recover_from_a_pool_of_dead_connections",
-    "status::holders_and_waiters",
+    "status::status_reports_holders_and_waiters",
     "revoke::revoke_alone_does_not_free_the_lock",
     "revoke::an_unknown_token_revokes_nothing",
-    "tickets::are_either_supported_or_rejected",
+    "tickets::tickets_either_work_or_are_rejected_as_unsupported",
     "tickets::exactly_one_of_many_resumers_wins",
     #[cfg(feature = "all-stores")]
-    "command::migrate_and_doctor",
+    "command::migrate_reports_the_schema_and_doctor_confirms_the_permissions",
 ];
 
-/// Name prefixes of the tests that exercise the engine. With `BEHAVIOR_SAMPLE=true`, only the
-/// memory and Redis stores run all of them.
+/// Name prefixes of the tests that mainly exercise distlock's store-independent engine. With
+/// `BEHAVIOR_SAMPLE=true`, only the memory and Redis stores run all of them.
 const ENGINE: &[&str] = &[
     "nesting::",
     "on_drop::",
@@ -154,27 +155,28 @@ const ENGINE: &[&str] = &[
 
 /// The tests of [`ENGINE`] that the other stores still run, because they depend on the store.
 const ENGINE_SAMPLE: &[&str] = &[
-    // Each store manages its own connections, tasks or threads.
-    "runtimes::lease_outlives_ended_and_blocked_runtimes",
-    "runtimes::guard_is_dropped_without_a_runtime",
-    "runtimes::ended_runtime_releases_its_locks",
+    // These tests depend on how each store manages its connections, tasks or threads.
+    "runtimes::leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked",
+    "runtimes::a_guard_dropped_outside_a_runtime_releases_its_lock",
+    "runtimes::shutting_down_a_runtime_releases_the_locks_of_its_tasks",
     "runtimes::manager_outlives_its_runtime",
-    "runtimes::blocked_waiter_is_overtaken",
+    "runtimes::a_waiter_on_a_blocked_runtime_does_not_block_later_waiters",
     "runtimes::many_runtimes_share_few_connections",
-    "blocking::excludes_async_calls_from_any_thread",
+    "blocking::blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime",
     "release::shutdown_frees_only_its_own_locks",
-    // These send requests that few other tests do: to fetch another fencing token, to save a result
-    // under a lock that is already held, or to keep a queue position.
-    "reentrancy::nested_tokens_are_ordered",
-    "reentrancy::lost_lock_gets_no_token",
-    "reentrancy::nested_result_is_saved_under_a_held_or_added_key",
-    "queue::local_waiter_inherits_the_position",
+    // These tests send requests that few other tests send: to fetch another fencing token, to save
+    // a result under a lock that is already held, or to keep a queue position.
+    "reentrancy::fencing_tokens_increase_across_nested_calls",
+    "reentrancy::a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock",
+    "reentrancy::nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key",
+    "queue::local_waiter_inherits_the_queue_position_of_one_that_timed_out",
 ];
 
 /// The modules with tests that wait for half a minute or more.
 const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
 
-/// These tests listen on 127.0.0.2 and override `getaddrinfo`, so they only run on Linux.
+/// The name prefix of the tests that only run on Linux, because they listen on 127.0.0.2 and
+/// override `getaddrinfo`.
 const NEEDS_LINUX: &str = "names::";
 
 /// Tests spend most of their time waiting, so we can run far more in parallel than there are cores.
@@ -201,7 +203,8 @@ fn main() -> ExitCode {
         );
     }
     let mut stores = stores();
-    // A name filter can't select a store together with its variants, so use a variable.
+    // `BEHAVIOR_STORE` selects a store together with its variants, which a filter on test names
+    // can't do.
     if let Ok(family) = std::env::var("BEHAVIOR_STORE") {
         stores.retain(|store| store.family == family);
         assert!(
@@ -225,7 +228,7 @@ fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Returns a test's name without its store, such as `queue::fifo_across_modes`.
+/// Returns a test's name without its store, such as `store::conformance`.
 fn name_of(test: &Test) -> &'static str {
     test.path.trim_start_matches("behavior::suite::")
 }
@@ -258,8 +261,8 @@ struct Store {
     name: &'static str,
     capabilities: &'static [Capability],
     is_missing: bool,
-    /// The store that this one is a variant of, with a different topology or server. If it isn't a
-    /// variant, this is its own name.
+    /// The name of the base store, if this store is a variant with a different topology or server.
+    /// Otherwise, this is the store's own name.
     family: &'static str,
     start: Arc<Start>,
     /// The shared servers. They start with the store's first test and stop after its last.
@@ -330,8 +333,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        // A build without features doesn't need a server, but an enabled feature requires its
-        // servers in CI.
+        // In CI, a missing server fails the tests instead of skipping them. The exception is Redis
+        // in a build without the `redis` feature, because that build doesn't need a server.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored = self.is_missing && !is_required
             || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)

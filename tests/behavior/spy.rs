@@ -20,7 +20,7 @@ pub(crate) struct Spy {
     pub(crate) inner: Arc<dyn Store>,
     requests: Mutex<Vec<&'static str>>,
     callers: Mutex<Callers>,
-    /// The key of each request that a waiter has sent on its own initiative.
+    /// The key of each poll that a waiter has sent to the store.
     asks: Mutex<Vec<String>>,
     fault: watch::Sender<Option<Fault>>,
 }
@@ -42,10 +42,10 @@ pub(crate) enum Caller {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     HoldRequests,
-    /// Holds only the requests to this method.
+    /// Holds back only the requests to this method.
     HoldRequestsTo(&'static str),
     HoldAnswers,
-    /// Holds only the replies to this method.
+    /// Holds back only the replies to this method.
     HoldAnswersTo(&'static str),
     DropRequests,
     DropNextAnswer,

@@ -1,5 +1,5 @@
-//! The tests. Each is an `async fn(&Context)`, and is listed in its module with the capabilities
-//! that it needs.
+//! The tests that run on every store. Each test is an `async fn(&Context)`, and is listed in its
+//! module with the capabilities that it needs.
 //!
 //! A slow machine may slow a test down, but must never fail it. Tests therefore force expiry, wait
 //! for events, and assert only on ordering, counts and lower bounds. They don't need to check that

@@ -1,5 +1,8 @@
-//! A payment with `recover`, against a provider that has no idempotency keys and lists a charge
-//! only after a delay.
+//! Tests that a payment with `recover` charges exactly once. The payment provider has no
+//! idempotency keys, and lists a charge only after a delay.
+//!
+//! Each attempt is recorded in the store as a *mark*. The mark's *horizon* is the deadline after
+//! which other calls assume that the attempt has stopped. A *step* is one poll of a task.
 //!
 //! The wall clocks of the processes are days apart.
 
@@ -17,8 +20,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The provider lists each charge within this time. It is longer than the ttl, because otherwise
-/// waiting for a crashed call's lock would already cover it.
+/// The provider lists each charge within this time. It is longer than the ttl, because otherwise a
+/// charge would always be listed by the time a crashed call's lock expires.
 const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
@@ -38,7 +41,7 @@ impl From<LockError> for PayError {
     }
 }
 
-/// The outcome of an attempt, after it has worked for a while.
+/// The provider's response to an attempt.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Answer {
     Receipt,
@@ -196,8 +199,9 @@ fn charges_once_despite_a_crash_at_any_step_with_separate_mark_requests() {
     crash_at_each_step(false);
 }
 
-/// The first call runs for longer than its `ttl`, and in one case long enough to rewrite its mark.
-/// The second call recovers, and may run the body.
+/// Crashes a first call at each of its steps, and then a second call at each of its steps. The
+/// first call runs for longer than its `ttl`, and in one case long enough to rewrite its mark. The
+/// second call runs `recover`, and may then run the payment function.
 fn crash_at_each_step(carries_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
@@ -286,10 +290,10 @@ fn charges_once_under_random_faults() {
     }
 }
 
-/// The longer runs extend the mark's horizon at least twice. The body charges in its last step
-/// before the crash.
+/// The longer cases extend the mark's horizon at least twice. The payment function makes the charge
+/// in its last step before the crash.
 #[test]
-fn a_long_body_is_not_repeated_before_settle() {
+fn a_long_payment_that_crashes_is_not_repeated_before_the_settle_time() {
     for seconds in [19, 21, 59, 61, 150, 400] {
         run(0, async || {
             let world = World::new(true);
@@ -338,10 +342,10 @@ fn the_next_holder_waits_until_the_lost_lease_would_have_expired() {
     });
 }
 
-/// Nothing cancels this body, so `settle` must be measured from when the body finishes, and not
-/// from when its lease expires.
+/// With `on_lost = finish`, nothing cancels the payment function. `settle` must therefore be
+/// measured from when the function finishes, and not from when its lease expires.
 #[test]
-fn a_body_that_outlives_its_lease_is_not_repeated() {
+fn a_payment_that_outlives_its_lease_is_not_repeated() {
     run(0, async || {
         let world = World::new(false);
         let first = world.clone();

@@ -6,7 +6,8 @@
 //! only tested as lost.
 //!
 //! A scenario checks the responses as it goes, and returns the number of charges that the order
-//! must end up with. [`World::audit`] then checks the charges, the result, the locks and the mark.
+//! must end up with. [`World::audit`] then checks the charges, the result, the locks and the
+//! *mark*, which is the store's record that an at-most-once attempt has started.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -70,7 +71,7 @@ fn a_declined_payment_does_not_leave_the_key_in_doubt() {
 }
 
 #[test]
-fn a_declined_payment_can_be_repeated() {
+fn a_declined_payment_can_be_retried() {
     for payer in [Payer::Waits, Payer::Retries] {
         sweep(LateMark::MayStay, async |world| {
             let declined = world.pay(payer, Body::IsDeclined).await;
@@ -305,7 +306,8 @@ enum LateMark {
     MayStay,
 }
 
-/// Runs `scenario` with each fault at each request, on both kinds of store.
+/// Runs `scenario` with each fault at each request. It does so both on a store that changes marks
+/// as part of acquiring and releasing a lock, and on one that needs separate requests.
 fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
     let mut cases = 0;
     let mut failures = Vec::new();
@@ -319,8 +321,8 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
         for (request, may_write) in faultless.requests.into_iter().enumerate() {
             for fault in faults(may_write) {
                 let played = play(Some((request, fault)));
-                // Too few requests followed for this one to be delivered, which is the same as
-                // losing it.
+                // The late request was never delivered, because too few requests followed it. That
+                // is the same as losing it, so stop trying longer delays.
                 if matches!(fault, Fault::Late(_)) && played.change.is_none() {
                     break;
                 }

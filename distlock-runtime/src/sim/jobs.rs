@@ -1,4 +1,5 @@
-//! Simulated replicas of a scheduled job. The simulation starts at midnight UTC.
+//! Tests scheduled jobs in the simulation, which starts at midnight UTC. A *replica* is one
+//! instance of the service that runs the job.
 
 mod crashes;
 mod interruptions;
@@ -64,8 +65,9 @@ impl World {
         }
     }
 
-    /// Starts a replica whose clock is `ahead` seconds fast. Each run takes one step per second for
-    /// the given time, and then returns the result of `ends`.
+    /// Starts a replica whose clock is `ahead` seconds fast. `job` is the schedule and the duration
+    /// of each run. A run records its progress once per second, and then returns the result of
+    /// `ends`.
     async fn start(
         &self,
         name: usize,
@@ -218,8 +220,8 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
         }
         2 => {
             world.server.cut(time);
-            // At least two thirds of the ttl remain on the lease, and the renewal needs part of
-            // that.
+            // A shorter outage can't cause a repeat, because at least two thirds of the ttl remain
+            // on the lease. The renewal needs part of that time.
             time > 10 * SECOND
         }
         3 => {

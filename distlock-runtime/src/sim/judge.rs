@@ -25,7 +25,8 @@ impl Judge {
             .push((age().as_nanos(), here().name, event.into()));
     }
 
-    /// A function is about to start under a resumed lock.
+    /// Records that a function is about to start under a resumed lock, and checks that its ticket
+    /// hasn't been used before.
     pub(super) fn resumed(&mut self, ticket: &str) {
         if !self.used_tickets.insert(ticket.to_owned()) {
             self.found(&format!("the ticket {ticket} starts work twice"));

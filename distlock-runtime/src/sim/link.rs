@@ -54,7 +54,7 @@ pub(super) enum Flaw {
 pub(super) struct Server {
     pub(super) process: Arc<Process>,
     pub(super) locks: MemoryStore,
-    /// Whether acquisitions and releases also create and delete marks.
+    /// Whether acquisitions and releases also create and delete at-most-once marks.
     pub(super) carries_marks: AtomicBool,
     /// The number of requests that were sent to the server.
     pub(super) requests: AtomicUsize,
@@ -75,8 +75,8 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
-/// Copies locks for the server, and gives each copy its own mark. This way, the caller only learns
-/// that the server changed a mark when a reply arrives, through [`confirm_marks`].
+/// Copies locks for the server, and gives each copy its own at-most-once mark. This way, the caller
+/// only learns that the server changed a mark when a reply arrives, through [`confirm_marks`].
 fn sent(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     let copy = |lock: &Lock<'_>| {
         let mark = lock.mark.map(|mark| {

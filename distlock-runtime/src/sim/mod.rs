@@ -175,7 +175,8 @@ impl Process {
         *self.steps_left.lock().unwrap() = steps;
     }
 
-    /// Returns whether the steps of [`crash_after`](Self::crash_after) are used up.
+    /// Returns whether the process has reached the crash that [`crash_after`](Self::crash_after)
+    /// scheduled.
     #[cfg(feature = "idempotent")]
     pub(crate) fn has_crashed(&self) -> bool {
         *self.steps_left.lock().unwrap() == 0

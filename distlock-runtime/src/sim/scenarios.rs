@@ -81,7 +81,7 @@ async fn hang() -> Result<(), LockError> {
     pending().await
 }
 
-/// Returns when the lock `k` expires in the store, or `None` if it is free.
+/// Returns the time until the lock `k` expires in the store, or `None` if it is free.
 async fn time_left(store: &TestStore) -> Option<Duration> {
     let status = crate::store::Store::status(store, key_only("k", ms(0))).await;
     status.unwrap().holders.first()?.remaining

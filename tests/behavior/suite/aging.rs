@@ -1,8 +1,9 @@
 //! Checks that a store's size depends on its live data, and not on how long the service has run.
 //!
-//! A *period* exercises every feature on new keys. Once everything from a period has expired, no
-//! object may be named after one of its keys. Objects without such a name, like watches, are
-//! counted instead: the second period must not leave more of any kind than the first.
+//! The test runs two *periods*, each of which exercises every feature on new keys. Once everything
+//! from a period has expired, no object on the server may be named after one of that period's keys.
+//! Objects that aren't named after a key, such as watches, are counted instead: the second period
+//! must not leave more of any kind than the first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ tests![expired_objects_do_not_accumulate(Url)];
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A job's state is retained for a year, so all periods share this key. Each run uses a new key.
+/// The key of the scheduled job. All periods share it, because a job's state is retained for a
+/// year. Each run of the job still creates a new key.
 const JOB: &str = "job";
 
 async fn expired_objects_do_not_accumulate(test: &Context) {
@@ -29,7 +31,7 @@ async fn expired_objects_do_not_accumulate(test: &Context) {
     until_keys_are_gone(test, cx).await;
     let first = settled_counts(cx).await;
 
-    // On a slow machine, a single period can use up most of the test's time limit.
+    // Restart the time limit, because on a slow machine one period can use up most of it.
     test.restart_deadline();
     run_period(cx, "period2").await;
     until_keys_are_gone(test, cx).await;
@@ -44,8 +46,9 @@ async fn expired_objects_do_not_accumulate(test: &Context) {
             "objects pile up: {first:?} after one period, and {second:?} after two"
         );
 
-        // PostgreSQL deletes a lock's row only after its waiters' rows, which can take a second
-        // sweep. A new process starts that sweep only after more time has passed.
+        // Age the store again, because PostgreSQL may need a second sweep: it deletes a lock's row
+        // only after the rows of its waiters. A new process starts that sweep only after more time
+        // has passed.
         cx.fixture.age(&cx.namespace).await;
     }
     if cx.has(Capability::Results) {
@@ -112,7 +115,8 @@ async fn use_locks(cx: &Context, locks: &LockManager, prefix: &str) {
     revoked.release().await.unwrap();
 }
 
-/// Leaves no key in doubt, although each mark is written with a one-year expiry.
+/// Makes idempotent and at-most-once calls. Each at-most-once mark is written with a one-year
+/// expiry, but no key is left in doubt, so the marks must still disappear.
 async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     let key = |name: &str| format!("{prefix}-{name}");
     let charge = async |name, work| {
@@ -145,7 +149,8 @@ async fn run_job(cx: &Context) {
     let operator = async {
         until("two runs", async || runs.load(Ordering::Relaxed) >= 2).await;
         cx.other.pause_job(JOB, None).await.unwrap();
-        // On a slow machine, a trigger may be withdrawn before a replica picks it up.
+        // Retry the trigger, because on a slow machine it may be withdrawn before the job's process
+        // picks it up.
         until("a triggered run", async || {
             let trigger = cx.other.trigger_job(JOB).await.unwrap();
             trigger.wait().await.is_ok()
@@ -164,7 +169,7 @@ async fn crash(cx: &Context, period: &str) {
     let token = uuid::Uuid::new_v4().to_string();
     let mut lock = Lock::new(&key, &token, 2 * SECOND);
     lock.timeout = LONG;
-    // On a slow machine, a lease this short can expire before it is granted.
+    // Retry, because on a slow machine a lease this short can expire before it is granted.
     until("the lock", async || {
         matches!(store.acquire(&[lock]).await, Ok(Acquired::Granted(_)))
     })
@@ -189,7 +194,8 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
             return;
         }
 
-        // Each process sweeps for a limited time, so a slow machine needs more of them.
+        // Extend the time limits while the cleanup makes progress. Each process sweeps for a
+        // limited time, so a slow machine needs more processes.
         if left.len() < fewest {
             (fewest, fell) = (left.len(), Instant::now());
             test.restart_deadline();

@@ -1,5 +1,8 @@
-//! After an attempt with an unknown outcome, the function must not run again until `recover` has
-//! determined what happened.
+//! Tests that after an attempt with an unknown outcome, the function doesn't run again until
+//! `recover` has determined what happened.
+//!
+//! Before the function starts, the call writes a *mark* to the store, which records the attempt.
+//! The key is *in doubt* if the attempt stops and leaves its mark behind without a result.
 
 use std::sync::Arc;
 
@@ -16,30 +19,31 @@ tests![
     error_panic_or_cancellation_leaves_the_key_in_doubt(Results),
     crash_leaves_the_key_in_doubt(Results),
     definite_error_does_not_leave_the_key_in_doubt(Results),
-    key_is_not_in_doubt_if_the_body_never_started(Results),
+    key_is_not_in_doubt_if_the_function_never_started(Results),
     recovered_result_is_saved(Results),
-    body_runs_again_after_settle(Results),
+    function_runs_again_if_recover_finds_nothing_after_the_settle_time(Results),
     store_reports_the_age_of_a_mark(Results),
     renewal_does_not_rewrite_the_mark(Results),
     success_leaves_no_mark(Results),
-    success_takes_few_requests(Results),
-    dropped_call_frees_its_lock_with_the_third_request(Results),
+    a_successful_call_takes_two_to_four_requests(Results),
+    a_dropped_call_updates_its_mark_and_then_releases_its_lock(Results),
     call_cleans_up_its_mark_before_returning(Results),
     recover_replaces_an_unreadable_result(Results),
     recover_keeps_running_after_its_caller_is_dropped(Results),
-    many_calls_keep_their_locks(Results, Servers),
+    many_concurrent_calls_do_not_lose_their_locks(Results, Servers),
     lock_is_not_lost_on_a_slow_link(Results, Proxies),
     late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(Results),
-    marks_work_with_the_default_replace_result(Results),
+    marks_work_on_a_store_that_does_not_implement_replace_result(Results),
     in_doubt_key_rejects_a_different_fingerprint(Results),
     late_cleanup_does_not_clear_the_next_attempts_mark(Results),
     key_is_not_in_doubt_after_a_short_lived_result_expires(Results),
-    nested_attempts_are_tracked_separately(Results)
+    each_nested_attempt_under_one_outer_lock_has_its_own_outcome(Results)
 ];
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 
-/// Represents a declined card. Any other error represents a timeout.
+/// The error that stands for a declined card, which is a definite failure. In these tests, any
+/// other error stands for a timeout, whose outcome is unknown.
 pub(super) const DECLINED: LockError = LockError::AlreadyInstalled;
 
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
@@ -87,8 +91,8 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
         .unwrap_or_default()
 }
 
-/// Asserts that the mark for `k` is gone. If it is on a different shard than the result, it may
-/// remain until the result expires.
+/// Asserts that the mark for `k` is gone. If the mark is on a different shard than the result, it
+/// may instead remain until the result expires.
 pub(super) async fn assert_mark_ends_with_result(cx: &Context, case: &str) {
     let mark = mark(cx).await;
     let store = cx.other.store();
@@ -169,7 +173,7 @@ async fn error_panic_or_cancellation_leaves_the_key_in_doubt(cx: &Context) {
     }
 }
 
-/// From the store's point of view, an expired lock is the same as a crashed holder.
+/// Simulates the crash by expiring the locks, because the store can't tell the difference.
 async fn crash_leaves_the_key_in_doubt(cx: &Context) {
     let first = Call::of(|work| {
         charge(
@@ -217,7 +221,7 @@ async fn definite_error_does_not_leave_the_key_in_doubt(cx: &Context) {
 }
 
 /// The store has written the mark, but the call is dropped before the reply arrives.
-async fn key_is_not_in_doubt_if_the_body_never_started(cx: &Context) {
+async fn key_is_not_in_doubt_if_the_function_never_started(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     // Depending on the store, either the acquisition or the next request creates the mark.
     let method = if is_piggybacked(cx).await {
@@ -268,7 +272,7 @@ async fn recovered_result_is_saved(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-async fn body_runs_again_after_settle(cx: &Context) {
+async fn function_runs_again_if_recover_finds_nothing_after_the_settle_time(cx: &Context) {
     const SETTLE: Duration = Duration::from_secs(2);
     let begin = Instant::now();
     leave_in_doubt(cx.locks.lock("k")).await;
@@ -295,11 +299,12 @@ async fn body_runs_again_after_settle(cx: &Context) {
     assert_eq!(doubted(cx.locks.lock("k")).await, "other");
 }
 
-/// Each caller is a new process, which has never seen the mark.
+/// Each attempt to recover uses a new lock manager. It has never seen the mark, so it can only
+/// learn the mark's age from the store.
 async fn store_reports_the_age_of_a_mark(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
-    // Kubernetes has no server clock to report the age, so a single process has to observe the mark
-    // for that long.
+    // Kubernetes has no server clock to report the age, so there a single process has to watch the
+    // mark until `settle` has passed.
     let is_told = cx
         .fixture
         .address("")
@@ -380,7 +385,7 @@ async fn is_piggybacked(cx: &Context) -> bool {
     requests == ["acquire"]
 }
 
-async fn success_takes_few_requests(cx: &Context) {
+async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::of(|work| charge(locks.lock("k").fencing_token(true), work)).await;
     call.finish().await.unwrap();
@@ -396,9 +401,9 @@ async fn success_takes_few_requests(cx: &Context) {
     assert_eq!(spy.requests(), expected);
 }
 
-/// The call checks for a result, records in the mark that it has ended, and only then releases the
-/// lock.
-async fn dropped_call_frees_its_lock_with_the_third_request(cx: &Context) {
+/// A dropped call sends three requests: it checks for a result, records in the mark that the
+/// attempt has ended, and only then releases the lock.
+async fn a_dropped_call_updates_its_mark_and_then_releases_its_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let body = Body::default();
     let mut call = charge(locks.lock("k"), body.returns(1));
@@ -418,7 +423,8 @@ async fn dropped_call_frees_its_lock_with_the_third_request(cx: &Context) {
     spy.heal();
 }
 
-/// A process may exit as soon as the call has returned.
+/// The cleanup can't be left to a background task, because the process may exit as soon as the call
+/// has returned.
 async fn call_cleans_up_its_mark_before_returning(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     // With several keys, most stores need a separate request to delete the mark.
@@ -491,10 +497,11 @@ async fn recover_keeps_running_after_its_caller_is_dropped(cx: &Context) {
     }
 }
 
-/// The calls run for longer than their ttl, with 5 ms of latency to the store. So does an unrelated
-/// call that has no mark.
-async fn many_calls_keep_their_locks(cx: &Context) {
-    // Kubernetes has no batch requests, and its server allows only a few requests per second.
+/// Many at-most-once calls run for longer than their ttl, with 5 ms of latency to the store. An
+/// unrelated call without a mark runs alongside them, and must also keep its lock.
+async fn many_concurrent_calls_do_not_lose_their_locks(cx: &Context) {
+    // Make fewer calls on Kubernetes, because it has no batch requests and its server allows only a
+    // few requests per second.
     let calls = if cx.has(Capability::Queue) { 400 } else { 40 };
     for proxy in cx.servers().proxies() {
         proxy.delay(Way::Replies, Duration::from_millis(5));
@@ -551,7 +558,8 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
 
 /// The link is so slow that each renewal has time for only a few requests.
 async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
-    // On MySQL, any renewal takes several round trips. `docs/guarantees.md` states that limit.
+    // Use a shorter delay on MySQL, where every renewal takes several round trips.
+    // `docs/guarantees.md` states that limit.
     let is_mysql = cx
         .fixture
         .address("")
@@ -619,7 +627,7 @@ impl Store for Wrapper {
     harness::forward_store!(inner: check, connect, forget, status);
 }
 
-async fn marks_work_with_the_default_replace_result(cx: &Context) {
+async fn marks_work_on_a_store_that_does_not_implement_replace_result(cx: &Context) {
     let inner = cx.manager().await.store();
     let builder = LockManager::builder().store(Wrapper { inner });
     let wrapped = builder
@@ -673,7 +681,8 @@ async fn late_cleanup_does_not_clear_the_next_attempts_mark(cx: &Context) {
     assert_eq!(doubted(cx.locks.lock("k").wait(LONG)).await, "other");
 }
 
-/// With a short `idempotent` time, the mark is written with a longer expiry than the result.
+/// With a short `idempotent` time, the mark is written with a longer expiry than the result. A
+/// leftover mark would therefore put the key in doubt once the result expires.
 async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     let pay = |value| {
         cx.locks
@@ -686,7 +695,7 @@ async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
-async fn nested_attempts_are_tracked_separately(cx: &Context) {
+async fn each_nested_attempt_under_one_outer_lock_has_its_own_outcome(cx: &Context) {
     under(cx.locks.lock("k"), async {
         charge(cx.locks.lock("k"), fails(DECLINED))
             .await

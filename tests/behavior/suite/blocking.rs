@@ -1,4 +1,4 @@
-//! Synchronous functions and guards.
+//! Tests locking from synchronous code, with annotated functions and with guards.
 
 use distlock::{BlockingGuard, FencingToken};
 use tokio::runtime::{Builder, Handle};
@@ -6,15 +6,16 @@ use tokio::runtime::{Builder, Handle};
 use super::*;
 
 tests![
-    excludes_async_calls_from_any_thread,
-    lease_is_renewed_and_a_loss_is_returned,
-    drop_and_panic_wait_for_the_release,
+    blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime,
+    a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked,
+    the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_panics,
     result_is_shared_with_async_calls(Results),
     blocking_calls_support_reentrancy_and_fencing_tokens,
-    shutdown_waits_for_the_body
+    shutdown_waits_for_a_blocking_function_to_finish
 ];
 
-/// The body borrows from its caller and isn't `Send`.
+/// Runs `work` under the lock `k`. This also checks that a blocking function's body may borrow from
+/// its caller and doesn't have to be `Send`.
 #[distributed_lock(key = "k", global, blocking, ttl = SHORT_TTL, wait = LONG, manager = locks, lease = lease)]
 fn locked(locks: &LockManager, work: &mut dyn FnMut(&Lease) -> Outcome) -> Outcome {
     work(&lease)
@@ -28,7 +29,7 @@ async fn on_plain_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 's
         .unwrap()
 }
 
-async fn excludes_async_calls_from_any_thread(cx: &Context) {
+async fn blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime(cx: &Context) {
     for mut runtime in [
         None,
         Some(Builder::new_current_thread()),
@@ -70,7 +71,7 @@ async fn excludes_async_calls_from_any_thread(cx: &Context) {
     }
 }
 
-async fn lease_is_renewed_and_a_loss_is_returned(cx: &Context) {
+async fn a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked(cx: &Context) {
     let (locks, (is_renewed, was_renewed)) = (cx.locks.clone(), oneshot::channel());
     let mut is_renewed = Some(is_renewed);
     let caller = on_plain_thread(move || {
@@ -91,7 +92,7 @@ async fn lease_is_renewed_and_a_loss_is_returned(cx: &Context) {
     assert_eq!(lost(outcome), LostReason::Revoked);
 }
 
-async fn drop_and_panic_wait_for_the_release(cx: &Context) {
+async fn the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_panics(cx: &Context) {
     let (locks, other) = (cx.locks.clone(), cx.other.clone());
     on_plain_thread(move || {
         let is_free = || {
@@ -166,7 +167,7 @@ async fn blocking_calls_support_reentrancy_and_fencing_tokens(cx: &Context) {
     );
 }
 
-async fn shutdown_waits_for_the_body(cx: &Context) {
+async fn shutdown_waits_for_a_blocking_function_to_finish(cx: &Context) {
     let locks = cx.manager().await;
     on_plain_thread(move || {
         let mut shutdown = None;

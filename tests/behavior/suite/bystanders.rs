@@ -1,5 +1,5 @@
-//! A stalled, large, blocked or slow call must not make other calls lose their locks, and must not
-//! leave anything behind.
+//! Tests that a stalled, large, blocked or slow call doesn't make other calls lose their locks, and
+//! doesn't leave anything behind in the store.
 
 use std::future::poll_fn;
 use std::sync::mpsc;
@@ -21,7 +21,7 @@ tests![
     many_distinct_ttls_do_not_affect_other_locks(Servers, Results),
     blocked_key_does_not_affect_other_locks(Proxies),
     slow_store_is_not_treated_as_down(Proxies),
-    impatient_calls_harm_no_others(Proxies)
+    calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(Proxies)
 ];
 
 const BYSTANDER_TTL: Duration = Duration::from_secs(5);
@@ -59,8 +59,9 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<Stri
 /// runs to completion, or is polled once more and stalls forever.
 async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     let unconnected = cx.builder().build_lazy().unwrap();
-    // The memory store replies within one poll. If the first poll had to wait for the watchdog to
-    // start, the last poll would start the function, which would then correctly keep its lock.
+    // On the memory store, make one call first to start the watchdog. That store replies within one
+    // poll, so if the first poll were spent waiting for the watchdog, the last poll would start the
+    // function. The call would then correctly keep its lock, and the test would fail.
     if cx.fixture.address("").is_none() {
         plain_call(&unconnected).await;
     }
@@ -101,8 +102,8 @@ async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     unconnected.shutdown(LONG).await;
 }
 
-/// The replayed results don't fit in the socket buffers, and the request for the new key may be in
-/// the same batch.
+/// A runtime is blocked while it is replaying large results and acquiring a new key. The results
+/// don't fit in the socket buffers, and the request for the new key may be in the same batch.
 async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
     let (is_blocked, blocked) = oneshot::channel();
     let (unblock, unblocked) = mpsc::channel::<()>();
@@ -118,9 +119,10 @@ async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
                     result.unwrap();
                 }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
-                // Give the requests time to be sent. On a slow machine they may not be, which only
-                // weakens the test. The outcomes aren't checked, because a replay may finish early.
-                // On Kubernetes it fails, because its result was too large to save.
+                // Give the requests time to be sent. On a slow machine they may not be sent in
+                // time, which only weakens the test. The outcomes aren't checked, because a replay
+                // may finish early. On Kubernetes, a replay fails because the result was too large
+                // to save.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -148,7 +150,8 @@ async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
     }
     let proxies = cx.servers().proxies();
     for (way, letter) in [(Way::Requests, "a"), (Way::Replies, "b")] {
-        // A cluster spreads the keys over its nodes, and other stores use one server at a time.
+        // Give each Redis Cluster node a third of the bandwidth, because a cluster spreads the keys
+        // over its nodes, while other stores use one server at a time.
         let is_sharded = cx
             .fixture
             .address("")
@@ -203,8 +206,8 @@ async fn many_distinct_ttls_do_not_affect_other_locks(cx: &Context) {
     beside(cx, calls).await;
 }
 
-/// Calls repeatedly try to acquire the blocked key: on its own, together with an unrelated key, and
-/// with a timeout that cancels them.
+/// The server blocks all requests for one key. Calls repeatedly try to acquire that key: on its
+/// own, together with an unrelated key, and with a timeout that cancels them.
 async fn blocked_key_does_not_affect_other_locks(cx: &Context) {
     let holder = hold(cx.other.lock("z")).await;
     let blocker = cx.servers().block(&cx.namespace, "z").await;
@@ -227,7 +230,7 @@ async fn blocked_key_does_not_affect_other_locks(cx: &Context) {
         )
     };
     let bystander = async {
-        // Leaking a connection would take one timeout each, so wait long enough for several.
+        // Wait long enough for several timeouts, because each timeout could leak a connection.
         sleep(BYSTANDER_TTL).await;
         plain_call(&cx.locks).await;
     };
@@ -255,7 +258,7 @@ async fn slow_store_is_not_treated_as_down(cx: &Context) {
         )
     };
     let connect = async || loop {
-        // A slow machine adds to the delay, so each step may need several tries.
+        // Retry, because a slow machine adds to the delay and can make connecting time out.
         if let Ok(locks) = defaults().build().await {
             return locks;
         }
@@ -307,7 +310,7 @@ async fn slow_store_is_not_treated_as_down(cx: &Context) {
 
 /// Replies take 0.9 s. Some calls give up sooner because of their `wait`, their ttl, or an outer
 /// timeout.
-async fn impatient_calls_harm_no_others(cx: &Context) {
+async fn calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(cx: &Context) {
     const ROUNDS: u32 = 30;
     const CALLS_PER_ROUND: u32 = 4;
     let (locks, spy) = cx.spied().await;
@@ -325,7 +328,7 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
 
     let locks = &locks;
     let round = async |number: u32| {
-        // Spread the rounds over ten seconds.
+        // Spread the groups of calls over ten seconds.
         sleep(number * SECOND / 3).await;
         let lock = |name: &str| locks.lock(format!("{name}-{number}"));
         let (ordinary, ..) = tokio::join!(
@@ -348,8 +351,8 @@ async fn impatient_calls_harm_no_others(cx: &Context) {
     assert!(failures.is_empty(), "{failures:?}");
     assert!(closed <= 2, "{closed} connections were closed");
 
-    // Redlock is the only store without results. It acknowledges a release as soon as a quorum has
-    // replied, so the release is sent again.
+    // Allow more requests on Redlock, which is the only store without results. It acknowledges a
+    // release as soon as a quorum has replied, so the release is sent again.
     let per_call = if cx.has(Capability::Results) { 4 } else { 8 };
     let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");

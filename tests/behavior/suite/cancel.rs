@@ -1,4 +1,5 @@
-//! Dropped calls must not leave anything behind, and unpolled calls must not block other callers.
+//! Tests that dropped calls leave nothing behind in the store, and that calls that are no longer
+//! polled don't block other callers.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -13,8 +14,8 @@ tests![
     dropping_before_the_grant_arrives_releases_the_lock,
     aborting_many_concurrent_calls_leaks_nothing,
     dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled,
-    unpolled_waiter_is_overtaken(Queue),
-    unpolled_call_frees_its_first_key
+    unpolled_waiter_does_not_block_later_waiters(Queue),
+    unpolled_multi_key_call_does_not_keep_its_first_key_locked
 ];
 
 #[distributed_lock(key = key)]
@@ -167,7 +168,7 @@ async fn dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled(cx: &Cont
     second.await.unwrap();
 }
 
-async fn unpolled_waiter_is_overtaken(cx: &Context) {
+async fn unpolled_waiter_does_not_block_later_waiters(cx: &Context) {
     let (stalled, spy) = cx.spied().await;
     let case = async |key: String, mode: Mode, locks: &LockManager, wait: Duration| {
         let holder = hold(cx.other.lock(&key)).await;
@@ -202,9 +203,10 @@ async fn unpolled_waiter_is_overtaken(cx: &Context) {
     join_all(remote.chain(local)).await;
 }
 
-async fn unpolled_call_frees_its_first_key(cx: &Context) {
+async fn unpolled_multi_key_call_does_not_keep_its_first_key_locked(cx: &Context) {
     let _holder = hold(cx.other.lock("b")).await;
-    // A slow machine may need several attempts to get this far before `wait` runs out.
+    // Retry the scenario, because on a slow machine `wait` may run out before the call has acquired
+    // its first key.
     until("a call to stall with its first key", async || {
         let mut call = cx
             .locks

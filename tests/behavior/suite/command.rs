@@ -9,15 +9,15 @@ use tokio::process::{Child, Command};
 use super::*;
 
 tests![
-    run_show_and_revoke(Url),
-    run_once_and_forget(Url, Results),
-    definite_failures_can_be_repeated(Url, Results),
-    doubts_are_reported_and_block_later_runs(Url, Results),
-    forget_checks_the_token_of_a_doubt(Url, Results),
-    resolve_saves_the_result_of_a_doubt(Url, Results),
-    forget_waits_for_settle(Url, Results),
-    permits(Url, Shared),
-    migrate_and_doctor(Url)
+    a_running_command_holds_a_lock_that_can_be_shown_and_revoked(Url),
+    an_idempotent_command_is_skipped_until_its_result_is_forgotten(Url, Results),
+    a_command_can_run_again_after_a_definite_failure(Url, Results),
+    an_in_doubt_key_is_reported_and_blocks_later_runs(Url, Results),
+    forget_clears_an_in_doubt_key_only_if_the_given_token_matches(Url, Results),
+    resolve_saves_a_result_for_an_in_doubt_key(Url, Results),
+    forget_requires_force_before_the_settle_time_has_passed(Url, Results),
+    run_shares_a_semaphore_with_library_calls(Url, Shared),
+    migrate_reports_the_schema_and_doctor_confirms_the_permissions(Url)
 ];
 
 fn distlock(cx: &Context, line: &str) -> Command {
@@ -73,7 +73,7 @@ async fn running(cx: &Context, options: &str) -> (Child, String) {
     (child, token.expect("the command has started"))
 }
 
-async fn run_show_and_revoke(cx: &Context) {
+async fn a_running_command_holds_a_lock_that_can_be_shown_and_revoked(cx: &Context) {
     #[distributed_lock(key = "order:<id>", wait = "60s", fencing_token = token)]
     async fn annotated(id: u32) -> Result<u64, LockError> {
         Ok(token.get())
@@ -117,7 +117,7 @@ async fn run_show_and_revoke(cx: &Context) {
     output(cx, "revoke order:42", 1).await;
 }
 
-async fn run_once_and_forget(cx: &Context) {
+async fn an_idempotent_command_is_skipped_until_its_result_is_forgotten(cx: &Context) {
     output(cx, "run k --idempotent 1h -- false", 1).await;
     assert_eq!(
         output(cx, "run k --idempotent 1h -- echo first", 0).await,
@@ -147,7 +147,7 @@ async fn run_once_and_forget(cx: &Context) {
     assert!(output(cx, "show k --result", 0).await.contains("424242"));
 }
 
-async fn permits(cx: &Context) {
+async fn run_shares_a_semaphore_with_library_calls(cx: &Context) {
     let _guard = hold(cx.locks.lock("k").permits(2)).await;
     let (child, token) = running(cx, "k --permits 2").await;
     assert_eq!(token, "");
@@ -159,7 +159,7 @@ async fn permits(cx: &Context) {
     assert!(child.wait_with_output().await.unwrap().status.success());
 }
 
-async fn migrate_and_doctor(cx: &Context) {
+async fn migrate_reports_the_schema_and_doctor_confirms_the_permissions(cx: &Context) {
     assert_eq!(
         json(cx, "migrate").await["schema"].as_str(),
         cx.locks.store().schema().as_deref()
@@ -182,7 +182,7 @@ async fn migrate_and_doctor(cx: &Context) {
     );
 }
 
-async fn forget_waits_for_settle(cx: &Context) {
+async fn forget_requires_force_before_the_settle_time_has_passed(cx: &Context) {
     let request = at_most_once::once(cx.locks.lock("k")).recover(TTL, || async { Ok(None) });
     request
         .run(async { Err(LockError::NotInstalled) })
@@ -216,13 +216,13 @@ async fn leave_in_doubt(cx: &Context) {
     assert!(failed.contains("its key is in doubt"), "{failed}");
 }
 
-async fn definite_failures_can_be_repeated(cx: &Context) {
+async fn a_command_can_run_again_after_a_definite_failure(cx: &Context) {
     output(cx, &run_job("/no/such/program"), 127).await;
     output(cx, &run_job("ls /no/such/file"), 2).await;
     leave_in_doubt(cx).await;
 }
 
-async fn doubts_are_reported_and_block_later_runs(cx: &Context) {
+async fn an_in_doubt_key_is_reported_and_blocks_later_runs(cx: &Context) {
     leave_in_doubt(cx).await;
 
     let refused = output(cx, &run_job("echo again"), 77).await;
@@ -244,7 +244,7 @@ async fn doubts_are_reported_and_block_later_runs(cx: &Context) {
     assert_eq!(doubt["error"], "the command has ended with the exit code 1");
 }
 
-async fn forget_checks_the_token_of_a_doubt(cx: &Context) {
+async fn forget_clears_an_in_doubt_key_only_if_the_given_token_matches(cx: &Context) {
     leave_in_doubt(cx).await;
     let doubt = &json(cx, "show job").await["doubt"];
     let token = doubt["token"].as_str().unwrap();
@@ -261,12 +261,12 @@ async fn forget_checks_the_token_of_a_doubt(cx: &Context) {
         "{deleted}"
     );
 
-    // There is nothing left to resolve, and the program can run again.
+    // The key is no longer in doubt, so `resolve` fails and the program can run again.
     output(cx, "resolve job null", 1).await;
     leave_in_doubt(cx).await;
 }
 
-async fn resolve_saves_the_result_of_a_doubt(cx: &Context) {
+async fn resolve_saves_a_result_for_an_in_doubt_key(cx: &Context) {
     leave_in_doubt(cx).await;
 
     let invalid = output(cx, "resolve job receipt", 2).await;

@@ -1,4 +1,4 @@
-//! Tests with enough waiting keys that the waiters' heartbeats are sent in batches.
+//! Tests a process that waits for so many keys that its waiters' heartbeats are sent in batches.
 
 use super::idempotent::replay;
 use super::*;

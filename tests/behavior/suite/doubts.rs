@@ -1,4 +1,5 @@
-//! How an operator lists the keys that are in doubt, and resolves or clears them.
+//! Tests how an operator lists the keys that are in doubt, and resolves or clears them. A key is in
+//! doubt if an at-most-once attempt left its *mark*, the record that it started, without a result.
 
 use super::at_most_once::{
     KEEP, assert_mark_ends_with_result, charge, fails, leave_in_doubt, must_not_run, once,
@@ -13,7 +14,7 @@ tests![
     forget_is_rejected_while_a_call_is_running(Results),
     forget_is_rejected_while_a_call_that_lost_its_lock_is_running(Results),
     forget_doubt_does_not_clear_a_newer_attempt(Results),
-    forget_doubt_waits_for_settle(Results),
+    forget_doubt_is_rejected_before_the_settle_time_has_passed(Results),
     new_process_can_clear_an_in_doubt_key_after_settle(Results),
     in_doubt_key_reports_how_the_attempt_ended(Results),
     in_doubt_key_is_listed_while_an_outer_call_holds_it(Results),
@@ -183,7 +184,7 @@ async fn forget_doubt_does_not_clear_a_newer_attempt(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 1);
 }
 
-async fn forget_doubt_waits_for_settle(cx: &Context) {
+async fn forget_doubt_is_rejected_before_the_settle_time_has_passed(cx: &Context) {
     let request = once(cx.locks.lock("k")).recover(TTL, || async { Ok(None) });
     request
         .run(fails(LockError::NotInstalled))
@@ -201,7 +202,8 @@ async fn forget_doubt_waits_for_settle(cx: &Context) {
     );
 }
 
-/// Each command is a new process, which hasn't seen the mark before.
+/// Each attempt uses a new lock manager, which hasn't seen the mark before. This mimics an operator
+/// who runs the `distlock` command repeatedly.
 async fn new_process_can_clear_an_in_doubt_key_after_settle(cx: &Context) {
     let request = once(cx.locks.lock("k")).recover(Duration::from_secs(1), || async { Ok(None) });
     let failed = request.run(fails(LockError::NotInstalled)).await;
@@ -260,7 +262,8 @@ async fn in_doubt_key_reports_how_the_attempt_ended(cx: &Context) {
     assert!(ended("lost").await.unwrap().contains("lock `lost`"));
 }
 
-/// The attempt shares its token with the outer call, which is still running.
+/// The failed attempt shares its token with the outer call, which is still running, so the attempt
+/// could be mistaken for a running one.
 async fn in_doubt_key_is_listed_while_an_outer_call_holds_it(cx: &Context) {
     under(cx.locks.lock("k"), async {
         leave_in_doubt(cx.locks.lock("k")).await;

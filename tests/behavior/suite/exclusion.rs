@@ -1,16 +1,16 @@
-//! Mutual exclusion, and the errors that rejected callers receive.
+//! Tests mutual exclusion, and the errors that rejected callers receive.
 
 use super::*;
 
 tests![
-    race_has_one_winner(Shared),
-    under_contention,
+    only_one_of_two_racing_callers_wins_unless_they_share_the_lock(Shared),
+    contending_callers_never_hold_conflicting_modes_together,
     timeout_error_names_the_holder,
     call_polled_after_its_deadline_returns_busy,
     call_gives_up_when_either_retry_or_wait_runs_out
 ];
 
-async fn race_has_one_winner(cx: &Context) {
+async fn only_one_of_two_racing_callers_wins_unless_they_share_the_lock(cx: &Context) {
     for first in Mode::ALL {
         for second in Mode::ALL {
             let key = format!("{first:?}:{second:?}");
@@ -36,7 +36,7 @@ async fn race_has_one_winner(cx: &Context) {
 }
 
 /// The callers are futures in a single task, but they exclude each other just like processes.
-async fn under_contention(cx: &Context) {
+async fn contending_callers_never_hold_conflicting_modes_together(cx: &Context) {
     let inside = RefCell::new(Vec::new());
     let caller = async |number: usize, mode: Mode| {
         for turn in 0..4 {
@@ -134,7 +134,8 @@ async fn call_polled_after_its_deadline_returns_busy(cx: &Context) {
 
 async fn call_gives_up_when_either_retry_or_wait_runs_out(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
-    // Here the backoff limits the wait, and a slow store may not reply in time.
+    // Retry the scenario, because the call only waits as long as its backoff, and a slow store may
+    // not reply in that time.
     until("a refusal", async || {
         cx.locks
             .lock("k")

@@ -1,5 +1,5 @@
-//! Neither readers nor writers starve. A caller that retries reserves a shared lock for about a
-//! second.
+//! Tests that neither readers nor writers starve. A caller that retries on a shared lock leaves a
+//! *reservation*, which keeps new readers out for about a second.
 
 use distlock::{Backoff, LockGuard};
 
@@ -61,8 +61,8 @@ async fn readers_do_not_starve_a_writer_of_two_keys(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
     let first = hold(reader("a")).await;
     let request = cx.locks.lock_all(["a", "b"]);
-    // Redis Cluster can't reserve keys in two slots together, so `docs/reference/limits.md` says to
-    // use `wait` there.
+    // Use `wait` on Redis Cluster, as `docs/reference/limits.md` advises, because a cluster can't
+    // reserve keys in two slots together.
     let address = cx.fixture.address("");
     let request = if address.is_some_and(|(url, _)| url.contains("cluster://")) {
         request.wait(LONG)
@@ -98,7 +98,8 @@ async fn retrying_call_does_not_block_its_free_keys(cx: &Context) {
     poll_until(
         cx.locks.lock_all(["a", "b"]).retry(u32::MAX).acquire(),
         async {
-            // Some stores briefly acquire the free key during each attempt.
+            // Retry, because some stores briefly acquire the free key during each of the writer's
+            // attempts.
             until("the free key during a reservation", async || {
                 is_reserved(reader("b")).await
                     && cx.other.lock("a").run(returns(1)).await.is_ok()
@@ -111,8 +112,8 @@ async fn retrying_call_does_not_block_its_free_keys(cx: &Context) {
     .await;
 }
 
-/// Lets a request be rejected once, and drops it during a backoff that is longer than the test.
-/// Returns whether its reservation was observed.
+/// Makes `request` leave a reservation: the request is rejected once, and is then dropped during a
+/// backoff that is longer than the test. Returns whether `newcomer` saw the reservation.
 async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bool {
     let call = request
         .retry(1)
@@ -126,7 +127,7 @@ async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bo
 
 async fn reservation_admits_only_writers_and_expires(cx: &Context) {
     let lock = |mode: Mode| mode.of(cx.other.lock("k"));
-    // On a slow machine, the reservation may expire before it is checked.
+    // Retry, because on a slow machine the reservation may expire before it is checked.
     until("a reservation of a free lock", async || {
         let reader = hold(lock(Read).wait(LONG)).await;
         reserve(cx.locks.lock("k"), || lock(Read)).await;
@@ -149,7 +150,7 @@ async fn reservation_admits_only_writers_and_expires(cx: &Context) {
 async fn reservation_takes_priority_over_the_queue(cx: &Context) {
     for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
         let newcomer = || held.of(cx.other.lock(key));
-        // On a slow machine, the reservation may expire before it is used.
+        // Retry, because on a slow machine the reservation may expire before it is used.
         until("the reservation to be used", async || {
             let holder = hold(newcomer().wait(LONG)).await;
             reserve(retries.of(cx.locks.lock(key)), newcomer).await;

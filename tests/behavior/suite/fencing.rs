@@ -1,4 +1,4 @@
-//! Fencing tokens always increase, no matter how a lock changes hands.
+//! Tests that fencing tokens always increase, no matter how a lock changes hands.
 
 use distlock::LockGuard;
 
@@ -6,11 +6,11 @@ use super::*;
 
 tests![
     tokens_increase_after_release_and_expiry(Fencing),
-    under_contention(Fencing),
+    tokens_increase_when_callers_contend_for_the_lock(Fencing),
     tokens_increase_after_a_local_handover(Fencing),
     handover_does_not_expose_an_unrequested_token(Fencing),
     nested_call_reuses_the_outer_token(Fencing),
-    lease_comes_from_the_successful_attempt(Fencing),
+    a_call_that_waited_receives_a_fresh_token_and_lease(Fencing),
     multi_key_token_exceeds_the_counter_of_every_key(Fencing, Proxies)
 ];
 
@@ -49,7 +49,7 @@ async fn tokens_increase_after_release_and_expiry(cx: &Context) {
     assert_rising(&tokens);
 }
 
-async fn under_contention(cx: &Context) {
+async fn tokens_increase_when_callers_contend_for_the_lock(cx: &Context) {
     let tokens = RefCell::new(Vec::new());
     let caller = async |number: usize| {
         for _ in 0..10 {
@@ -96,7 +96,8 @@ async fn tokens_increase_after_a_local_handover(cx: &Context) {
     }
 }
 
-/// The first key's token may be lower than the last token issued for the second key.
+/// The waiter must not inherit the fencing token of the first key, because that token may be lower
+/// than the last one issued for the second key.
 async fn handover_does_not_expose_an_unrequested_token(cx: &Context) {
     let first = hold(cx.locks.lock("a").fencing_token(true).wait(LONG)).await;
     let both = waiter(cx.locks.lock_all(["a", "b"])).await;
@@ -116,7 +117,7 @@ async fn nested_call_reuses_the_outer_token(cx: &Context) {
     outer(&cx.locks).await.unwrap();
 }
 
-async fn lease_comes_from_the_successful_attempt(cx: &Context) {
+async fn a_call_that_waited_receives_a_fresh_token_and_lease(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for (turn, keys) in [&["a"][..], &["a"], &["a", "b"], &["a", "b"]]
         .into_iter()

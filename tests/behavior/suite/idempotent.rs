@@ -1,4 +1,4 @@
-//! An idempotent function runs once, and every other call returns the saved result.
+//! Tests that an idempotent function runs once, and that every other call returns the saved result.
 
 use distlock::store::{Lock, Save};
 use distlock::{key, track_replay};
@@ -8,7 +8,7 @@ use super::*;
 tests![
     replay_takes_one_request(Results),
     failure_is_not_saved(Results),
-    waiters_get_the_result(Results, Queue),
+    all_waiters_receive_the_first_calls_result(Results, Queue),
     replay_does_not_wait_behind_a_plain_call(Results, Queue),
     waiter_receives_a_result_saved_by_a_nested_call(Results),
     result_expires_under_load(Results),
@@ -18,7 +18,7 @@ tests![
     delayed_forget_does_not_delete_a_newer_result(Results),
     unreadable_result_is_an_error(Results),
     fingerprint_is_hashed(Results),
-    replays_are_tracked(Results)
+    track_replay_reports_whether_a_call_returned_a_saved_result(Results)
 ];
 
 #[distributed_lock(key = "order:<shop>:<id>", idempotent = "1h", fingerprint = card)]
@@ -51,7 +51,7 @@ async fn failure_is_not_saved(cx: &Context) {
     assert_eq!(pay(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-async fn waiters_get_the_result(cx: &Context) {
+async fn all_waiters_receive_the_first_calls_result(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
     let mut calls: Vec<_> = [&cx.locks, &cx.other]
         .repeat(20)
@@ -67,7 +67,8 @@ async fn waiters_get_the_result(cx: &Context) {
     }
 }
 
-/// For example, a refund waits for the same lock and then holds it for a long time.
+/// A retried payment must receive the saved result even if a refund is ahead of it in the queue and
+/// then holds the lock for a long time.
 async fn replay_does_not_wait_behind_a_plain_call(cx: &Context) {
     let cases = [
         (&["a"][..], &cx.locks, &cx.locks),
@@ -157,7 +158,7 @@ async fn forget_handles_keys_with_special_characters(cx: &Context) {
     }
 }
 
-/// A stored value isn't necessarily a valid record that ends with a token.
+/// `forget` must not assume that the stored value is a valid record that ends with a token.
 async fn forget_deletes_malformed_results(cx: &Context) {
     let store = cx.locks.store();
     let long = "x".repeat(store.longest_result());
@@ -239,7 +240,7 @@ async fn fingerprint_is_hashed(cx: &Context) {
     assert!(!format!("{:?}", cx.locks.lock("k").idempotent(TTL).fingerprint(card)).contains(card));
 }
 
-async fn replays_are_tracked(cx: &Context) {
+async fn track_replay_reports_whether_a_call_returned_a_saved_result(cx: &Context) {
     assert!(matches!(
         track_replay(charge("s", "1", "card")).await,
         (Ok(()), false)

@@ -1,10 +1,12 @@
-//! A lock manager with no locks, waiters or jobs sends no traffic, so its server can go to sleep.
+//! Tests that a lock manager with no locks, waiters or jobs sends no traffic, so that its server
+//! can go to sleep.
 
 use super::*;
 
 tests![an_idle_manager_sends_nothing_until_its_next_call(Proxies)];
 
-/// Longer than any polling interval or reconnect backoff.
+/// How long the connections must stay silent. This is longer than any polling interval or reconnect
+/// backoff.
 const SILENCE: Duration = Duration::from_secs(6);
 
 async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
@@ -13,7 +15,8 @@ async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
         pay(cx.locks.lock("paid"), returns(1)).await.unwrap();
     }
 
-    // ZooKeeper sessions need heartbeats, and sentinels keep polling their servers.
+    // Skip the stores that are never silent: ZooKeeper sessions need heartbeats, and sentinels keep
+    // polling their servers.
     let url = cx.url();
     if url.starts_with("zookeeper") || url.contains("sentinel") {
         return;

@@ -1,4 +1,5 @@
-//! Scheduled jobs across processes, and `min_hold`.
+//! Tests scheduled jobs across processes, and the `min_hold` option. A *replica* is one instance of
+//! the service that runs the job.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ tests![
     idle_jobs_share_one_request_per_second,
     triggers_and_pauses_reach_the_replicas,
     jobs_are_listed,
-    a_stopped_job_finishes_its_run_and_disappears,
-    min_hold_keeps_others_out,
+    a_stopped_and_forgotten_job_finishes_its_run_and_leaves_no_status,
+    min_hold_keeps_the_lock_held_after_the_function_returns,
     min_hold_survives_a_shutdown,
-    min_hold_frees_the_permit_of_a_dead_process(Shared)
+    the_permit_of_a_dead_process_expires_soon_after_min_hold(Shared)
 ];
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -34,7 +35,7 @@ fn has_jobs(cx: &Context) -> bool {
         .is_none_or(|(url, _)| !url.starts_with("redlock"))
 }
 
-async fn a_stopped_job_finishes_its_run_and_disappears(cx: &Context) {
+async fn a_stopped_and_forgotten_job_finishes_its_run_and_leaves_no_status(cx: &Context) {
     if !has_jobs(cx) {
         return assert!(!cx.locks.stop_job("job").await);
     }
@@ -316,8 +317,9 @@ async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
     locks.shutdown(LONG).await;
 }
 
-/// Triggers a job and returns the outcome. A trigger that nobody picks up is withdrawn after 10 s.
-/// In that case, this retries only if a read from the store was slow enough to explain the delay.
+/// Triggers a job and returns the outcome. If nobody picks up the trigger within 10 s, it is
+/// withdrawn. This function then tries again, but only if a read from the store was slow enough to
+/// explain the delay.
 async fn trigger_unless_stalled(locks: &LockManager, key: &str) -> JobRunStatus {
     loop {
         let mut longest = Duration::ZERO;
@@ -373,7 +375,7 @@ async fn jobs_are_listed(cx: &Context) {
     tokio::join!(jobs, check);
 }
 
-async fn min_hold_keeps_others_out(cx: &Context) {
+async fn min_hold_keeps_the_lock_held_after_the_function_returns(cx: &Context) {
     #[distributed_lock(key = "k", min_hold = "2s")]
     async fn remind() -> Result<(), LockError> {
         Ok(())
@@ -391,27 +393,28 @@ async fn min_hold_survives_a_shutdown(cx: &Context) {
     locks.shutdown(LONG).await;
     drop(locks);
 
-    // The lock is released here only if the machine has stalled for the whole `min_hold` time.
+    // No release should have been sent, unless the machine stalled for the whole `min_hold` time.
     let is_released = spy.requests().contains(&"release");
     assert!(!is_released || begin.elapsed() >= 4 * SECOND);
 
-    // This wait is shorter than the lock's ttl.
+    // This wait is shorter than the lock's ttl, so it only succeeds if the lease was shortened.
     under(cx.other.lock("k").wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 4 * SECOND);
 }
 
-async fn min_hold_frees_the_permit_of_a_dead_process(cx: &Context) {
+async fn the_permit_of_a_dead_process_expires_soon_after_min_hold(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let still_running = hold(cx.other.lock("k").permits(2)).await;
     let begin = Instant::now();
     under(locks.lock("k").permits(2).min_hold(2 * SECOND), yield_now()).await;
 
-    // The lease isn't shortened if the machine has stalled until the end of `min_hold`.
+    // Simulate the death of the process. Skip this if the machine stalled until the end of
+    // `min_hold`, because the lease wasn't shortened in that case.
     if begin.elapsed() < 2 * SECOND {
         spy.inject(Fault::DropRequests);
     }
 
-    // This wait is shorter than the permit's ttl.
+    // This wait is shorter than the permit's ttl, so it only succeeds if the lease was shortened.
     under(cx.locks.lock("k").permits(2).wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 2 * SECOND);
     still_running.release().await.unwrap();

@@ -1,4 +1,4 @@
-//! Once a function has finished, its result must not be lost.
+//! Tests that a function's result isn't lost once the function has finished.
 
 use harness::proxy::Way;
 
@@ -84,8 +84,8 @@ async fn late_result_is_discarded_if_another_call_holds_the_lock(cx: &Context) {
 
 /// A save can need several round trips and exceed its timeout, even while renewals still succeed.
 async fn result_is_saved_over_a_slow_link(cx: &Context) {
-    // On MySQL, a renewal takes several round trips and queues behind the save.
-    // `docs/guarantees.md` states that limit.
+    // Use a shorter delay on MySQL, where a renewal takes several round trips and queues behind the
+    // save. `docs/guarantees.md` states that limit.
     let is_mysql = cx
         .fixture
         .address(&cx.namespace)

@@ -1,4 +1,4 @@
-//! Leader election between processes.
+//! Tests leader election between processes.
 
 use std::time::SystemTime;
 
@@ -9,7 +9,7 @@ use crate::context::connect_to;
 
 tests![
     only_one_of_five_candidates_leads_at_a_time_despite_faults(Url),
-    campaigns_again_after_an_outage(Proxies),
+    a_leader_campaigns_again_after_an_outage(Proxies),
     a_blocking_closure_may_outlive_the_leader_task
 ];
 
@@ -137,7 +137,7 @@ pub(crate) async fn candidate(arguments: &[String]) {
     tokio::join!(leading, shutdown).0.unwrap();
 }
 
-async fn campaigns_again_after_an_outage(cx: &Context) {
+async fn a_leader_campaigns_again_after_an_outage(cx: &Context) {
     let (locks, lease) = (cx.impatient().await, RefCell::new(None::<Lease>));
     let leading = locks.lock("k").ttl(SHORT_TTL / 4).lead(|term| {
         let is_first = lease.replace(Some(term)).is_none();
@@ -152,7 +152,7 @@ async fn campaigns_again_after_an_outage(cx: &Context) {
         let first = lease.borrow().clone().unwrap();
         cx.servers().begin(Outage::Refusal).await;
         first.lost().await;
-        // The next campaign starts within 1.5 s, and the outage must still be in effect then.
+        // Keep the outage going until the next campaign has started, which takes at most 1.5 s.
         sleep(Duration::from_secs(2)).await;
         cx.servers().end(Outage::Refusal).await;
     };

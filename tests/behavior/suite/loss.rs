@@ -1,4 +1,5 @@
-//! Locks that expire in the store while their holder is still working.
+//! Tests what happens when a lock expires in the store while its holder is still working. A call's
+//! *body* is the code that runs under the lock.
 
 use super::*;
 
@@ -7,7 +8,7 @@ tests![
     annotated_function_stops_or_finishes_depending_on_on_lost,
     losing_one_key_releases_the_others,
     nested_body_is_cancelled_when_the_lock_is_lost,
-    release_reports_the_loss,
+    a_loss_detected_at_release_fails_the_call_unless_on_lost_is_finish,
     stale_release_does_not_free_the_next_holders_lock,
     expired_holder_does_not_release_the_next_holders_lock
 ];
@@ -102,8 +103,8 @@ async fn nested_body_is_cancelled_when_the_lock_is_lost(cx: &Context) {
         let call = cx.locks.lock("k").ttl(SHORT_TTL).run(async {
             let mut nested = cx.locks.lock("k").run(Body::default().returns(1)).boxed();
             poll_until(&mut nested, yield_now()).await;
-            // The outer body must be woken too, even though another task is polling the nested
-            // call.
+            // Losing the lock must still wake the outer body, even though another task is polling
+            // the nested call.
             tokio::spawn(nested);
             cx.expire("k").await;
             pending::<Outcome>().await
@@ -119,7 +120,7 @@ async fn nested_body_is_cancelled_when_the_lock_is_lost(cx: &Context) {
     );
 }
 
-async fn release_reports_the_loss(cx: &Context) {
+async fn a_loss_detected_at_release_fails_the_call_unless_on_lost_is_finish(cx: &Context) {
     for mode in cx.modes() {
         let end = async |on_lost, outcome: Outcome| {
             let work = cx.expire("k").map(|()| outcome);

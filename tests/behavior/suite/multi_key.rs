@@ -1,11 +1,11 @@
-//! Acquiring several locks in one call, which takes either all of them or none.
+//! Tests that a call for several locks acquires either all of them or none.
 
 use super::*;
 
 tests![
     all_keys_are_held_while_the_body_runs,
     busy_key_leaves_the_others_free,
-    opposite_orders_do_not_deadlock,
+    calls_that_list_keys_in_opposite_orders_do_not_deadlock,
     acquire_is_retried_after_a_lost_reply
 ];
 
@@ -67,7 +67,7 @@ async fn busy_key_leaves_the_others_free(cx: &Context) {
     }
 }
 
-async fn opposite_orders_do_not_deadlock(cx: &Context) {
+async fn calls_that_list_keys_in_opposite_orders_do_not_deadlock(cx: &Context) {
     #[distributed_lock(keys = ["<from>", "<to>"], wait = LONG)]
     async fn transfer(from: &str, to: &str) -> Outcome {
         returns(1).await

@@ -66,7 +66,8 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
     Some(file)
 }
 
-/// The old servers keep running, and their connections stay open.
+/// The process must switch to the new servers even though the old ones keep running, and its
+/// connections to them stay open.
 async fn a_process_follows_a_dns_change(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
@@ -92,8 +93,8 @@ async fn a_process_follows_a_dns_change(cx: &Context) {
     .await;
 }
 
-/// This only applies to Redis Cluster, whose nodes are reached by IP address and aren't monitored
-/// while the process is idle.
+/// This test only applies to Redis Cluster, whose nodes are reached by IP address and aren't
+/// monitored while the process is idle.
 async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
     if !cx.url().starts_with("redis-cluster") {
         return;
@@ -151,7 +152,8 @@ async fn a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(cx: &Contex
     let locks = cx.builder_at(&url).build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
     replica.servers().demote().await;
-    // A process connects to its sentinels when it first polls them, which takes a second.
+    // Give the process time to connect to its sentinels. It connects when it first polls them,
+    // which takes a second.
     name.answer(&ADDRESSES[..1]);
     until("a lookup", async || name.lookups() > 0).await;
     sleep(LOOKUP_PERIOD / 2).await;
@@ -186,7 +188,7 @@ async fn a_process_finds_the_new_primary_while_dns_flaps(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// The calls don't retry, and some are in flight whenever the address changes.
+/// The calls don't use `retry`, and some of them are in flight whenever the address changes.
 async fn calls_succeed_when_dns_moves_to_another_address_of_the_same_server(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
@@ -254,10 +256,12 @@ async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Contex
         successors.push(Proxy::start_at(address, host.to_owned()).await);
     }
 
-    // The key is only held on the unrelated server. Sentinel and Cluster use the name only to
-    // discover the servers, so a call may still succeed on the original ones.
+    // The key is only held on the unrelated server, so a `Busy` error would show that the process
+    // uses that server. A success is allowed, because Sentinel and Cluster use the name only for
+    // discovery and may still reach the original servers.
     for _ in 0..5 {
-        // A call on this runtime would discard its dead connection first.
+        // Use a new runtime, because a call on the test's runtime would discard its dead connection
+        // first.
         let request = locks.lock("k").ttl(SHORT_TTL);
         let on_new_runtime = || {
             let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -268,7 +272,7 @@ async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Contex
             !matches!(outcome, Err(LockError::Busy { holder, .. }) if holder == "other"),
             "the unrelated server is in use"
         );
-        // A failure to connect is cached for a moment.
+        // Pause between calls, because a failure to connect is cached for a moment.
         sleep(LOOKUP_PERIOD / 20).await;
     }
 

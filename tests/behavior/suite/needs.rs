@@ -1,5 +1,5 @@
-//! Whichever permission is missing, work must not start unless its lock can be renewed and
-//! released, and its result saved.
+//! Tests that work doesn't start if a missing permission would prevent the call from renewing its
+//! lock, releasing it or saving its result.
 
 use futures_util::{StreamExt, stream};
 

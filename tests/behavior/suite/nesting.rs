@@ -1,4 +1,4 @@
-//! Nested calls for a lock that the outer call already holds.
+//! Tests nested calls for a lock that the outer call already holds.
 
 use super::*;
 
@@ -6,10 +6,10 @@ tests![
     nested_call_uses_the_outer_lease,
     nested_mode_conflicts_are_checked_without_querying_the_store,
     non_reentrant_function_reports_a_deadlock_when_nested,
-    concurrent_upgrades_both_fail(Shared),
-    reader_overtakes_waiting_writer(Shared, Queue),
-    siblings_exclude_each_other,
-    sibling_calls_in_a_shared_mode_both_finish(Shared),
+    two_readers_that_upgrade_to_a_write_lock_both_fail(Shared),
+    a_nested_reader_does_not_queue_behind_a_waiting_writer(Shared, Queue),
+    concurrent_nested_calls_exclude_each_other,
+    concurrent_nested_calls_in_a_shared_mode_both_finish(Shared),
     spawned_tasks_and_other_managers_do_not_inherit_the_lock,
     nested_call_stops_when_the_outer_call_returns
 ];
@@ -114,7 +114,7 @@ async fn non_reentrant_function_reports_a_deadlock_when_nested(cx: &Context) {
     .await;
 }
 
-async fn concurrent_upgrades_both_fail(cx: &Context) {
+async fn two_readers_that_upgrade_to_a_write_lock_both_fail(cx: &Context) {
     #[distributed_lock(key = key, mode = write, wait = TTL)]
     async fn write(key: &str) -> Outcome {
         Ok(1)
@@ -139,7 +139,7 @@ async fn concurrent_upgrades_both_fail(cx: &Context) {
     );
 }
 
-async fn reader_overtakes_waiting_writer(cx: &Context) {
+async fn a_nested_reader_does_not_queue_behind_a_waiting_writer(cx: &Context) {
     let mut writer = None;
     under(Read.of(cx.locks.lock("k")), async {
         writer = Some(waiter(cx.other.lock("k")).await);
@@ -153,7 +153,7 @@ async fn reader_overtakes_waiting_writer(cx: &Context) {
     drop(writer.unwrap().await.unwrap());
 }
 
-async fn siblings_exclude_each_other(cx: &Context) {
+async fn concurrent_nested_calls_exclude_each_other(cx: &Context) {
     let is_inside = Cell::new(false);
     let work = async || {
         assert!(!is_inside.replace(true), "two bodies at once");
@@ -171,7 +171,7 @@ async fn siblings_exclude_each_other(cx: &Context) {
     .await;
 }
 
-async fn sibling_calls_in_a_shared_mode_both_finish(cx: &Context) {
+async fn concurrent_nested_calls_in_a_shared_mode_both_finish(cx: &Context) {
     for (outer, inner) in [(Read, Read), (Write, Read), (Permits(2), Permits(2))] {
         let siblings =
             join_all((0..2).map(|_| under(inner.of(cx.locks.lock("k")).wait(LONG), yield_now())));

@@ -1,18 +1,19 @@
-//! Work that outlives its call keeps the locks: `on_drop = finish` and `Lease::spawn_blocking`.
+//! Tests that locks stay held while work continues after its call was dropped or has returned. This
+//! happens with `on_drop = finish` and with `Lease::spawn_blocking`.
 
 use distlock::OnDrop;
 
 use super::*;
 
 tests![
-    finish_saves_the_result(Results),
-    waiting_call_is_cancelled,
-    nested_call_keeps_the_outer_locks(Results),
+    a_dropped_call_finishes_and_saves_its_result(Results),
+    a_call_that_is_dropped_while_waiting_for_its_lock_is_cancelled,
+    a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(Results),
     outer_call_does_not_wait_for_a_dropped_nested_call(Results),
     shutdown_waits_for_a_dropped_call_to_finish(Results),
     blocking_closure_keeps_the_locks_held,
     blocking_closure_can_acquire_locks_during_a_shutdown,
-    result_is_saved_while_closure_runs(Results)
+    result_is_saved_while_a_blocking_closure_is_still_running(Results)
 ];
 
 #[distributed_lock(key = key, wait = LONG, idempotent = "1h", on_drop = finish)]
@@ -20,7 +21,7 @@ async fn charge(key: &'static str, work: Work<'static>) -> Outcome {
     work.await
 }
 
-async fn finish_saves_the_result(cx: &Context) {
+async fn a_dropped_call_finishes_and_saves_its_result(cx: &Context) {
     let body = Body::default();
     poll_until(charge("k", body.returns(1)), body.started()).await;
     assert!(cx.holders("k").await == 1 && body.is_running());
@@ -28,7 +29,7 @@ async fn finish_saves_the_result(cx: &Context) {
     assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 1);
 }
 
-async fn waiting_call_is_cancelled(cx: &Context) {
+async fn a_call_that_is_dropped_while_waiting_for_its_lock_is_cancelled(cx: &Context) {
     let (_holder, (sender, mut receiver)) = (hold(cx.other.lock("k")).await, oneshot::channel());
     let work = async move { Ok::<_, LockError>(sender.send(())) };
     assert!(
@@ -47,7 +48,7 @@ async fn waiting_call_is_cancelled(cx: &Context) {
     );
 }
 
-async fn nested_call_keeps_the_outer_locks(cx: &Context) {
+async fn a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(cx: &Context) {
     let body = Body::default();
     let nested = under(cx.locks.lock("k"), charge("k", body.returns(1)).map(drop));
     poll_until(under(cx.locks.lock("account"), nested), body.started()).await;
@@ -93,7 +94,8 @@ async fn shutdown_waits_for_a_dropped_call_to_finish(cx: &Context) {
     assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 7);
 }
 
-/// The closure has a timeout, because the runtime waits for it even after an assertion has failed.
+/// Runs `work` in a blocking closure under `lease`. The closure has a timeout, because the runtime
+/// waits for it even after an assertion has failed.
 fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
     let runtime = tokio::runtime::Handle::current();
     lease
@@ -136,7 +138,7 @@ async fn blocking_closure_can_acquire_locks_during_a_shutdown(cx: &Context) {
     shutdown.await;
 }
 
-async fn result_is_saved_while_closure_runs(cx: &Context) {
+async fn result_is_saved_while_a_blocking_closure_is_still_running(cx: &Context) {
     #[distributed_lock(key = "k", global, idempotent = "1h", skip(receipt), lease = lease)]
     async fn begin(work: Work<'static>, receipt: u32) -> Outcome {
         drop(block(&lease, work));

@@ -1,5 +1,5 @@
-//! Temporary store outages. Functions must not run without their lock, locks must not leak, and
-//! results must not be lost.
+//! Tests that during a temporary store outage, functions don't run without their lock, locks don't
+//! leak, and results aren't lost.
 
 use harness::proxy::Trip;
 
@@ -9,23 +9,23 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    acquire_fails_closed(Servers),
-    body_stops_before_its_successor_starts(Proxies),
+    acquire_and_release_return_store_errors_during_an_outage(Servers),
+    a_disconnected_holder_stops_before_another_can_acquire_the_lock(Proxies),
     unresponsive_connections_are_all_replaced_together(Proxies),
     calls_succeed_after_an_idle_connection_is_reset(Servers),
-    calls_fail_fast_while_down(Servers),
-    lazy_start_during_an_outage(Proxies),
-    restart_keeps_locks_and_tokens(Servers, Fencing),
+    calls_fail_fast_while_the_store_is_down(Servers),
+    a_lazy_manager_built_during_an_outage_works_once_the_store_is_back(Proxies),
+    locks_and_fencing_tokens_survive_a_server_restart(Servers, Fencing),
     result_is_saved_after_the_outage(Servers, Results),
     result_is_saved_even_if_the_lock_expires_in_the_store(Proxies, Results),
     result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results),
-    paused_process_does_not_return_its_result(Results),
+    a_process_paused_past_its_lease_reports_a_lost_lock_but_saves_its_result(Results),
     release_and_shutdown_wait_until_the_result_is_saved(Results),
     result_survives_a_lost_reply(Results),
     result_survives_cancellation_during_the_save(Results)
 ];
 
-async fn acquire_fails_closed(cx: &Context) {
+async fn acquire_and_release_return_store_errors_during_an_outage(cx: &Context) {
     let locks = cx.impatient().await;
     for outage in Outage::ALL {
         let held = hold(locks.lock("held").wait(LONG)).await;
@@ -47,7 +47,7 @@ async fn acquire_fails_closed(cx: &Context) {
     }
 }
 
-async fn body_stops_before_its_successor_starts(cx: &Context) {
+async fn a_disconnected_holder_stops_before_another_can_acquire_the_lock(cx: &Context) {
     let call = Call::start(cx.locks.lock("k").ttl(SHORT_TTL)).await;
     let guard = hold(cx.locks.lock("guard").ttl(SHORT_TTL)).await;
     cx.servers().begin(Outage::Silence).await;
@@ -119,7 +119,7 @@ async fn until_down(locks: &LockManager) {
     .await;
 }
 
-async fn calls_fail_fast_while_down(cx: &Context) {
+async fn calls_fail_fast_while_the_store_is_down(cx: &Context) {
     let locks = cx.impatient().await;
     for outage in [Outage::Freeze, Outage::Refusal] {
         cx.servers().begin(outage).await;
@@ -130,7 +130,7 @@ async fn calls_fail_fast_while_down(cx: &Context) {
     }
 }
 
-async fn lazy_start_during_an_outage(cx: &Context) {
+async fn a_lazy_manager_built_during_an_outage_works_once_the_store_is_back(cx: &Context) {
     cx.servers().begin(Outage::Refusal).await;
     let locks = cx.builder().build_lazy().unwrap();
     let waiting = waiter(locks.lock("waits")).await;
@@ -143,7 +143,7 @@ async fn lazy_start_during_an_outage(cx: &Context) {
     assert!(matches!(locks.ping().await, Err(LockError::ShuttingDown)));
 }
 
-async fn restart_keeps_locks_and_tokens(cx: &Context) {
+async fn locks_and_fencing_tokens_survive_a_server_restart(cx: &Context) {
     let (guard, before) = (
         hold(cx.locks.lock("held")).await,
         token_of(&cx.locks, &["k"]).await,
@@ -220,7 +220,7 @@ async fn result_is_saved_even_if_the_outage_is_longer_than_the_ttl(cx: &Context)
 
 /// The release fails only after the lease has expired, as it would in a paused process. Another
 /// process may have done the work in the meantime.
-async fn paused_process_does_not_return_its_result(cx: &Context) {
+async fn a_process_paused_past_its_lease_reports_a_lost_lock_but_saves_its_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
     spy.inject(Fault::HoldRequests);

@@ -1,4 +1,5 @@
-//! The order in which waiters acquire a lock.
+//! Tests the order in which waiters acquire a lock. *Local* waiters are those that use the same
+//! lock manager.
 
 use distlock::LockGuard;
 use tokio::task::JoinHandle;
@@ -6,17 +7,17 @@ use tokio::task::JoinHandle;
 use super::*;
 
 tests![
-    fifo_across_modes(Queue, Shared),
+    waiters_in_different_modes_are_served_in_arrival_order(Queue, Shared),
     stalled_waiter_keeps_its_position(Queue, Shared),
-    local_fifo,
+    local_waiters_are_served_in_arrival_order,
     lock_is_not_handed_over_locally_after_a_long_hold,
-    local_fifo_across_modes(Queue, Shared),
+    local_waiters_in_different_modes_are_served_in_arrival_order(Queue, Shared),
     local_readers_acquire_the_lock_together(Queue, Shared),
     release_admits_as_many_waiters_as_there_are_permits(Queue, Shared),
-    readers_join_when_writer_leaves(Queue, Shared),
+    a_queued_reader_acquires_the_lock_when_the_writer_ahead_gives_up(Queue, Shared),
     waiter_leaves_the_queue_on_timeout(Queue),
     waiters_leave_the_queue_on_shutdown(Queue),
-    local_waiter_inherits_the_position(Queue)
+    local_waiter_inherits_the_queue_position_of_one_that_timed_out(Queue)
 ];
 
 /// Asserts that the waiters acquire the lock in order, in groups of the given sizes.
@@ -64,7 +65,7 @@ async fn enqueue_locally(cx: &Context, modes: &[Mode]) -> Vec<JoinHandle<LockGua
     waiters
 }
 
-async fn fifo_across_modes(cx: &Context) {
+async fn waiters_in_different_modes_are_served_in_arrival_order(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let waiters = enqueue(
         cx,
@@ -102,7 +103,7 @@ async fn stalled_waiter_keeps_its_position(cx: &Context) {
     assert_served(vec![first, second], &[1, 1]).await;
 }
 
-async fn local_fifo(cx: &Context) {
+async fn local_waiters_are_served_in_arrival_order(cx: &Context) {
     let (holder, waiters) = (
         hold(cx.other.lock("k")).await,
         enqueue_locally(cx, &[Plain; 40]).await,
@@ -127,7 +128,7 @@ async fn lock_is_not_handed_over_locally_after_a_long_hold(cx: &Context) {
     assert_ne!(next.await.unwrap().lease().token(), token);
 }
 
-async fn local_fifo_across_modes(cx: &Context) {
+async fn local_waiters_in_different_modes_are_served_in_arrival_order(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let waiters = enqueue_locally(cx, &[Read, Write, Read, Permits(1), Plain, Permits(1)]).await;
     until("a queue", async || cx.count("k", Entry::Waiter).await > 0).await;
@@ -183,7 +184,7 @@ async fn release_admits_as_many_waiters_as_there_are_permits(cx: &Context) {
     tokio::join!(join_all(calls), release);
 }
 
-async fn readers_join_when_writer_leaves(cx: &Context) {
+async fn a_queued_reader_acquires_the_lock_when_the_writer_ahead_gives_up(cx: &Context) {
     let reader = hold(Read.of(cx.other.lock("k"))).await;
     let (locks, spy) = cx.spied().await;
     let writer = waiter(locks.lock("k")).await;
@@ -222,7 +223,7 @@ async fn waiters_leave_the_queue_on_shutdown(cx: &Context) {
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 
-async fn local_waiter_inherits_the_position(cx: &Context) {
+async fn local_waiter_inherits_the_queue_position_of_one_that_timed_out(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let first = tokio::spawn(refused(cx.locks.lock("k").wait(SHORT_TTL / 2)));
     cx.until_waiters("k", 1).await;

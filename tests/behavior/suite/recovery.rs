@@ -1,4 +1,5 @@
-//! `LockManager::recover` settles in-doubt keys whose work nobody retries.
+//! Tests that `LockManager::recover` resolves in-doubt keys whose work nobody retries. The caller
+//! provides a *lookup*, which searches for the result of the earlier attempt.
 
 use distlock::{Doubt, Recovery};
 
@@ -8,12 +9,12 @@ use super::at_most_once::{
 use super::*;
 
 tests![
-    a_found_result_is_replayed(Results),
+    a_result_found_by_the_lookup_is_replayed_to_later_calls(Results),
     empty_lookup_is_trusted_only_after_settle(Results),
     empty_lookup_is_not_trusted_for_a_day_if_settle_is_unset(Results),
     a_wrong_lookup_does_not_cause_the_work_to_run_twice(Results),
     resolve_corrects_a_wrong_lookup(Results),
-    a_retry_after_an_empty_lookup_checks_once_and_then_runs(Results),
+    after_an_empty_lookup_a_retry_does_one_more_lookup_and_then_runs(Results),
     recover_skips_a_key_whose_state_has_changed(Results),
     a_failed_lookup_leaves_the_key_in_doubt(Results),
     retries_are_rejected_while_a_lookup_is_running(Results),
@@ -40,7 +41,7 @@ async fn is_in_doubt(cx: &Context) -> bool {
     cx.other.doubt("k").await.unwrap().is_some()
 }
 
-async fn a_found_result_is_replayed(cx: &Context) {
+async fn a_result_found_by_the_lookup_is_replayed_to_later_calls(cx: &Context) {
     let doubt = doubt_with(cx, TTL).await;
 
     let lookup = async {
@@ -60,8 +61,8 @@ async fn empty_lookup_is_trusted_only_after_settle(cx: &Context) {
     let began = Instant::now();
     let doubt = doubt_with(cx, settle).await;
 
-    // This lookup finishes after `settle` has passed. On a slow machine, it may also start after
-    // that.
+    // This lookup normally starts before `settle` has passed, and finishes afterwards. On a slow
+    // machine it may start late, so both outcomes are checked.
     let mut lookup_began = None;
     let slow = async {
         lookup_began = Some(began.elapsed());
@@ -122,7 +123,7 @@ async fn resolve_corrects_a_wrong_lookup(cx: &Context) {
 
 /// The retry has different parameters from the first call, and a `settle` time longer than the
 /// test.
-async fn a_retry_after_an_empty_lookup_checks_once_and_then_runs(cx: &Context) {
+async fn after_an_empty_lookup_a_retry_does_one_more_lookup_and_then_runs(cx: &Context) {
     let request = |cents: u64| {
         let request = cx.locks.lock("k").idempotent(TTL);
         request.fingerprint(&cents).at_most_once()
@@ -208,7 +209,8 @@ async fn a_running_attempt_that_lost_its_lock_is_not_cleared(cx: &Context) {
     assert_eq!(retry.await.unwrap(), 7);
 }
 
-/// Each run of a scheduled command is a new process, which hasn't seen the mark before.
+/// Each attempt uses a new lock manager, which hasn't seen the at-most-once mark before. This
+/// mimics a recovery command that runs on a schedule.
 async fn a_new_process_can_recover_an_in_doubt_key_after_settle(cx: &Context) {
     let doubt = doubt_with(cx, Duration::from_secs(1)).await;
 

@@ -1,19 +1,19 @@
-//! Nested calls that need more than the outer call provides: extra keys, a fencing token or a
-//! result.
+//! Tests nested calls that need more than the outer call provides: extra keys, a fencing token or a
+//! saved result.
 
 use super::fencing::token_of;
 use super::*;
 
 tests![
-    added_keys_are_held_for_the_nested_call,
+    extra_keys_are_held_only_while_the_nested_call_runs,
     outer_lock_stays_held_if_an_added_key_is_busy,
     nested_call_can_combine_keys_from_two_outer_calls(Fencing),
-    nested_tokens_are_ordered(Fencing),
-    lost_lock_gets_no_token(Fencing),
-    nested_result_is_saved_under_a_held_or_added_key(Results)
+    fencing_tokens_increase_across_nested_calls(Fencing),
+    a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock(Fencing),
+    nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key(Results)
 ];
 
-async fn added_keys_are_held_for_the_nested_call(cx: &Context) {
+async fn extra_keys_are_held_only_while_the_nested_call_runs(cx: &Context) {
     let holders = || join_all(["a", "b", "c"].map(|key| cx.holders(key)));
     under(cx.locks.lock("b"), async {
         under(cx.locks.lock_all(["a", "b", "c"]), async {
@@ -50,7 +50,7 @@ async fn nested_call_can_combine_keys_from_two_outer_calls(cx: &Context) {
     assert!(token_of(&cx.other, &["a"]).await > token);
 }
 
-async fn nested_tokens_are_ordered(cx: &Context) {
+async fn fencing_tokens_increase_across_nested_calls(cx: &Context) {
     let mut last = token_of(&cx.other, &["a", "b"]).await;
     under(cx.locks.lock("b").wait(LONG), async {
         for keys in [&["b"][..], &["a", "b"]] {
@@ -66,7 +66,7 @@ async fn nested_tokens_are_ordered(cx: &Context) {
     }
 }
 
-async fn lost_lock_gets_no_token(cx: &Context) {
+async fn a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock(cx: &Context) {
     under(cx.locks.lock("k").on_lost(OnLost::Finish), async {
         cx.expire("k").await;
         let _successor = hold(cx.other.lock("k").wait(LONG)).await;
@@ -78,7 +78,7 @@ async fn lost_lock_gets_no_token(cx: &Context) {
     .await;
 }
 
-async fn nested_result_is_saved_under_a_held_or_added_key(cx: &Context) {
+async fn nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key(cx: &Context) {
     for keys in [["held", "added"], ["added", "held"]] {
         under(cx.locks.lock("held").wait(LONG), async {
             for receipt in [1, 2] {

@@ -1,4 +1,4 @@
-//! A call releases its lock no matter how it exits.
+//! Tests that a call releases its lock no matter how it exits.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 
@@ -7,9 +7,9 @@ use super::*;
 tests![
     lock_is_released_once_on_every_exit_path,
     lock_is_released_on_panic,
-    panic_drops_the_whole_body,
-    shutdown_lets_bodies_finish,
-    shutdown_lets_nested_calls_wait,
+    a_panic_drops_the_other_futures_inside_the_locked_function,
+    shutdown_lets_running_functions_finish_but_rejects_new_calls,
+    a_nested_call_keeps_waiting_for_its_lock_during_a_shutdown,
     shutdown_frees_only_its_own_locks
 ];
 
@@ -89,7 +89,7 @@ async fn lock_is_released_on_panic(cx: &Context) {
     }
 }
 
-async fn panic_drops_the_whole_body(cx: &Context) {
+async fn a_panic_drops_the_other_futures_inside_the_locked_function(cx: &Context) {
     let body = Body::default();
     let both = futures_util::future::join(body.returns(1), async { drop(Bomb) })
         .map(|(outcome, ())| outcome);
@@ -98,7 +98,7 @@ async fn panic_drops_the_whole_body(cx: &Context) {
     cx.until_holders("k", 0).await;
 }
 
-async fn shutdown_lets_bodies_finish(cx: &Context) {
+async fn shutdown_lets_running_functions_finish_but_rejects_new_calls(cx: &Context) {
     under(cx.locks.lock("k"), async {
         let retrying = start(cx.locks.lock("k").retry(u32::MAX).run(returns(1)).boxed()).await;
         let locks = cx.locks.clone();
@@ -125,7 +125,7 @@ async fn shutdown_lets_bodies_finish(cx: &Context) {
     .await;
 }
 
-async fn shutdown_lets_nested_calls_wait(cx: &Context) {
+async fn a_nested_call_keeps_waiting_for_its_lock_during_a_shutdown(cx: &Context) {
     let holder = hold(cx.other.lock("inner")).await;
     // The nested call queues behind this waiter, and inherits its position in the store's queue.
     let ahead = start(cx.locks.lock("inner").wait(LONG).run(returns(1)).boxed()).await;

@@ -1,14 +1,15 @@
-//! Lease tests that run in real time. The tests in `sim/scenarios` check the exact timing.
+//! Tests lease renewal and expiry in real time. The tests in `sim/scenarios` check the exact
+//! timing.
 
 use super::*;
 
 tests![
-    every_lease_outlasts_its_ttl,
+    renewals_keep_every_kind_of_lock_held_beyond_its_ttl,
     writer_acquires_the_lock_after_the_last_reader_expires(Shared),
-    multi_key_lease_starts_with_last_key
+    a_multi_key_lease_starts_when_the_last_key_is_acquired
 ];
 
-async fn every_lease_outlasts_its_ttl(cx: &Context) {
+async fn renewals_keep_every_kind_of_lock_held_beyond_its_ttl(cx: &Context) {
     let lock = |key: &str| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
     let (first, next) = (hold(lock("passed")).await, waiter(lock("passed")).await);
     first.release().await.unwrap();
@@ -58,7 +59,7 @@ async fn writer_acquires_the_lock_after_the_last_reader_expires(cx: &Context) {
     }
 }
 
-async fn multi_key_lease_starts_with_last_key(cx: &Context) {
+async fn a_multi_key_lease_starts_when_the_last_key_is_acquired(cx: &Context) {
     let case = async |keys: [&str; 2], watchdog| {
         let (holder, (locks, spy)) = (hold(cx.other.lock(keys[1])).await, cx.spied().await);
         let call = waiter(

@@ -1,11 +1,11 @@
-//! Revoking a lock from its holders.
+//! Tests what happens to a lock and its holders when the lock is revoked.
 
 use super::*;
 
 tests![
     revoked_holders_stop_before_the_next_holder_starts,
     revoke_alone_does_not_free_the_lock,
-    a_token_revokes_only_its_holder,
+    revoke_token_revokes_only_the_holder_with_that_token,
     an_unknown_token_revokes_nothing,
     revoked_lock_stays_held_until_its_lease_expires,
     result_is_saved_even_if_the_lock_was_revoked(Results),
@@ -65,8 +65,8 @@ async fn revoke_alone_does_not_free_the_lock(cx: &Context) {
     }
 }
 
-/// A store without permits has only one holder.
-async fn a_token_revokes_only_its_holder(cx: &Context) {
+/// Revokes one of three permit holders. On a store without permits, it revokes the only holder.
+async fn revoke_token_revokes_only_the_holder_with_that_token(cx: &Context) {
     let (mode, count) = if cx.has(Capability::Shared) {
         (Permits(3), 3)
     } else {
@@ -143,7 +143,8 @@ async fn result_is_saved_even_if_the_lock_was_revoked(cx: &Context) {
 }
 
 async fn revocation_still_applies_after_a_local_handover(cx: &Context) {
-    // A local handover only happens within 250 ms, and a slow machine may miss that window.
+    // Retry the scenario, because a local handover only happens within 250 ms, and a slow machine
+    // may miss that window.
     until("a hand-over", async || {
         let request = || cx.locks.lock("k").ttl(SHORT_TTL);
         let first = hold(request().wait(LONG)).await;

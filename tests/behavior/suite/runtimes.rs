@@ -1,4 +1,5 @@
-//! Application runtimes that shut down, are blocked, or have multiple threads.
+//! Tests that locks keep working when the application's runtime shuts down, is blocked, or has
+//! multiple threads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,12 +9,12 @@ use tokio::runtime::Builder;
 use super::*;
 
 tests![
-    lease_outlives_ended_and_blocked_runtimes,
-    guard_is_dropped_without_a_runtime,
-    ended_runtime_releases_its_locks,
+    leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked,
+    a_guard_dropped_outside_a_runtime_releases_its_lock,
+    shutting_down_a_runtime_releases_the_locks_of_its_tasks,
     manager_outlives_its_runtime,
     locks_belong_to_tasks_rather_than_threads,
-    blocked_waiter_is_overtaken(Queue),
+    a_waiter_on_a_blocked_runtime_does_not_block_later_waiters(Queue),
     many_runtimes_share_few_connections(Proxies)
 ];
 
@@ -30,7 +31,7 @@ async fn on_new_runtime<T: Send + 'static>(work: impl Future<Output = T> + Send 
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-async fn lease_outlives_ended_and_blocked_runtimes(cx: &Context) {
+async fn leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked(cx: &Context) {
     let guard = on_new_runtime(hold(cx.locks.lock("ended").ttl(SHORT_TTL))).await;
     // This blocks the only thread of the test's runtime for longer than both leases.
     under(cx.locks.lock("blocked").ttl(SHORT_TTL), async {
@@ -44,14 +45,14 @@ async fn lease_outlives_ended_and_blocked_runtimes(cx: &Context) {
     );
 }
 
-async fn guard_is_dropped_without_a_runtime(cx: &Context) {
+async fn a_guard_dropped_outside_a_runtime_releases_its_lock(cx: &Context) {
     for mode in cx.modes() {
         let guard = on_new_runtime(hold(mode.of(cx.locks.lock("k")).wait(LONG))).await;
         std::thread::spawn(|| drop(guard)).join().unwrap();
     }
 }
 
-async fn ended_runtime_releases_its_locks(cx: &Context) {
+async fn shutting_down_a_runtime_releases_the_locks_of_its_tasks(cx: &Context) {
     let calls: Vec<_> = (0..5)
         .map(|key| Call::start(cx.locks.lock(key.to_string())))
         .collect();
@@ -103,7 +104,7 @@ async fn locks_belong_to_tasks_rather_than_threads(cx: &Context) {
     on_new_runtime(join_all(tasks)).await;
 }
 
-async fn blocked_waiter_is_overtaken(cx: &Context) {
+async fn a_waiter_on_a_blocked_runtime_does_not_block_later_waiters(cx: &Context) {
     let ((locks, spy), holder) = (cx.spied().await, hold(cx.other.lock("k")).await);
     let ((blocks, is_blocked), (unblock, unblocked)) =
         (oneshot::channel(), std::sync::mpsc::channel());

@@ -1,15 +1,15 @@
-//! Read-write locks and semaphores.
+//! Tests read-write locks and semaphores.
 
 use super::*;
 
 tests![
-    permits_limit_holders(Shared),
+    a_semaphore_admits_only_as_many_holders_as_it_has_permits(Shared),
     permit_limit_applies_until_its_last_holder_releases(Shared),
     local_callers_send_their_requests_concurrently(Shared),
-    annotated(Shared)
+    annotated_functions_support_read_locks_and_permits(Shared)
 ];
 
-async fn permits_limit_holders(cx: &Context) {
+async fn a_semaphore_admits_only_as_many_holders_as_it_has_permits(cx: &Context) {
     let permit = |locks: &LockManager| locks.lock("k").permits(3);
     let mut guards = join_all([&cx.locks, &cx.other, &cx.other].map(permit).map(hold)).await;
     for _ in 0..2 {
@@ -44,7 +44,7 @@ async fn local_callers_send_their_requests_concurrently(cx: &Context) {
     assert!(join_all(calls).await.iter().all(Result::is_ok));
 }
 
-async fn annotated(cx: &Context) {
+async fn annotated_functions_support_read_locks_and_permits(cx: &Context) {
     #[distributed_lock(keys = ["account:<from>", "account:<to>"], mode = read)]
     #[distributed_lock(key = "geocoder", global, permits = permits)]
     async fn report(from: u32, to: u32, permits: u32, work: Work<'static>) -> Outcome {

@@ -1,5 +1,5 @@
-//! Existing connections stop responding while new ones work, as when a firewall drops its
-//! connection state. The store is healthy, so no lock or result may be lost.
+//! Tests that no lock or result is lost when existing connections stop responding while new ones
+//! work. This happens when a firewall drops its connection state, although the store is healthy.
 
 use harness::proxy::Way;
 
@@ -13,10 +13,12 @@ tests![
     release_recovers_from_dead_connections(Proxies)
 ];
 
-/// Long enough to detect the dead connection and reconnect, even on a slow machine.
+/// A ttl that leaves enough time to detect the dead connection and reconnect, even on a slow
+/// machine.
 const RENEWED_TTL: Duration = Duration::from_secs(12);
 
-/// Long enough for batches to overlap, but within the command timeout of an impatient lock manager.
+/// A reply delay that is long enough for batches to overlap, but shorter than the command timeout
+/// of the lock manager that `Context::impatient` returns.
 const SHORT_DELAY: Duration = Duration::from_millis(120);
 
 async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
@@ -32,8 +34,8 @@ async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
     assert_is_renewed(guard.lease()).await;
 }
 
-/// Each retry could pick another dead connection, and the unanswered requests could exhaust the
-/// pool.
+/// A pool is the harder case, because each retry could pick another dead connection, and the
+/// unanswered requests could exhaust the pool.
 async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
     let lock = |key: u32| hold(cx.locks.lock(key.to_string()).ttl(RENEWED_TTL));

@@ -1,21 +1,21 @@
-//! A standby puts little load on the store, but still takes over. The simulation tests check the
-//! exact timing.
+//! Tests that a standby, which is a candidate waiting to become the leader, puts little load on the
+//! store but still takes over. The simulation tests check the exact timing.
 
 use tokio::task::JoinSet;
 
 use super::*;
 
 tests![
-    takes_over_twice_in_a_row,
+    three_candidates_take_over_from_each_other_in_turn,
     standby_acquires_a_released_permit(Shared),
-    sends_one_request_a_second(Proxies),
+    a_standby_polls_about_once_a_second(Proxies),
 ];
 
 /// Enough time for a candidate to be rejected and start polling.
 const SETTLING: Duration = Duration::from_millis(1_500);
 
 /// The ttl is longer than the test, so each standby can only take over by noticing a release.
-async fn takes_over_twice_in_a_row(cx: &Context) {
+async fn three_candidates_take_over_from_each_other_in_turn(cx: &Context) {
     let terms = &RefCell::new(Vec::new());
     let candidate = async |_| {
         let locks = cx.manager().await;
@@ -44,11 +44,13 @@ async fn standby_acquires_a_released_permit(cx: &Context) {
     assert_eq!(standby.await.unwrap(), Some(()));
 }
 
-async fn sends_one_request_a_second(cx: &Context) {
-    // The proxy counts packets, and some stores send other packets besides the standby's poll. In
-    // the steady state, each limit holds for any window, regardless of when it starts.
+async fn a_standby_polls_about_once_a_second(cx: &Context) {
+    // The limit depends on the store, because the proxy counts all packets, and some stores send
+    // others besides the standby's poll. In the steady state, each limit holds for any window,
+    // regardless of when it starts.
     let packets_a_second = match cx.url().split_once("://").unwrap().0 {
-        // Sentinel traffic goes through the same proxies, so it can't be told apart.
+        // Skip this store, because Sentinel traffic goes through the same proxies and can't be told
+        // apart from the standby's.
         "redis-sentinel" => return,
         // An active lock manager refreshes the slot map once a second.
         "redis-cluster" => 2.5,
@@ -72,7 +74,8 @@ async fn sends_one_request_a_second(cx: &Context) {
     };
     sleep(SETTLING).await;
 
-    // On a slow machine, the first windows may still include startup requests.
+    // Repeat the measurement, because on a slow machine the first windows may still include startup
+    // requests.
     until("a window with few requests to each server", async || {
         let (begin, before) = (Instant::now(), requests());
         sleep(Duration::from_secs(10)).await;

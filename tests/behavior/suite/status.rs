@@ -8,15 +8,15 @@ use distlock::{LockMode, Severity};
 use super::*;
 
 tests![
-    holders_and_waiters,
+    status_reports_holders_and_waiters,
     since_reports_when_the_lock_was_acquired,
-    saved_result(Results),
+    status_reports_a_saved_result_and_its_expiry(Results),
     list_treats_the_prefix_as_a_literal_string,
     list_returns_keys_from_every_page,
     diagnose_passes_and_leaves_no_data_behind
 ];
 
-/// Times are stored in milliseconds.
+/// The tolerance for comparing times, which the stores round to milliseconds.
 const ROUNDING: Duration = Duration::from_millis(2);
 
 fn stored(mode: Mode) -> LockMode {
@@ -27,7 +27,7 @@ fn stored(mode: Mode) -> LockMode {
     }
 }
 
-async fn holders_and_waiters(cx: &Context) {
+async fn status_reports_holders_and_waiters(cx: &Context) {
     let case = async |mode: Mode| {
         let (key, count, before) = (
             format!("{mode:?}"),
@@ -91,8 +91,8 @@ async fn since_reports_when_the_lock_was_acquired(cx: &Context) {
         let first = hold(cx.other.lock(&key)).await;
         let next =
             start(hold(wait_or_retry(cx.locks.lock(&key).ttl(SHORT_TTL), turn)).boxed()).await;
-        // The request that acquires the lock may be sent before the release, but it must be later
-        // than the start of the wait.
+        // `since` must be later than the start of the wait. It may be earlier than the release,
+        // because the request that acquires the lock may already have been sent by then.
         let early = SystemTime::now() + Duration::from_millis(100);
         // Wait long enough to distinguish the start of the wait from its end.
         sleep(Duration::from_millis(1_500)).await;
@@ -118,7 +118,7 @@ async fn since_reports_when_the_lock_was_acquired(cx: &Context) {
     join_all([0, 1].map(case)).await;
 }
 
-async fn saved_result(cx: &Context) {
+async fn status_reports_a_saved_result_and_its_expiry(cx: &Context) {
     let before = SystemTime::now();
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     let expires = cx
@@ -130,7 +130,8 @@ async fn saved_result(cx: &Context) {
         .unwrap()
         .expires
         .unwrap();
-    // etcd works in whole seconds, and adds a few so that results can share a lease.
+    // The range is wide because etcd works in whole seconds, and adds a few seconds so that results
+    // can share a lease.
     assert!(
         (before + TTL - Duration::from_secs(2)..SystemTime::now() + TTL + LONG).contains(&expires),
         "{expires:?}"
@@ -196,8 +197,8 @@ async fn list_treats_the_prefix_as_a_literal_string(cx: &Context) {
 }
 
 async fn list_returns_keys_from_every_page(cx: &Context) {
-    // Exceed one page. Kubernetes, which is slow and has no queue, has 500 locks per page. The
-    // largest page size of any store is 2,000.
+    // Create more locks than fit on one page. Kubernetes, which is slow and has no queue, has 500
+    // locks per page. The largest page size of any store is 2,000.
     let count = if cx.has(Capability::Queue) {
         2_100
     } else {

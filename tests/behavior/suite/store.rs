@@ -1,4 +1,5 @@
-//! The contract of the `Store` trait, and invalid requests that never reach the store.
+//! Tests that each store follows the contract of the `Store` trait, and that invalid requests never
+//! reach the store.
 
 use distlock::store::Lock;
 
@@ -6,10 +7,10 @@ use super::*;
 
 tests![
     conformance,
-    capabilities,
-    invalid_keys_send_nothing,
-    invalid_options_send_nothing,
-    panic_in_key_sends_nothing
+    declared_capabilities_match_what_the_store_supports,
+    invalid_keys_are_rejected_without_a_request,
+    invalid_options_are_rejected_without_a_request,
+    no_request_is_sent_if_the_key_expression_panics
 ];
 
 async fn conformance(cx: &Context) {
@@ -25,7 +26,7 @@ async fn conformance(cx: &Context) {
 
 /// Checks each store's declared capabilities, because a wrong declaration would silently skip
 /// tests.
-async fn capabilities(cx: &Context) {
+async fn declared_capabilities_match_what_the_store_supports(cx: &Context) {
     for wait in [false, true] {
         let lock = |key| {
             if wait {
@@ -88,7 +89,7 @@ fn assert_declared(cx: &Context, capability: Capability, has_it: bool) {
     );
 }
 
-async fn invalid_keys_send_nothing(cx: &Context) {
+async fn invalid_keys_are_rejected_without_a_request(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for key in [String::new(), "k".repeat(1_025)] {
         assert!(
@@ -109,7 +110,7 @@ async fn invalid_keys_send_nothing(cx: &Context) {
     locks.lock("k".repeat(1_024)).run(returns(1)).await.unwrap();
 }
 
-async fn invalid_options_send_nothing(cx: &Context) {
+async fn invalid_options_are_rejected_without_a_request(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let lock = || locks.lock("k");
     let requests = [
@@ -134,7 +135,7 @@ async fn invalid_options_send_nothing(cx: &Context) {
     assert_eq!(spy.requests(), [""; 0]);
 }
 
-async fn panic_in_key_sends_nothing(cx: &Context) {
+async fn no_request_is_sent_if_the_key_expression_panics(cx: &Context) {
     #[distributed_lock(key = key())]
     async fn locked(key: fn() -> u32) -> Outcome {
         Ok(1)

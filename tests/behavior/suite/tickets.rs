@@ -1,11 +1,12 @@
-//! Suspending a lock, and resuming it in another process. `sim/scenarios` has the exact times.
+//! Tests suspending a lock and resuming it in another process with a ticket. The tests in
+//! `sim/scenarios` check the exact timing.
 
 use distlock::{LockGuard, Ticket};
 
 use super::*;
 
 tests![
-    are_either_supported_or_rejected,
+    tickets_either_work_or_are_rejected_as_unsupported,
     exactly_one_of_many_resumers_wins(Tickets),
     wrong_tickets_are_refused_without_waiting(Tickets),
     used_and_expired_tickets_are_refused(Tickets),
@@ -14,11 +15,11 @@ tests![
     revoke_frees_a_suspended_lock(Tickets),
     a_suspension_can_be_extended(Tickets),
     a_resumed_lock_is_renewed(Tickets),
-    the_fencing_token_rises(Tickets, Fencing),
-    waiters_acquire_the_lock_after_its_release(Tickets, Queue),
+    the_fencing_token_increases_when_a_lock_is_resumed(Tickets, Fencing),
+    waiters_acquire_a_suspended_lock_only_after_it_is_resumed_and_released(Tickets, Queue),
     an_annotated_function_reenters_a_resumed_lock(Tickets),
-    lost_replies_are_retried(Tickets, Fencing),
-    a_dropped_transfer_releases_the_lock(Tickets),
+    suspend_and_resume_retry_after_a_lost_reply(Tickets, Fencing),
+    dropping_a_suspend_or_resume_call_releases_the_lock(Tickets),
 ];
 
 /// A well-formed ticket that was never issued.
@@ -47,7 +48,7 @@ async fn refusal(cx: &Context, ticket: impl AsRef<str>) -> u16 {
     }
 }
 
-async fn are_either_supported_or_rejected(cx: &Context) {
+async fn tickets_either_work_or_are_rejected_as_unsupported(cx: &Context) {
     let suspended = hold(cx.locks.lock("k")).await.suspend(TTL).boxed().await;
     if cx.has(Capability::Tickets) {
         let ticket = suspended.unwrap();
@@ -196,7 +197,7 @@ async fn a_resumed_lock_is_renewed(cx: &Context) {
     guard.release().await.unwrap();
 }
 
-async fn the_fencing_token_rises(cx: &Context) {
+async fn the_fencing_token_increases_when_a_lock_is_resumed(cx: &Context) {
     let fenced = |locks: &LockManager| locks.lock("k").fencing_token(true);
     let token = |guard: &LockGuard| guard.lease().fencing_token().unwrap();
 
@@ -210,7 +211,7 @@ async fn the_fencing_token_rises(cx: &Context) {
     assert!(first < second && second < third, "{first} {second} {third}");
 }
 
-async fn waiters_acquire_the_lock_after_its_release(cx: &Context) {
+async fn waiters_acquire_a_suspended_lock_only_after_it_is_resumed_and_released(cx: &Context) {
     let resumer = cx.manager().await;
     let guards = [
         hold(cx.locks.lock("free").wait(LONG)).await,
@@ -244,7 +245,8 @@ async fn acquire_from_the_queue(cx: &Context, key: &str) -> LockGuard {
     second.await.unwrap()
 }
 
-/// A lock is handed over only within a quarter of a second, which a slow machine may miss.
+/// Acquires `key` through a local handover. This retries, because a lock is only handed over within
+/// a quarter of a second, and a slow machine may miss that window.
 async fn acquire_by_hand_over(cx: &Context, key: &str) -> LockGuard {
     loop {
         let first = hold(cx.locks.lock(key).wait(LONG)).await;
@@ -274,7 +276,7 @@ async fn an_annotated_function_reenters_a_resumed_lock(cx: &Context) {
     assert_eq!(cx.holders("k").await, 0);
 }
 
-async fn lost_replies_are_retried(cx: &Context) {
+async fn suspend_and_resume_retry_after_a_lost_reply(cx: &Context) {
     let transfers = |requests: Vec<_>| requests.into_iter().filter(|it| *it == "transfer").count();
 
     for method in ["transfer", "fencing_token"] {
@@ -295,8 +297,9 @@ async fn lost_replies_are_retried(cx: &Context) {
     }
 }
 
-/// Each future is dropped after the store has replaced the token.
-async fn a_dropped_transfer_releases_the_lock(cx: &Context) {
+/// Drops a suspension, and then a resumption, after the store has already replaced the lock's
+/// token.
+async fn dropping_a_suspend_or_resume_call_releases_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let until_suspended = async |expected: bool| {
         until("the transfer", async || {

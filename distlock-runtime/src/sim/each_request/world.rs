@@ -1,5 +1,5 @@
-//! The store, the payment provider, and the processes that use them. Each call and each command
-//! runs in a new process.
+//! Simulates the store, the payment provider, and the processes that use them. Each call and each
+//! operator command runs in a new process.
 
 use std::fmt::Debug;
 use std::future::pending;
@@ -24,7 +24,8 @@ pub(super) const SETTLE: Duration = Duration::from_secs(1);
 const CENTS: u32 = 500;
 const OTHER_CENTS: u32 = 9_000;
 
-/// Long enough for all background retries to finish, and for all locks and cleared marks to expire.
+/// How long the audit waits. This is long enough for all background retries to finish, and for all
+/// locks and cleared at-most-once marks to expire.
 const QUIET: Duration = Duration::from_secs(120);
 
 /// The maximum number of times that an operator tries a command.
@@ -61,7 +62,7 @@ pub(super) enum Payer {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Body {
     Charges,
-    /// Runs for so long that the mark's horizon has to be extended.
+    /// Runs for so long that the deadline in its at-most-once mark has to be extended.
     ChargesSlowly,
     IsDeclined,
     TimesOutAfterCharge,
@@ -89,7 +90,8 @@ pub(super) struct Answer<T> {
 }
 
 impl<T: PartialEq + Debug> Answer<T> {
-    /// Checks that the result is `expected`. After a failed attempt, `if_done` is also accepted.
+    /// Checks that the result is `expected`. If an earlier attempt may have taken effect, this also
+    /// accepts `if_done`, which is what the command returns when there is nothing left to do.
     pub(super) fn expect(self, command: &str, expected: T, if_done: T) -> Checked<()> {
         if self.is_repeated && self.value == if_done {
             return Ok(());
@@ -156,8 +158,8 @@ impl World {
             sleep(2 * TTL).await;
         }
 
-        // A delayed acquisition can recreate the attempt's lock, so the key may not be reported as
-        // in doubt for one `ttl`.
+        // Query twice, because a delayed acquisition can recreate the attempt's lock. The key then
+        // isn't reported as in doubt for one `ttl`.
         for _ in 0..2 {
             let doubt = self.operate(async |locks| locks.doubt(KEY).await).await?;
             if let Some(doubt) = doubt.value {
@@ -184,7 +186,8 @@ impl World {
 
     async fn call(&self, payer: Payer, body: Body, cents: u32) -> Result<u32, PayError> {
         let paid = self.in_process(async |locks| {
-            // Each renewal multiplies the number of cases, so give a slow body a longer ttl.
+            // Give a slow payment a longer ttl, because each renewal multiplies the number of
+            // cases.
             let ttl = if body == Body::ChargesSlowly {
                 5 * TTL
             } else {

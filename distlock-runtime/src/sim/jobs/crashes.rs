@@ -1,11 +1,12 @@
-//! A crash at each step of a run, a trigger and a pause. A step is one poll of a task.
+//! Tests that a job survives a crash at each step of a run, a trigger or a pause. A step is one
+//! poll of a task.
 
 use super::*;
 
 const EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// Runs `script` with a crash after 1, 2, 3, ... steps, until the victim finishes its work without
-/// crashing. The script returns whether the victim crashed.
+/// Runs `script` with a crash after 1, 2, 3, ... steps, until the process under test finishes its
+/// work without crashing. The script returns whether that process crashed.
 fn at_each_step(script: impl AsyncFn(&World, u64) -> bool) {
     let has_crashed = move |steps: &u64| {
         run(*steps, async || {
@@ -123,7 +124,8 @@ fn job_survives_a_crash_at_any_step_of_sending_a_trigger() {
         until(MINUTE).await;
         let trigger = async |locks: LockManager| locks.trigger_job("job").await.unwrap();
         let has_crashed = world.crash_during(steps, trigger).await;
-        // A trigger that was never announced must not run later, at the next due time.
+        // If the process crashed before announcing its trigger, the triggered run must not start
+        // later, at the next due time.
         let dues = world.dues_at(15).await;
         assert!(
             dues == [1, 10] || has_crashed && dues == [10],

@@ -1,4 +1,4 @@
-//! A run whose process is frozen, crashes or shuts down.
+//! Tests what happens to a job's run when its process is frozen, crashes or shuts down.
 
 use futures_util::FutureExt;
 
@@ -24,8 +24,9 @@ impl World {
     }
 }
 
-/// Each round trip takes 100 ms, so the loop freezes the process during each request that starts a
-/// run. With `on_lost = finish`, nothing would stop the run afterwards.
+/// Each round trip takes 100 ms, so freezing the process at 50 ms intervals covers every request
+/// that is needed to start a run. With `on_lost = finish`, nothing would stop the run once it had
+/// started.
 #[test]
 fn a_replica_frozen_while_starting_a_run_does_not_run_without_its_lock() {
     const LATENCY: Duration = Duration::from_millis(50);

@@ -1,5 +1,5 @@
-//! How many requests a run takes, and what happens when more runs are due than the store can
-//! handle.
+//! Tests how many requests a job's run takes, and what happens when more runs are due than the
+//! store can handle.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
@@ -21,13 +21,14 @@ fn a_run_takes_six_requests_plus_two_per_extra_replica() {
             for name in 0..replicas {
                 world.join(name, Schedule::every(MINUTE), SECOND).await;
             }
-            // Skip the first run, because until then a replica hasn't seen the replicas that
+            // Don't count the first run, because until then a replica hasn't seen the replicas that
             // registered after it.
             world.requests_until(90 * SECOND).await;
             let requests = world.requests_until(270 * SECOND).await;
 
-            // A replica that only inferred the previous run reads the job's state before it starts
-            // a run itself. The first run is never inferred.
+            // Expect one extra request whenever the job moves to another replica. That replica only
+            // inferred that the previous run happened, so it reads the job's state before it starts
+            // a run itself. This doesn't apply after the first run, which is never inferred.
             let runs = world.runs();
             let changes = runs
                 .windows(2)

@@ -1,4 +1,5 @@
-//! A store that rolls back to an earlier state, as Redis does when it restarts from a snapshot.
+//! Tests how jobs behave when the store rolls back to an earlier state, as Redis does when it
+//! restarts from a snapshot.
 
 use serde_json::Value;
 
@@ -26,7 +27,7 @@ impl World {
 }
 
 #[test]
-fn an_old_run_is_not_repeated_after_later_ones() {
+fn a_store_rollback_does_not_repeat_an_old_run() {
     for replicas in [1, 3] {
         script(async |world| {
             for name in 0..replicas {
@@ -44,7 +45,7 @@ fn an_old_run_is_not_repeated_after_later_ones() {
 }
 
 #[test]
-fn a_lost_pause_is_restored() {
+fn a_pause_that_a_rollback_erased_is_restored() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;

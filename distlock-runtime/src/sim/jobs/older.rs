@@ -1,5 +1,5 @@
-//! Compatibility with older versions of distlock, which update job records through idempotent
-//! calls.
+//! Tests that jobs are compatible with older versions of distlock, which update job records through
+//! idempotent calls.
 
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ fn seconds(minute: u32) -> u64 {
     (BEGINNING + minute * MINUTE).as_secs()
 }
 
-/// The status after a failed run at `minute`.
+/// Returns the status record that an older version writes after a failed run at `minute`.
 fn status_after(minute: u32) -> Value {
     let (since, due) = (seconds(0), seconds(minute));
     json!({

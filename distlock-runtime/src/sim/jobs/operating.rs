@@ -1,4 +1,4 @@
-//! Triggering and pausing jobs.
+//! Tests how jobs respond when an operator triggers, pauses or resumes them.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -96,7 +96,7 @@ fn a_triggered_run_starts_between_retries_and_is_not_retried_itself() {
 }
 
 #[test]
-fn a_trigger_without_a_replica_is_withdrawn() {
+fn a_trigger_is_withdrawn_if_no_replica_is_up() {
     script(async |world| {
         for replica in world.three_replicas(SECOND).await {
             replica.shut_down(MINUTE).await;
@@ -127,7 +127,7 @@ fn a_trigger_behind_a_hanging_run_does_not_fire_hours_later() {
 }
 
 #[test]
-fn a_revoked_trigger_is_not_repeated() {
+fn a_triggered_run_is_not_repeated_after_its_lock_is_revoked() {
     script(async |world| {
         world.three_replicas(10 * MINUTE).await;
         world.trigger().await.unwrap();
@@ -154,7 +154,7 @@ fn a_successful_trigger_clears_the_last_error() {
 }
 
 #[test]
-fn an_unknown_key_is_an_error() {
+fn triggering_pausing_or_resuming_an_unknown_job_fails() {
     script(async |world| {
         let errors = world.operate(async |locks| {
             [

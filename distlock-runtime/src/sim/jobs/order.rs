@@ -1,4 +1,5 @@
-//! Scheduled runs happen in order, and correcting a clock doesn't stop a job from running.
+//! Tests that scheduled runs happen in order, and that correcting a clock doesn't stop a job from
+//! running.
 
 use super::traps::script;
 use super::*;
@@ -8,7 +9,7 @@ fn each_minute() -> (Schedule, Duration) {
 }
 
 #[test]
-fn a_replica_with_a_slow_clock_skips_times_before_the_first_run() {
+fn a_replica_with_a_slow_clock_skips_runs_due_before_the_jobs_first_run() {
     script(async |world| {
         until(10 * MINUTE + 30 * SECOND).await;
         world.start(0, 0, each_minute(), || Ok(())).await;
@@ -29,8 +30,8 @@ fn a_job_keeps_running_after_its_clock_is_set_back() {
             set_clock(&replica.process, 0);
             until(190 * SECOND).await;
             let mut dues = world.dues_at(3).await;
-            // The replica only notices the clock change when it wakes up, which is close to a due
-            // time.
+            // Ignore any other runs, because the replica only notices the clock change when it
+            // wakes up, which is close to a due time.
             dues.retain(|due| expected.contains(due));
             assert_eq!(dues, expected);
         });

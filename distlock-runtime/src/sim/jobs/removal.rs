@@ -1,4 +1,4 @@
-//! Removing a job by calling `forget` with its key.
+//! Tests what happens when a job is removed by calling `forget` with its key.
 
 use super::traps::{hourly, script};
 use super::*;

@@ -1,4 +1,5 @@
-//! When a standby takes over, and what it knows about runs that it never read from the job's state.
+//! Tests when a standby takes over as the leader or runs a job, and what it knows about runs that
+//! it never read from the job's state.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -51,7 +52,7 @@ fn a_standby_takes_over_after_each_shutdown_or_crash() {
 }
 
 #[test]
-fn a_leader_that_steps_down_lets_the_standby_go_first() {
+fn a_leader_that_steps_down_does_not_win_again_before_the_standby() {
     script(async |world| {
         let terms = Terms::default();
         for name in 0..2 {
@@ -90,7 +91,7 @@ fn a_replica_that_never_ran_the_job_restores_its_lost_history() {
 }
 
 #[test]
-fn a_busy_queue_does_not_starve_the_run_that_follows_a_long_run() {
+fn other_waiters_for_the_jobs_lock_do_not_starve_its_next_run() {
     script(async |world| {
         for name in 0..2 {
             world

@@ -1,4 +1,5 @@
-//! A replica registers many jobs at startup, while one of its jobs is due every second.
+//! Tests that registering many jobs doesn't delay the runs that are due. A replica registers its
+//! jobs at startup, and again in each *era*, which is a period of 100 days.
 
 use futures_util::FutureExt;
 use serde_json::Value;
@@ -9,7 +10,7 @@ use crate::base::clock::unix_millis;
 use crate::sim::link::now;
 use crate::store::Store;
 
-/// The simulated store needs several seconds to register this many jobs.
+/// The number of infrequent jobs. The simulated store needs several seconds to register them.
 const JOBS: usize = 1_000;
 
 /// The time from the start of the simulation to the next era. An era starts every 100 days.
@@ -100,8 +101,8 @@ fn jobs_due_at_the_start_of_an_era_run_before_they_register_again() {
             .start_many(UNTIL_NEW_ERA.saturating_sub(30 * SECOND), PERIOD)
             .await;
 
-        // The simulated store can start 150 runs per second, but far fewer if jobs register at the
-        // same time.
+        // Eight seconds are only enough for all runs if they go first. The simulated store can
+        // start 150 runs per second, but far fewer if jobs register at the same time.
         until(38 * SECOND).await;
         for number in 0..JOBS {
             let key = format!("job:{number}@{}", (BEGINNING + UNTIL_NEW_ERA).as_secs());

@@ -1,4 +1,5 @@
-//! A job's status reports what has run, and survives schedule changes and long periods.
+//! Tests that a job's status reports what has run, and stays correct across schedule changes and
+//! long gaps between runs.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -29,7 +30,7 @@ impl World {
 }
 
 #[test]
-fn a_missed_run_is_caught_up_after_a_canary_with_another_schedule() {
+fn a_missed_run_is_caught_up_even_if_a_canary_briefly_used_another_schedule() {
     script(async |world| {
         world.run_once().await;
         let canary = world.join(1, Schedule::every(7 * HOUR), SECOND).await;
@@ -120,7 +121,7 @@ fn a_run_that_a_trigger_delays_past_its_deadline_is_reported_as_overdue() {
 }
 
 #[test]
-fn a_run_that_crashes_after_a_redo_is_reported_as_overdue() {
+fn a_run_that_crashes_after_a_rerun_of_an_earlier_period_is_reported_as_overdue() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(115 * MINUTE).await;
@@ -299,7 +300,7 @@ fn a_missed_run_is_caught_up_after_switching_to_an_equivalent_schedule() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn schedules_with_and_without_seconds_share_a_due_time() {
+fn a_time_due_in_schedules_with_and_without_seconds_runs_only_once() {
     script(async |world| {
         until(SECOND).await;
         for (name, expression) in [(0, "* * * * *"), (1, "*/20 * * * * *")] {
@@ -319,7 +320,7 @@ fn schedules_with_and_without_seconds_share_a_due_time() {
 }
 
 #[test]
-fn restoring_a_replaced_schedule_treats_it_as_new() {
+fn returning_to_an_earlier_schedule_does_not_catch_up_its_missed_runs() {
     script(async |world| {
         world.run_once().await;
         let new = world.join(1, Schedule::every(3 * HOUR), SECOND).await;

@@ -1,4 +1,5 @@
-//! An interrupted run is repeated before a later one starts, or is reported as skipped.
+//! Tests that an interrupted run is either repeated before a later run starts, or reported as
+//! skipped. A run is *stale* once the next run is due.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -132,7 +133,7 @@ fn a_revoked_stale_run_is_not_retried_if_it_blocks_its_thread() {
         hanging.process.block(PERIOD);
         world.revoke("job".to_owned()).await;
         assert_eq!(world.dues_at(128).await, [60, 120]);
-        // Killing the process frees the lock for its due time.
+        // Each run also holds a lock for its due time. Killing the process frees that lock.
         hanging.process.crash();
         assert_eq!(world.dues_at(185).await, [60, 120, 180]);
     });
@@ -166,7 +167,7 @@ fn a_retry_after_a_schedule_change_does_not_start_an_extra_run() {
 }
 
 #[test]
-fn a_run_that_is_revoked_in_its_period_is_repeated() {
+fn a_run_that_is_revoked_before_the_next_one_is_due_is_repeated() {
     script(async |world| {
         world.hang_until(hourly(), 62).await;
         world.revoke("job".to_owned()).await;
@@ -175,7 +176,7 @@ fn a_run_that_is_revoked_in_its_period_is_repeated() {
 }
 
 #[test]
-fn a_run_without_a_replica_is_shown_as_interrupted() {
+fn a_run_whose_only_replica_crashed_is_shown_as_interrupted() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         until(61 * MINUTE).await;

@@ -1,4 +1,5 @@
-//! Common pitfalls that other schedulers fall into.
+//! Tests that jobs avoid common scheduler mistakes, such as extra runs after a restart, a schedule
+//! change or a clock change.
 
 use super::*;
 
@@ -87,7 +88,7 @@ fn changing_the_schedule_does_not_start_an_extra_run() {
 }
 
 #[test]
-fn a_run_of_the_old_schedule_counts_for_the_new_one() {
+fn a_run_completed_under_the_old_schedule_is_not_repeated_under_the_new_one() {
     script(async |world| {
         let rare = || Schedule::every(12 * HOUR);
         until(710 * MINUTE).await;
@@ -231,15 +232,15 @@ fn a_failed_run_is_retried_on_a_different_replica() {
 }
 
 #[test]
-fn max_hold_frees_the_locks_of_a_blocked_run() {
+fn max_hold_lets_later_runs_start_when_a_run_blocks_its_thread() {
     run(0, async || {
         let (world, schedule) = (World::new(), || Schedule::every(10 * MINUTE));
         let blocked = world.join(0, schedule(), MINUTE).await;
         until(10 * MINUTE + 10 * SECOND).await;
         blocked.process.block(HOUR);
         world.join(1, schedule(), SECOND).await;
-        // The job's lock expires at minute 21. The blocked process still holds the lock for its due
-        // time.
+        // The job's lock expires at minute 21. The blocked process still holds the separate lock
+        // for the run that was due at minute 10.
         assert_eq!(world.dues_at(45).await, [10, 20, 30, 40]);
         assert_eq!(
             world.history().await[..2],

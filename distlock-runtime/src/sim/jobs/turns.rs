@@ -1,4 +1,5 @@
-//! How triggered and scheduled runs are ordered, and triggers that redo an earlier period.
+//! Tests the order of triggered and scheduled runs, and triggers that *redo* an earlier period,
+//! which means running the job again with that period's due time.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -85,7 +86,8 @@ fn a_period_can_be_redone_repeatedly_with_its_original_due_time() {
         until(190 * MINUTE).await;
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Running);
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Queued);
-        // These are rejected, because they would share the queued run and process the wrong period.
+        // Triggers for any other time are rejected, because they would share the queued run and
+        // process the wrong period.
         assert!(world.redo(2 * HOUR).await.unwrap_err().is_busy());
         assert!(world.trigger().await.unwrap_err().is_busy());
         for wrong in [HOUR + SECOND, 4 * HOUR] {
@@ -103,7 +105,7 @@ fn a_period_can_be_redone_repeatedly_with_its_original_due_time() {
 }
 
 #[test]
-fn a_redo_keeps_its_period_after_a_crash() {
+fn a_redo_is_retried_with_the_same_due_time_after_a_crash() {
     script(async |world| {
         let hanging = world.start_hanging(0, Schedule::every(PERIOD)).await;
         until(3 * HOUR).await;

@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 
 #[derive(Default)]
 pub(crate) struct Batches {
-    /// Each thread of each process has a pool.
+    /// The connection pool of each thread of each process.
     pools: Mutex<BTreeMap<(usize, usize), Arc<Pool>>>,
     /// How many requests were sent together with others.
     pub(crate) members: AtomicUsize,

@@ -16,7 +16,7 @@ pub(crate) enum Fault {
     Lost,
     /// The server applies the request, and its reply is lost.
     Unanswered,
-    /// The server applies this many other requests first.
+    /// The request is delayed until the server has applied this many other requests.
     Late(usize),
     /// Like `Unanswered`, but the server then stays unreachable for this long.
     Outage(Duration),

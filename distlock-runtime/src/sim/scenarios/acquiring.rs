@@ -1,4 +1,4 @@
-//! Timeouts and backoff.
+//! Tests the timeouts, the backoff and the error messages of calls that try to acquire a lock.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Many waiters for one key.
+//! Tests how a process behaves when many of its calls wait for the same key.
 
 use std::collections::BTreeSet;
 

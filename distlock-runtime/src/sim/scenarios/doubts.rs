@@ -1,4 +1,4 @@
-//! How long a key stays in doubt.
+//! Tests how long a key stays in doubt after an at-most-once attempt with an unknown outcome.
 
 use tokio::time::sleep;
 
@@ -40,7 +40,7 @@ fn a_short_in_doubt_period_is_extended_by_ttl_and_settle() {
 }
 
 #[test]
-fn in_doubt_period_starts_at_the_horizon_if_no_end_was_recorded() {
+fn in_doubt_period_starts_at_the_attempts_deadline_if_its_end_was_not_recorded() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
 

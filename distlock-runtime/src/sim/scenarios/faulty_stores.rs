@@ -1,4 +1,4 @@
-//! Third-party stores that reply late, panic, or omit replies.
+//! Tests how a lock manager copes with third-party stores that reply late, panic, or omit replies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -27,7 +27,8 @@ enum Fault {
     HalfRenewed,
     /// Rejects every renewal that includes a result.
     RefusesResults,
-    /// Reports the first release as unsettled, and keeps the lock as if a late request had set it.
+    /// Replies to the first release that it must be sent again, and keeps the lock held, as if a
+    /// late request had acquired it again.
     Unsettled,
     SilentQueue,
     /// Never replies to a result lookup.
@@ -189,7 +190,7 @@ fn a_lost_key_is_reported_even_if_another_key_has_no_reply() {
 }
 
 #[test]
-fn a_waiter_behind_an_unanswered_waiter_fails_with_busy() {
+fn a_waiter_fails_with_busy_if_the_store_never_answers_the_waiter_ahead() {
     with(Fault::SilentQueue, async |locks| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let (_, second) = tokio::join!(
@@ -249,7 +250,7 @@ fn a_nested_call_returns_after_one_ttl_if_the_store_rejects_its_result() {
 }
 
 #[test]
-fn an_unsettled_release_is_repeated() {
+fn a_release_is_sent_again_if_the_store_reports_it_as_unsettled() {
     with(Fault::Unsettled, async |locks| {
         locks.lock("k").run(work(ms(0))).await.unwrap();
         sleep(ms(100)).await;

@@ -1,5 +1,5 @@
-//! A function must not start under a lease that its process knows is lost, even after a local
-//! handover.
+//! Tests local handovers, in which a holder passes its lock directly to a waiter in the same
+//! process. The waiter's function must not start under a lease that the process knows is lost.
 
 use std::pin::pin;
 

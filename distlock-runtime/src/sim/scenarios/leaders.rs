@@ -1,4 +1,4 @@
-//! When a leader's terms begin and end.
+//! Tests when a leader's terms begin and end.
 
 use std::cell::RefCell;
 
@@ -48,7 +48,7 @@ fn a_shutdown_hands_over_leadership_after_the_leader_cleans_up() {
 }
 
 #[test]
-fn a_shutdown_stops_both_a_candidate_and_a_leader_that_ignores_it() {
+fn a_shutdown_stops_a_candidate_immediately_and_a_stuck_leader_at_the_deadline() {
     scenario(async |locks, _| {
         let lead = async || {
             (

@@ -1,4 +1,4 @@
-//! Renewal, loss and release.
+//! Tests exactly when a lease is renewed, lost and released.
 
 use std::sync::Arc;
 use std::task::{Context, Wake};
@@ -30,7 +30,7 @@ fn a_lease_is_measured_from_when_the_request_was_sent() {
 }
 
 #[test]
-fn an_outage_stops_the_function_at_the_deadline() {
+fn an_outage_stops_the_function_when_its_lease_expires() {
     scenario(async |locks, store| {
         let call = locks.lock("k").run(async {
             store.fail(u32::MAX);
@@ -41,7 +41,7 @@ fn an_outage_stops_the_function_at_the_deadline() {
 }
 
 #[test]
-fn a_lease_survives_a_shorter_outage() {
+fn a_lease_survives_an_outage_that_ends_before_it_expires() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.fail(u32::MAX);
@@ -61,7 +61,7 @@ async fn fail_before_a_renewal(lease: &Lease, store: &TestStore) {
 }
 
 #[test]
-fn a_lease_may_last_for_only_two_thirds_of_its_ttl() {
+fn an_outage_just_before_a_renewal_loses_the_lock_after_two_thirds_of_the_ttl() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         fail_before_a_renewal(guard.lease(), &store).await;
@@ -233,8 +233,8 @@ fn a_renewed_lease_is_measured_from_when_the_renewal_was_sent() {
     });
 }
 
-/// The store still holds the lock, and the release may happen before the watchdog notices the
-/// pause.
+/// The lease has expired locally, but the store still holds the lock. The release may run before
+/// the watchdog notices that the process was paused.
 #[test]
 fn a_release_just_after_expiry_reports_the_lock_as_lost() {
     scenario(async |locks, _| {
@@ -252,7 +252,8 @@ fn a_release_reports_the_loss_of_any_key() {
         scenario(async |locks, store| {
             let guard = locks.lock_all(["a", "b"]).acquire().await.unwrap();
 
-            // Unlike `TestStore::lose`, this doesn't tell the holder.
+            // Release the lock directly in the store, because `TestStore::lose` would notify the
+            // holder.
             let holder = locks.status(key).await.unwrap().holders.remove(0);
             let token = holder.token.unwrap();
             store

@@ -1,5 +1,8 @@
-//! On a slow store, a call with a mark must keep its lock just like a call without one, and must
-//! clean up its mark in time.
+//! Tests that on a slow store, an at-most-once call keeps its lock just like any other call, and
+//! cleans up its mark in time.
+//!
+//! The *mark* is the store's record that an attempt has started. It includes a *horizon*, the
+//! deadline after which other calls assume that the attempt has stopped.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -77,7 +80,7 @@ fn no_lock_is_lost_on_a_high_latency_link() {
 }
 
 #[test]
-fn an_hour_of_work_rewrites_its_mark_a_few_times() {
+fn an_hour_long_call_rewrites_its_mark_only_a_few_times() {
     with_slow_store(async |locks, store| {
         pay(&locks, "k".to_owned(), ms(3_600_000)).await.unwrap();
         sleep(ms(1_000)).await;
@@ -85,9 +88,9 @@ fn an_hour_of_work_rewrites_its_mark_a_few_times() {
     });
 }
 
-/// Otherwise, the next holder would mistake the running call for one that finished long ago.
+/// If the call kept running, the next holder would mistake it for one that finished long ago.
 #[test]
-fn a_call_stops_in_time_if_it_cannot_extend_its_horizon() {
+fn a_call_stops_before_its_marks_deadline_if_it_cannot_extend_the_deadline() {
     with_slow_store(async |locks, store| {
         let begin = age();
         let refuse_marks = async {
@@ -138,10 +141,10 @@ fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
     });
 }
 
-/// The body runs past its mark's initial horizon, on a store that is slower than the call's
-/// timeout.
+/// The function runs past its mark's initial horizon, on a store that takes longer to reply than
+/// the call's timeout.
 #[test]
-fn the_horizon_is_extended_even_on_a_slow_store() {
+fn a_marks_deadline_is_extended_even_on_a_slow_store() {
     with_slow_store(async |locks, store| {
         let request = locks.lock("k").ttl(ms(7_000)).idempotent(ms(3_600_000));
         let slow_down = async {
@@ -152,7 +155,8 @@ fn the_horizon_is_extended_even_on_a_slow_store() {
     });
 }
 
-/// The process may exit as soon as the call has returned.
+/// The deletion can't be left to a background task, because the process may exit as soon as the
+/// call has returned.
 #[test]
 fn a_call_deletes_its_mark_before_it_returns() {
     with_slow_store(async |locks, store| {
@@ -178,7 +182,8 @@ fn a_call_deletes_its_mark_before_it_returns() {
     });
 }
 
-/// Otherwise, the next holder would see an attempt that appears to be still running.
+/// If the call released the lock first, the next holder would see an attempt that appears to be
+/// still running.
 #[test]
 fn a_dropped_call_updates_its_mark_before_releasing_the_lock() {
     with_slow_store(async |locks, store| {

@@ -1,4 +1,5 @@
-//! Admission control: outages and overload.
+//! Tests which requests a lock manager sends, delays or rejects when the store is down or
+//! overloaded.
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -61,10 +62,10 @@ fn only_pings_are_sent_to_a_store_that_is_down() {
     });
 }
 
-/// Replies must arrive within half a ttl, because the next renewal isn't sent until the previous
-/// one has completed.
+/// The delay is just under half a ttl. That is the limit, because the next renewal isn't sent until
+/// the previous one has completed.
 #[test]
-fn a_renewal_may_use_the_rest_of_its_lease() {
+fn a_renewal_waits_for_a_slow_reply_as_long_as_the_lease_is_valid() {
     with_slow_store(async |locks, store| {
         let guard = locks.lock("k").ttl(ms(15_000)).acquire().await.unwrap();
         store.delay(ms(7_000));
@@ -84,7 +85,7 @@ fn a_renewal_is_retried_if_a_later_ping_is_answered_first() {
 }
 
 #[test]
-fn new_calls_do_not_wait_behind_the_backlog() {
+fn new_calls_do_not_wait_behind_the_backlog_from_an_outage() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
         let backlog: Vec<_> = (0..200)
@@ -189,7 +190,7 @@ fn overload_does_not_reduce_throughput_or_lose_locks() {
 }
 
 #[test]
-fn acquisitions_yield_to_queued_releases() {
+fn queued_releases_are_sent_before_new_acquisitions() {
     with_slow_store(async |locks, store| {
         let lock = |key: u32| locks.lock(key.to_string()).wait(ms(60_000));
         drop(join_all((0..100).map(|key| lock(key).acquire())).await);
@@ -207,7 +208,7 @@ fn acquisitions_yield_to_queued_releases() {
 }
 
 #[test]
-fn unpolled_calls_do_not_keep_their_slots() {
+fn unpolled_calls_do_not_use_up_the_limit_on_requests_in_flight() {
     with_slow_store(async |locks, store| {
         let mut unpolled: Vec<_> = (0..3 * MAX_IN_FLIGHT)
             .map(|key| Box::pin(locks.lock(key.to_string()).acquire()))

@@ -1,4 +1,4 @@
-//! Retry loops pause between requests, even if the store fails immediately.
+//! Tests that retry loops pause between requests, even if the store fails immediately.
 
 use tokio::time::{sleep, timeout};
 

@@ -1,4 +1,5 @@
-//! A call that finishes before the end of its `min_hold` shortens the lease of its permit.
+//! Tests that a call that finishes before the end of its `min_hold` shortens the lease of its
+//! permit.
 
 use tokio::time::{sleep, timeout};
 
@@ -10,7 +11,8 @@ fn limited(locks: &LockManager) -> LockRequest {
     locks.lock("k").permits(1).min_hold(ms(5_000))
 }
 
-/// Asserts that another process acquires the permit at `end`, which takes a release.
+/// Asserts that another process acquires the permit at `end`. That is only possible if the permit
+/// is released, because its lease expires later.
 async fn assert_released_at(store: &TestStore, end: Duration) {
     let next = manager(store).await.lock("k").permits(1).wait(ms(60_000));
     next.run(work(ms(0))).await.unwrap();
@@ -18,7 +20,7 @@ async fn assert_released_at(store: &TestStore, end: Duration) {
 }
 
 #[test]
-fn a_finished_permit_expires_a_second_after_min_hold_but_is_released_on_time() {
+fn a_permit_is_released_at_the_end_of_min_hold_and_would_expire_a_second_later() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(100))).await.unwrap();
         assert_eq!(time_left(&store).await, Some(ms(5_900)));
@@ -27,7 +29,7 @@ fn a_finished_permit_expires_a_second_after_min_hold_but_is_released_on_time() {
 }
 
 #[test]
-fn a_permit_is_shortened_however_little_of_min_hold_is_left() {
+fn a_lease_is_shortened_even_if_min_hold_is_almost_over() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(4_990))).await.unwrap();
         assert_eq!(time_left(&store).await, Some(ms(1_010)));
@@ -100,7 +102,7 @@ fn a_renewal_in_flight_does_not_delay_the_release() {
 }
 
 #[test]
-fn a_failed_shortening_affects_neither_the_result_nor_the_release() {
+fn failing_to_shorten_the_lease_affects_neither_the_result_nor_the_release() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
         scenario(async |locks, store| {
             let body = async {
@@ -131,7 +133,7 @@ fn a_revoked_permit_is_still_held_until_the_end_of_min_hold() {
 }
 
 #[test]
-fn a_shutdown_leaves_a_shortened_permit_until_the_end_of_min_hold() {
+fn after_a_shutdown_a_permit_stays_held_until_the_end_of_min_hold() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(100))).await.unwrap();
         locks.shutdown(ms(60_000)).await;
@@ -142,7 +144,7 @@ fn a_shutdown_leaves_a_shortened_permit_until_the_end_of_min_hold() {
 }
 
 #[test]
-fn only_a_confirmed_release_waits_for_the_shortening() {
+fn a_call_waits_for_its_lease_to_be_shortened_only_with_a_confirmed_release() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {
             let body = async {

@@ -1,4 +1,5 @@
-//! How often and for how long a retry calls `recover`, on a clock that advances between readings.
+//! Tests how often and for how long a retry calls `recover` to search for an earlier attempt's
+//! charge. The clock advances between readings, as a real one does.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -70,7 +71,7 @@ fn retry_after(outcome: Result<(), LockError>) -> Duration {
 }
 
 #[test]
-fn a_retry_searches_once_a_second_while_settle_fits_into_max_hold() {
+fn a_retry_searches_once_a_second_if_settle_is_shorter_than_max_hold() {
     for settle in [5, 20, 28] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(2));
@@ -132,7 +133,7 @@ fn a_retry_soon_after_a_crash_returns_in_doubt() {
 }
 
 #[test]
-fn a_charge_that_appears_late_in_max_hold_is_found() {
+fn a_charge_that_appears_shortly_before_max_hold_runs_out_is_found() {
     with_polled_store(async |locks, _| {
         let mut provider = Provider::new(60 * SECOND, ms(2));
         provider.visible_at = 25 * SECOND;
@@ -172,7 +173,7 @@ fn the_max_hold_of_a_reentrant_retry_is_ignored() {
 
 /// Because of rounding, the store reports for a whole second that 2 ms of `settle` remain.
 #[test]
-fn a_rounded_mark_age_does_not_cause_a_burst_of_searches() {
+fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_searches() {
     with_polled_store(async |locks, store| {
         store.rounds_up.set(()).unwrap();
         let provider = Provider::new(ms(5_002), ms(2));

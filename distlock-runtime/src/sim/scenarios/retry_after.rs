@@ -1,12 +1,12 @@
-//! The `retry_after` delays that errors recommend to clients.
+//! Tests the `retry_after` delays that errors recommend to clients.
 
 use tokio::time::sleep;
 
 use super::slow_store::with_slow_store;
 use super::*;
 
-/// Tries the replicas in turn until one acquires the lock, sleeping for each error's `retry_after`.
-/// Returns those delays in seconds.
+/// Tries the lock managers in turn until one acquires the lock, sleeping for each error's
+/// `retry_after`. Returns those delays in seconds.
 async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
     let mut pauses = Vec::new();
     for locks in replicas.iter().cycle() {
@@ -56,7 +56,7 @@ fn retry_after_grows_even_if_pings_succeed() {
 }
 
 #[test]
-fn eight_retries_across_two_replicas_cover_a_thirty_second_hold() {
+fn a_client_needs_at_most_eight_retries_for_a_lock_held_for_thirty_seconds() {
     for is_renewed in [false, true] {
         scenario(async |holder, store| {
             let replicas = [manager(&store).await, manager(&store).await];
@@ -101,7 +101,8 @@ fn retry_after_is_one_second_for_a_new_holder_regardless_of_its_ttl() {
     });
 }
 
-/// A Redis server that is out of memory still answers a standby's polls.
+/// This mimics a Redis server that is out of memory. It fails new acquisitions, but still answers a
+/// standby's polls for a busy key.
 #[test]
 fn retry_after_grows_even_if_the_store_still_answers_for_busy_keys() {
     scenario(async |locks, store| {

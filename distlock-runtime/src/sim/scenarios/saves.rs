@@ -1,4 +1,4 @@
-//! What happens to a result when the request to save it is rejected or goes unanswered.
+//! Tests what happens to a result when the request to save it is rejected or goes unanswered.
 
 use std::pin::pin;
 
@@ -127,7 +127,8 @@ fn a_nested_call_reports_a_lost_lock_if_its_save_is_rejected() {
     scenario(async |locks, store| {
         let other = manager(&store).await;
         let lose_to_a_rival = async {
-            // Unlike `TestStore::lose`, this doesn't tell the holder.
+            // Release the lock directly in the store, because `TestStore::lose` would notify the
+            // holder.
             let lease = Lease::current().unwrap();
             let lock = Lock::new("k", lease.token(), ms(0));
             store.release(&[lock], &|_, _| ()).await;

@@ -1,4 +1,4 @@
-//! What a shutdown waits for, how long it waits, and who can still acquire locks during it.
+//! Tests what a shutdown waits for, how long it waits, and who can still acquire locks during it.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -38,7 +38,7 @@ fn shutdown_stops_functions_at_the_deadline() {
 }
 
 #[test]
-fn an_acquisition_in_flight_is_undone() {
+fn shutdown_releases_a_lock_whose_acquisition_was_in_flight() {
     scenario(async |locks, store| {
         store.delay(ms(300));
         let (call, guard, ended) = tokio::join!(

@@ -138,7 +138,8 @@ impl SlowStore {
             }
             run(
                 &store.memory,
-                // Strip the mark, so that each change to a mark needs a separate request.
+                // Strip the at-most-once mark, so that each change to a mark needs a separate
+                // request.
                 &sent
                     .iter()
                     .map(|lock| Lock {

@@ -1,5 +1,5 @@
-//! A function must not start after its lease has expired. These calls use `on_lost = finish`, so
-//! nothing would stop them once they had started.
+//! Tests that a function doesn't start after its lease has expired. The calls use
+//! `on_lost = finish`, so nothing would stop a function once it had started.
 
 use std::pin::pin;
 
@@ -21,7 +21,7 @@ fn must_not_start() -> impl Future<Output = Result<(), LockError>> {
 }
 
 #[test]
-fn nested_body_does_not_start_if_the_lease_expires_during_result_lookup() {
+fn nested_function_does_not_start_if_the_lease_expires_during_result_lookup() {
     scenario(async |locks, store| {
         let outer = request(&locks).run(async {
             store.delay(ms(100));
@@ -37,7 +37,7 @@ fn nested_body_does_not_start_if_the_lease_expires_during_result_lookup() {
 }
 
 #[test]
-fn body_does_not_start_if_the_lock_is_lost_during_recover() {
+fn function_does_not_start_if_the_lock_is_lost_during_recover() {
     scenario(async |locks, store| {
         let pay = || request(&locks).idempotent(HOUR).at_most_once();
         let fail = async { Err(LockError::NotInstalled) };

@@ -1,4 +1,4 @@
-//! Suspending and resuming a lock.
+//! Tests suspending a lock and resuming it with a ticket.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,8 @@ use crate::Ticket;
 use crate::sim::link::fault::{Fault, PlannedFault};
 use crate::sim::link::{Link, Server};
 
-/// The duration of a suspension. If a lock is free before then, it was released.
+/// The duration of a suspension. If a lock is free before this time has passed, it must have been
+/// released.
 const HOLD: Duration = ms(600_000);
 
 async fn suspend(locks: &LockManager, duration: Duration) -> Ticket {
@@ -92,7 +93,7 @@ fn a_renewal_in_flight_neither_shortens_the_suspension_nor_reports_a_loss() {
 }
 
 #[test]
-fn a_lost_reply_is_retried() {
+fn suspend_and_resume_retry_after_a_lost_reply() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.drop_replies(1);
@@ -106,7 +107,8 @@ fn a_lost_reply_is_retried() {
     });
 }
 
-/// The old token holds the lock if the requests fail, and the new one if only the replies are lost.
+/// Suspending a lock replaces its token. The old token still holds the lock if the requests fail,
+/// but the new one holds it if only the replies are lost.
 #[test]
 fn a_failed_suspension_releases_both_tokens() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
@@ -135,7 +137,7 @@ fn a_dropped_suspension_releases_both_tokens() {
 }
 
 #[test]
-fn a_dropped_resumption_either_spares_the_ticket_or_releases_the_lock() {
+fn a_dropped_resumption_either_leaves_the_ticket_valid_or_releases_the_lock() {
     for has_arrived in [false, true] {
         scenario(async |locks, store| {
             let ticket = suspend(&locks, HOLD).await;
@@ -176,7 +178,7 @@ fn a_ticket_survives_an_outage() {
 }
 
 #[test]
-fn a_shutdown_lets_a_call_run_that_has_spent_its_ticket() {
+fn a_call_that_has_already_used_its_ticket_still_runs_during_a_shutdown() {
     scenario(async |locks, store| {
         let ticket = suspend(&locks, HOLD).await;
         store.delay(ms(1_000));
@@ -216,9 +218,10 @@ fn a_retained_lock_is_not_suspended() {
     });
 }
 
-/// A late acquisition may arrive after the lock has been suspended, resumed and released.
+/// The faults include a delayed acquisition that arrives after the lock has been suspended, resumed
+/// and released.
 #[test]
-fn a_fault_at_any_request_starts_the_work_once_and_leaves_no_lock() {
+fn the_work_starts_once_and_no_lock_leaks_despite_a_fault_at_any_request() {
     let late = (1..=8).map(Fault::Late);
     for fault in [Fault::Lost, Fault::Unanswered].into_iter().chain(late) {
         for request in 0..pass_on_a_lock(None) {

@@ -1,4 +1,8 @@
-//! A write that should replace a tombstone arrives after its call has finished.
+//! Tests what happens when a write that should replace a tombstone arrives after its call has
+//! finished.
+//!
+//! An at-most-once call records its attempt in the store as a *mark*. A *tombstone* is the value
+//! that replaces a cleared mark, so that a late write can't recreate the mark.
 
 use tokio::time::{sleep, timeout};
 
@@ -86,7 +90,7 @@ fn a_cancelled_call_does_not_clear_another_attempts_mark() {
 }
 
 #[test]
-fn a_tombstone_costs_the_next_call_one_request() {
+fn a_tombstone_costs_the_next_call_one_extra_request() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
         store.take_requests();

@@ -1,4 +1,4 @@
-//! Which errors waiters receive, and what may delay them.
+//! Tests which errors waiters receive, and what may delay them.
 
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};

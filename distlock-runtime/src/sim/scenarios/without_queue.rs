@@ -1,4 +1,4 @@
-//! Fairness on stores that have no queue.
+//! Tests that neither readers nor writers starve on a store that has no queue.
 
 use tokio::time::{sleep, timeout};
 
