@@ -1,6 +1,7 @@
-//! Runs the examples in the attributes' references as doctests.
+//! Runs the examples in the reference documentation of the attribute macros as doctests.
 //!
-//! They need the `distlock` crate, whose package doesn't contain these files.
+//! The examples are tested here because they need the `distlock` crate, and that crate's package
+//! doesn't contain these Markdown files.
 
 #[cfg(doctest)]
 #[doc = include_str!("../distlock-macros/src/attribute.md")]

@@ -80,7 +80,7 @@ async fn the_smallest_of_many_permit_limits_applies() {
     );
 }
 
-/// This is more readers than a single release hands the lock to.
+/// A single release hands the lock to fewer than a hundred readers, so this takes several steps.
 #[tokio::test]
 async fn a_hundred_queued_readers_hold_the_lock_together() {
     let server = Server::start().await;
@@ -109,7 +109,7 @@ async fn a_hundred_queued_readers_hold_the_lock_together() {
 
 #[rstest]
 #[tokio::test]
-async fn dead_waiters_are_removed_in_bounded_steps(#[values(0, 1)] step: u32) {
+async fn dead_waiters_are_removed_in_batches_of_bounded_size(#[values(0, 1)] step: u32) {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let fill = "for i = 1, 100000 do redis.call('ZADD', KEYS[1], 7 + i * ARGV[1], string.format('q%032d:dead', i)) end";
@@ -130,9 +130,10 @@ async fn dead_waiters_are_removed_in_bounded_steps(#[values(0, 1)] step: u32) {
     );
 }
 
-/// This test's name sorts first, so no other test has grown the heap yet.
+/// This test must run first, so that no other test has grown the heap yet. Its name is chosen to
+/// sort before the others.
 #[tokio::test]
-async fn a_fifth_of_a_million_keys_do_not_leak_memory() {
+async fn a_burst_of_200_000_keys_does_not_leak_memory() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let resident_after = async |keys: std::ops::Range<u32>| {
@@ -187,7 +188,7 @@ async fn two_thousand_jobs_that_are_due_together_run_once_each() {
                 .schedule(distlock::Schedule::every(TTL), work),
         );
     }
-    // A job that has started late misses the first due time.
+    // Measure the second scheduled run, because a job that was spawned late misses the first one.
     let measured = ran.recv().await.unwrap().0 + TTL;
     let mut delays = std::collections::BTreeMap::new();
     while let Some((due, number, delay)) = ran.recv().await.filter(|(due, ..)| *due <= measured) {

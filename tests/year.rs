@@ -20,7 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 const ORDERS_A_DAY: u32 = 8;
 
-/// Leaves room for a hash table to double in size. This is less than 8 bytes per order.
+/// The allowed growth in memory. It leaves room for a hash table to double in size, but is less
+/// than 8 bytes per order.
 const MAX_GROWTH_BYTES: i64 = 16_000;
 
 #[once(
@@ -65,7 +66,8 @@ async fn lock([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError
     Ok(())
 }
 
-/// Pays an order after a timeout, and clears the in-doubt key in one of three ways.
+/// Pays for an order whose first attempt times out, after clearing the in-doubt key in one of three
+/// ways.
 async fn order([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError> {
     let key = format!("order:{id}");
     pay(ours.clone(), id, 100, true).await.unwrap_err();
@@ -117,7 +119,8 @@ fn memory_and_tasks_do_not_grow() {
             (bytes, runtime.metrics().num_alive_tasks())
         })
         .collect();
-    // The store drops expired records in bursts, so this compares the lowest values of two months.
+    // Compare the lowest values of the two months, because the store deletes expired records in
+    // bursts.
     let [early, late] = [&days[60..90], &days[335..]].map(|month| {
         let (bytes, tasks): (Vec<_>, Vec<_>) = month.iter().copied().unzip();
         (

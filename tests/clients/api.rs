@@ -1,4 +1,4 @@
-//! A loopback HTTP server for the bodies to call.
+//! A local HTTP server that the code in `bodies/` sends its requests to.
 
 use std::sync::{Arc, Mutex};
 

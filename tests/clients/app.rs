@@ -1,4 +1,4 @@
-//! The argument that is passed to every case.
+//! Defines `App`, the argument that is passed to every test case in `cases/`.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ pub(crate) struct App {
     pub(crate) locks: LockManager,
     /// The URL of the store.
     pub(crate) store: String,
-    /// The address of the service that the body calls.
+    /// The address of the service that `body::work` calls.
     pub(crate) api: String,
 }
 

@@ -1,12 +1,13 @@
-//! Lists the cases, and how many more levels of `recursion_limit` each may need than a plain
-//! function.
+//! Lists the test cases. Each case has a budget for how many more levels of `recursion_limit` it
+//! may need than a plain function.
 
-/// The limit for a single entry point.
+/// The budget for a case that uses a single distlock function, attribute or layer.
 const ONE: u32 = 16;
-/// The limit for one entry point inside another, such as a job that calls a locked function.
+/// The budget for a case that nests two distlock calls, such as a job that calls a locked function.
 const TWO: u32 = 28;
 const THREE_LOCKS: u32 = 40;
-/// With reqwest, this keeps six nested locks within the compiler's default of 128.
+/// This budget keeps six nested locks around a reqwest call within the compiler's default limit of
+/// 128.
 const SIX_LOCKS: u32 = 56;
 
 /// Runs a case, and returns the size of its future.

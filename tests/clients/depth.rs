@@ -22,10 +22,10 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The Cargo arguments for the build that CI already has, which includes reqwest and sqlx.
+/// The Cargo arguments for the workspace build, which CI runs anyway. It includes reqwest and sqlx.
 const WORKSPACE: &str = "--workspace --all-features --test clients";
 
-/// The Cargo arguments for building the clients that CI leaves out.
+/// The Cargo arguments for building the additional client crates, which CI doesn't build.
 const MORE: &str = "--manifest-path tests/clients/more/Cargo.toml --target-dir target";
 
 /// The compiler's default `recursion_limit`.
@@ -41,7 +41,8 @@ fn entry_points_add_little_recursion_depth(#[case] client: &str) {
     Compiler::new(WORKSPACE, client, &body).assert_few_levels();
 }
 
-/// These programs are never run, because a cloud SDK would contact a metadata address.
+/// This test only compiles the programs. Running them would make the cloud SDKs contact a metadata
+/// address.
 #[rstest]
 #[case("async_nats", "more/src/async_nats.rs")]
 #[case("aws_sdk_sqs aws_config", "more/src/aws_sdk_sqs.rs")]
@@ -55,7 +56,7 @@ fn more_clients_compile(#[case] crates: &str, #[case] body: &str) {
     Compiler::new(MORE, crates, body).assert_few_levels();
 }
 
-/// Compiles the cases with one body.
+/// Compiles the cases with the file at `body` as their `body` module.
 struct Compiler<'a> {
     body: &'a str,
     flags: Vec<String>,

@@ -1,8 +1,9 @@
-//! Tests every function, attribute and layer that takes the user's future, with real client
-//! libraries in the body.
+//! Tests every function, attribute and layer that takes a future from the user, with futures that
+//! call real client libraries.
 //!
-//! Each file in `cases/` passes `body::work` to one such entry point. `depth.rs` compiles each case
-//! with the bodies in `bodies/`, and `running.rs` runs it.
+//! Each file in `cases/` passes `body::work` to one of these entry points. The files in `bodies/`
+//! are alternative implementations of `body::work`. `depth.rs` compiles each case with those
+//! implementations, and `running.rs` runs each case.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,5 +1,5 @@
-//! Three processes share a real Redis server. Their job, `#[once]` function and leader each call a
-//! real HTTP server.
+//! Tests three instances (replicas) of a service that share a real Redis server. Each instance has
+//! a job, a `#[once]` function and a leader task, all of which call a real HTTP server.
 
 use std::future::pending;
 use std::time::UNIX_EPOCH;
@@ -26,7 +26,7 @@ async fn send_invoice(api: String, id: u64) -> Result<Reply, Error> {
     work(format!("{api}invoice/{id}")).await
 }
 
-/// Runs one replica until it is killed.
+/// Runs one instance of the service until its process is killed.
 #[tokio::main]
 pub(crate) async fn serve(store: &str, api: String) {
     let locks = LockManager::connect(store).await.unwrap();
@@ -57,7 +57,7 @@ async fn three_replicas_send_each_request_once() {
         assert_eq!(soon("the invoice", replica.event("invoice")).await, REPLY);
     }
 
-    // From here on, all three replicas compete for each due time.
+    // From here on, all three instances compete for each scheduled run of the job.
     let count = |prefix: &str| {
         let requests = api.requests();
         requests.iter().filter(|it| it.starts_with(prefix)).count()
@@ -68,7 +68,8 @@ async fn three_replicas_send_each_request_once() {
     })
     .await;
 
-    // No request is repeated. A slow machine may skip a due time, so gaps are allowed.
+    // Check that no request was sent twice. Missing requests are allowed, because a slow machine
+    // may skip a scheduled run.
     let mut requests = api.requests();
     println!("{requests:?}");
     requests.sort();

@@ -1,6 +1,6 @@
 //! The entry point of child processes. See `harness::process`.
 
-/// Runs a replica. In an ordinary test run, this does nothing.
+/// Runs an instance of the service in a child process. In an ordinary test run, this does nothing.
 #[test]
 fn child_entry() {
     if let Some((_, arguments)) = harness::process::role() {

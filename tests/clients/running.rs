@@ -1,4 +1,4 @@
-//! Runs each case with a body of 128 KB that makes a real HTTP request.
+//! Runs each case with a future that holds a 128 KB buffer and makes a real HTTP request.
 
 use std::fmt::Debug;
 use std::thread;
@@ -17,7 +17,8 @@ use crate::cases::{CASES, Case};
 /// The default stack size of Tokio's threads.
 const STACK_BYTES: usize = 2 << 20;
 
-/// A stack overflow aborts this program. The thread name in the message identifies the case.
+/// If a case overflows its stack, the whole test program aborts. The thread name in the error
+/// message tells you which case it was.
 #[tokio::test]
 async fn every_entry_point_runs_a_large_body_on_a_default_stack() {
     // The `credentials` case uses the server's reply as its password.

@@ -10,7 +10,8 @@ use tracing::Dispatch;
 
 use harness::eventually::{eventually, soon};
 
-/// Longer than any test runs. If a lock with this ttl is free, it was released and didn't expire.
+/// A ttl that is longer than any test. If a lock with this ttl is free, it must have been released,
+/// because it can't have expired.
 pub(crate) const FOREVER: Duration = Duration::from_secs(600);
 
 /// The ttl for tests that wait for a real renewal or expiry.
@@ -77,7 +78,7 @@ pub(crate) async fn acquire_and_release(request: LockRequest) {
     guard.release().await.unwrap();
 }
 
-/// A body that runs until the test lets it finish.
+/// The body of a locked function, which keeps running until the test lets it finish.
 #[derive(Clone, Default)]
 pub(crate) struct Body {
     starts: watch::Sender<usize>,
@@ -122,7 +123,7 @@ impl Body {
     }
 }
 
-/// A call that holds its lock while the test does something to it.
+/// A running call that keeps holding its lock, so that the test can interfere with it.
 pub(crate) struct Call<T = ()> {
     pub(crate) body: Body,
     task: JoinHandle<Result<T, Failure>>,

@@ -22,7 +22,7 @@ use harness::server::Server;
 use self::map::Map;
 use self::wrapper::Wrapper;
 
-/// Longer than any test runs.
+/// A duration that is longer than any test.
 const HOUR: Duration = Duration::from_secs(3_600);
 
 async fn manager(backend: impl Backend) -> LockManager {

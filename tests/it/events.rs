@@ -25,14 +25,15 @@ pub(crate) struct LoggedEvent {
     at: Instant,
 }
 
-/// A substring of every password in the `secrets` tests. Percent-encoding leaves it unchanged.
+/// A string that every password in the `secrets` tests contains. Percent-encoding doesn't change
+/// this string.
 pub(crate) const SECRET: &str = "s3cr3t";
 
 /// All logged fields that contain `SECRET`, whatever their target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Events, indexed by level and key. Every thread of every test logs through this mutex, so
-/// searches must avoid scanning all their debug events.
+/// The captured events, indexed by level and lock key. The index keeps searches short, which
+/// matters because every thread of every test needs this mutex to log.
 static EVENTS: Mutex<BTreeMap<Level, HashMap<String, Vec<LoggedEvent>>>> =
     Mutex::new(BTreeMap::new());
 

@@ -5,18 +5,18 @@
 macro_rules! store_tests {
     ($load:expr) => {
         store_tests!($load;
-            records::attribute_records_replay,
-            records::request_records_replay,
-            records::error_record_replays_its_error,
-            records::other_fingerprints_are_refused,
-            records::other_functions_are_refused,
-            records::other_keys_are_refused,
+            records::results_saved_by_annotated_functions_are_replayed,
+            records::results_saved_by_manual_calls_are_replayed,
+            records::a_saved_serialization_error_is_replayed,
+            records::a_call_with_a_different_fingerprint_is_rejected,
+            records::a_call_from_a_different_function_is_rejected,
+            records::a_call_with_a_different_list_of_keys_is_rejected,
             records::forgotten_record_is_replaced,
             locks::exclusive_lock_excludes_every_mode,
-            locks::readers_admit_only_readers,
-            locks::held_permits_count,
+            locks::old_read_locks_block_everything_but_other_readers,
+            locks::permits_held_by_the_old_version_count_toward_the_limit,
             locks::old_holders_are_listed,
-            locks::revoked_holders_still_exclude,
+            locks::revoked_locks_still_block_other_callers,
             locks::fencing_tokens_keep_rising,
         );
     };
@@ -71,10 +71,12 @@ impl Fixture {
     }
 }
 
-/// The milliseconds to add to each timestamp in a fixture, so that nothing has expired.
+/// Returns the number of milliseconds to add to each timestamp in a fixture, so that none of its
+/// data has expired.
 ///
-/// This also moves the fencing counters half a day ahead. Otherwise tokens would increase because
-/// of the server's clock alone, even if the counters were never read.
+/// The shift also moves the fencing counters half a day ahead of the server's clock. Otherwise the
+/// clock alone would produce higher tokens, and the tests would pass even if the counters were
+/// never read.
 fn time_shift() -> i64 {
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap();
     millis(SystemTime::UNIX_EPOCH.elapsed().unwrap() + DAY / 2) - millis(WRITTEN)

@@ -26,7 +26,7 @@ struct Process {
 #[derive(Debug, PartialEq)]
 struct Reply {
     status: u16,
-    /// Formatted as `name: value`, with non-ASCII bytes escaped.
+    /// The headers, formatted as `name: value`, with non-ASCII bytes escaped.
     headers: Vec<String>,
     body: String,
 }
@@ -56,7 +56,8 @@ impl Process {
             .await
     }
 
-    /// Sends a request as is. The status is 0 if the process was killed.
+    /// Sends a request without adding a `Content-Length` header. The status of the reply is 0 if
+    /// the server process was killed.
     async fn send_raw(&self, line: &str, headers: &[&str], body: &str) -> Reply {
         let head = [
             &[

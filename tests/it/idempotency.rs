@@ -1,8 +1,8 @@
-//! Calls that don't repeat their work. Each module builds on those before it:
+//! Tests for calls that must not repeat their work. Each module builds on the ones before it:
 //!
 //! - `idempotent`: the function runs once, and later calls get its result.
 //! - `records`: what a saved result contains, and which calls may replay it.
-//! - `at_most_once`: the mark of an attempt, in-doubt keys and `recover`.
+//! - `at_most_once`: the mark that records an attempt's start, in-doubt keys and `recover`.
 //! - `once`: the defaults of `#[once]`.
 //! - `wrong_successes`: the warnings about a replay that is probably wrong.
 

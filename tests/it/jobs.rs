@@ -1,4 +1,4 @@
-//! The ways to use `#[scheduled]`, and what a job logs.
+//! Tests the different ways to use `#[scheduled]`, and what a job logs.
 
 mod function;
 mod reserved_keys;
@@ -55,7 +55,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn each_run_of_a_method_gets_its_own_arguments() {
+async fn each_run_of_a_scheduled_method_gets_a_fresh_copy_of_its_arguments() {
     let (runs, mut ran) = unbounded_channel();
     let shop = Arc::new(Shop {
         locks: LockManager::in_memory(),
@@ -200,7 +200,7 @@ struct Settings {
 }
 
 impl Shop {
-    /// `Cell` is `Send` but not `Sync`.
+    /// This job takes a `Cell` to check that its arguments only have to be `Send`, not `Sync`.
     #[scheduled(key = "shapes:<name>", every = period, manager = self.locks)]
     async fn shapes(self: Arc<Self>, Settings { name, period }: Settings, count: Cell<u8>) {
         count.set(1);
@@ -305,7 +305,8 @@ async fn daily_jobs(builder: LockManagerBuilder, jobs: usize) -> LockManager {
     locks
 }
 
-/// This test runs in real time, because a lock manager doesn't poll on virtual time.
+/// This test runs in real time, because a lock manager doesn't poll for triggers when it runs on
+/// virtual time.
 #[tokio::test]
 async fn trigger_polling_can_be_slowed_down_or_turned_off() {
     let store = TestStore::new();
@@ -327,13 +328,14 @@ async fn trigger_polling_can_be_slowed_down_or_turned_off() {
             "{error}"
         );
     }
-    // This interval is longer than a trigger waits by default.
+    // This interval is longer than the time for which a trigger normally waits to be picked up.
     let interval = Duration::from_secs(13);
     let locks = daily_jobs(builder().trigger_poll(Some(interval)), 1).await;
     let status = async || locks.job_status("0").await.unwrap();
     eventually("the job", async || status().await.is_some()).await;
     assert_eq!(status().await.unwrap().trigger_poll, Some(interval));
-    // The first poll happens at startup. Wait, so that the trigger misses it.
+    // The first poll happens at startup. Wait until it is over, so that only a later poll can find
+    // the trigger.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let run = locks.trigger_job("0").await.unwrap().wait().await.unwrap();
     assert_eq!(run.outcome, distlock::JobOutcome::Succeeded);

@@ -1,4 +1,5 @@
-//! Locked functions: their signatures, their keys, nested calls, and the ways that a call can end.
+//! Tests for locked functions, covering their signatures, their keys, nested calls, and the ways
+//! that a call can end.
 
 mod shapes;
 mod keys;

@@ -27,7 +27,7 @@ mod test_util;
 mod stores;
 
 mod compat;
-// The records in the fixtures contain this module's path.
+// Don't rename this module, because the saved results in the fixtures contain its path.
 #[cfg(feature = "redis")]
 mod format1;
 

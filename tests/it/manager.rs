@@ -1,4 +1,4 @@
-//! How an application configures, connects and installs its lock manager.
+//! Tests how an application configures, connects and installs its lock manager.
 
 pub(crate) mod config;
 #[cfg(feature = "redis")]

@@ -1,4 +1,4 @@
-//! Observability: listeners, metrics, traces and logs.
+//! Tests for event listeners, metrics, traces and logs.
 
 #[cfg(feature = "metrics")]
 mod alert_inputs;
@@ -233,7 +233,8 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
     }
 }
 
-/// The call first acquires the keys one at a time. Those intermediate acquisitions aren't reported.
+/// While it waits, the call first acquires its keys one at a time. Those intermediate acquisitions
+/// aren't reported to the listener.
 #[tokio::test]
 async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
     let (locks, heard) = heard().await;

@@ -62,7 +62,7 @@ const ROLES: &[(&str, Role)] = &[
     ),
 ];
 
-/// Runs a role to completion.
+/// Runs the function that `ROLES` lists under `name`.
 fn run_role(name: &str, arguments: &[&str]) {
     match ROLES.iter().find(|(known, _)| *known == name) {
         Some((_, role)) => role(arguments),

@@ -1,5 +1,5 @@
-//! The test utilities for applications: injected faults, and assertions that code runs under a
-//! lock.
+//! Tests the utilities that applications use in their own tests: fault injection, and assertions
+//! that code runs under a lock.
 
 use std::future::pending;
 use std::time::Duration;
@@ -188,7 +188,7 @@ async fn held_keys_lists_the_locks_that_the_code_runs_under() {
 }
 
 #[tokio::test]
-async fn held_keys_reflect_exclusive_mode_and_lost_locks() {
+async fn held_keys_omits_lost_locks_and_exclusively_held_keys_omits_read_locks() {
     let (locks, store) = manager().await;
     let nested = async {
         locks

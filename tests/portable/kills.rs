@@ -6,8 +6,8 @@ use std::time::UNIX_EPOCH;
 
 use super::*;
 
-/// The variable that makes this program a worker. It contains the worker's name, a space and the
-/// store's URL.
+/// The environment variable that makes this program run as a worker. Its value is the worker's name
+/// and the store's URL, separated by a space.
 const WORKER: &str = "PORTABLE_WORKER";
 
 /// A period during which a process held the lock.
@@ -33,7 +33,8 @@ fn on_redis() {
     a_kill_at_any_moment_loses_nothing(&redis());
 }
 
-/// `PORTABLE_KILLS` sets the number of processes.
+/// Kills workers at random moments, and checks that no result is lost and that no two workers held
+/// the lock at once. `PORTABLE_KILLS` sets the number of workers.
 fn a_kill_at_any_moment_loses_nothing(url: &str) {
     let kills = std::env::var("PORTABLE_KILLS").map_or(30, |kills| kills.parse().unwrap());
     let lane = |lane: u64| {
@@ -126,10 +127,11 @@ async fn work(worker: &str) {
         match request.fencing_token(true).acquire().await {
             Ok(guard) => {
                 let from = micros();
-                // Hold the lock for a while, or the terms of two holders would rarely overlap.
+                // Hold the lock for a while. Otherwise two holders would rarely overlap, even if
+                // the lock were broken.
                 tokio::time::sleep(Duration::from_millis(5)).await;
-                // The clock is read before the lease, so that a pause in between only shortens the
-                // term.
+                // Read the clock before the lease's remaining time, so that a pause between the two
+                // reads can only shorten the reported period.
                 let (until, remaining) = (micros(), guard.lease().remaining());
                 let until = micros().min(until + remaining.as_micros());
                 if !remaining.is_zero() {

@@ -21,7 +21,7 @@ fn files(folder: &TempDir) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The test plays the role of a virus scanner.
+/// The test holds the record's file open, as a virus scanner would.
 #[tokio::test]
 async fn a_call_retries_while_another_program_has_the_file_open() {
     for share_mode in [0, FILE_SHARE_READ] {
@@ -37,7 +37,7 @@ async fn a_call_retries_while_another_program_has_the_file_open() {
             .open(record)
             .unwrap();
         let close = async {
-            // The call runs into the open file during this sleep.
+            // During this sleep, the call finds that the file is open in another program.
             tokio::time::sleep(Duration::from_millis(300)).await;
             drop(scanner);
         };
@@ -48,7 +48,7 @@ async fn a_call_retries_while_another_program_has_the_file_open() {
 }
 
 #[tokio::test]
-async fn all_spellings_of_a_folder_share_the_same_locks() {
+async fn different_paths_to_the_same_folder_share_the_same_locks() {
     let (folder, url) = folder();
     pay(&connect(&url).await, "order", 1).await.unwrap();
     let path = folder.path().join("my locks");
@@ -110,7 +110,7 @@ async fn errors_explain_a_damaged_record_and_a_deleted_folder() {
 
 /// Windows may report a file as missing while it is being replaced.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_is_never_missing_during_renames() {
+async fn a_read_always_finds_a_record_whose_file_is_being_replaced() {
     let (_folder, url) = folder();
     let (writer, reader) = (connect(&url).await, connect(&url).await);
     pay(&writer, "order", 1).await.unwrap();

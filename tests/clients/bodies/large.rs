@@ -1,4 +1,4 @@
-//! A body that keeps 128 KB alive while it makes an HTTP request.
+//! Sample user code that keeps a 128 KB buffer alive while it makes an HTTP request.
 
 use std::hint::black_box;
 

@@ -1,8 +1,9 @@
-//! A body that makes an HTTP request.
+//! Sample user code that makes an HTTP request.
 
 use std::borrow::Cow;
 
-// Both types contain a lifetime, which the compiler forgets when it checks that a future is `Send`.
+// Both types contain a lifetime on purpose. The compiler erases lifetimes when it checks that a
+// future is `Send`, which can make that check fail.
 pub(crate) type Reply = Cow<'static, str>;
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 

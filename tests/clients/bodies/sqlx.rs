@@ -1,4 +1,4 @@
-//! A body that runs a query in a transaction. Its error type contains a reference.
+//! Sample user code that runs a query in a transaction. Its error type contains a reference.
 
 use std::borrow::Cow;
 use std::fmt;

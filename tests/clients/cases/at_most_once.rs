@@ -1,4 +1,4 @@
-//! `AtMostOnceRequest::run`.
+//! Tests `AtMostOnceRequest::run`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `AtMostOnceRequest::run` with `OnDrop::Finish`.
+//! Tests `AtMostOnceRequest::run` with `OnDrop::Finish`.
 
 use std::time::Duration;
 

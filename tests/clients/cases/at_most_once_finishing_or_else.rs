@@ -1,4 +1,4 @@
-//! `AtMostOnceRequest::run_or_else` with `OnDrop::Finish`.
+//! Tests `AtMostOnceRequest::run_or_else` with `OnDrop::Finish`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `AtMostOnceRequest::run_or_else`.
+//! Tests `AtMostOnceRequest::run_or_else`.
 
 use std::time::Duration;
 

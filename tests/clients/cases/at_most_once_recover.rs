@@ -1,4 +1,4 @@
-//! `AtMostOnceRequest::recover`, with the body in the callback.
+//! Tests `AtMostOnceRequest::recover`, with a callback that calls `work`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `TestStore::crash`.
+//! Tests `TestStore::crash`.
 
 use std::time::Duration;
 

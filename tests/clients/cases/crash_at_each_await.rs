@@ -1,4 +1,4 @@
-//! `crash_at_each_await`, with the body in the scenario.
+//! Tests `crash_at_each_await`, with a scenario that calls `work`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `LockManagerBuilder::credentials`, whose callback also runs on the watchdog's thread.
+//! Tests `LockManagerBuilder::credentials`, whose callback also runs on the watchdog's thread.
 
 use distlock::{Credentials, LockManager};
 

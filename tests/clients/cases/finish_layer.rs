@@ -1,4 +1,4 @@
-//! `FinishLayer`.
+//! Tests `FinishLayer`.
 
 use distlock::http::FinishLayer;
 use tower::{Layer, ServiceExt, service_fn};

@@ -1,4 +1,4 @@
-//! `finish_on_drop`.
+//! Tests `finish_on_drop`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `TestStore::fire`, which needs a paused clock.
+//! Tests `TestStore::fire`, which needs a paused clock.
 
 use std::time::SystemTime;
 

@@ -1,4 +1,4 @@
-//! Four nested `#[once]` functions.
+//! Tests four nested `#[once]` functions.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `IdempotencyLayer`.
+//! Tests `IdempotencyLayer`.
 
 use axum::body::Body;
 use axum::http::{Request, Response};

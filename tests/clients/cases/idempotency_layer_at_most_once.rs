@@ -1,4 +1,4 @@
-//! `IdempotencyLayer` with `at_most_once`.
+//! Tests `IdempotencyLayer` with `at_most_once`.
 
 use axum::body::Body;
 use axum::http::{Request, Response};

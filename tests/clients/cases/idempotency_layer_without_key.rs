@@ -1,4 +1,4 @@
-//! A request without a key, which `IdempotencyLayer` passes through.
+//! Tests a request without an idempotency key, which `IdempotencyLayer` passes through.
 
 use axum::body::Body;
 use axum::http::{Request, Response};

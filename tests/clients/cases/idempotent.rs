@@ -1,4 +1,4 @@
-//! `IdempotentRequest::run`.
+//! Tests `IdempotentRequest::run`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `IdempotentRequest::run` with `OnDrop::Finish`.
+//! Tests `IdempotentRequest::run` with `OnDrop::Finish`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `IdempotentRequest::run_or_else` with `OnDrop::Finish`.
+//! Tests `IdempotentRequest::run_or_else` with `OnDrop::Finish`.
 
 use std::time::Duration;
 

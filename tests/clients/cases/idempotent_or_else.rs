@@ -1,4 +1,4 @@
-//! `IdempotentRequest::run_or_else`.
+//! Tests `IdempotentRequest::run_or_else`.
 
 use std::time::Duration;
 

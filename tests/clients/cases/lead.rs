@@ -1,4 +1,4 @@
-//! `LockRequest::lead`.
+//! Tests `LockRequest::lead`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `#[distributed_lock]`.
+//! Tests `#[distributed_lock]`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `#[distributed_lock]` on a method of an `#[async_trait]`.
+//! Tests `#[distributed_lock]` on a method of an `#[async_trait]`.
 
 use async_trait::async_trait;
 

@@ -1,4 +1,4 @@
-//! A `blocking` function that runs the body on a thread of Tokio's blocking pool.
+//! Tests a `blocking` function that runs `work` on a thread of Tokio's blocking pool.
 
 use tokio::runtime::Handle;
 

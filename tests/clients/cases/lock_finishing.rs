@@ -1,4 +1,4 @@
-//! `#[distributed_lock]` with `on_drop = finish`.
+//! Tests `#[distributed_lock]` with `on_drop = finish`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

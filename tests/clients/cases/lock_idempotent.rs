@@ -1,4 +1,4 @@
-//! `#[distributed_lock]` with `idempotent`, a lease and a fencing token.
+//! Tests `#[distributed_lock]` with `idempotent`, a lease and a fencing token.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

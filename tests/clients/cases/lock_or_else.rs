@@ -1,4 +1,4 @@
-//! `#[distributed_lock]` with `or_else`.
+//! Tests `#[distributed_lock]` with `or_else`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

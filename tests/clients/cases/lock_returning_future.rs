@@ -1,4 +1,4 @@
-//! `#[distributed_lock]` on a function that returns its future.
+//! Tests `#[distributed_lock]` on a function that returns its future.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

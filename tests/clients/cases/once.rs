@@ -1,4 +1,4 @@
-//! `#[once]`.
+//! Tests `#[once]`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,5 @@
-//! `#[once]` on a function that borrows, so its future isn't boxed for spawning.
+//! Tests `#[once]` on a function that borrows its argument. The future of such a function can't be
+//! spawned, so it isn't boxed for that purpose.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `#[once]` with the body in both the function and its `recover`.
+//! Tests a `#[once]` function that calls `work` both in its body and in its `recover` expression.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! The function without distlock, which the other cases are compared with.
+//! Calls `work` without distlock. This is the baseline that the other cases are compared with.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

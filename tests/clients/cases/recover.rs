@@ -1,4 +1,4 @@
-//! `LockManager::recover`.
+//! Tests `LockManager::recover`.
 
 use distlock::Recovery;
 

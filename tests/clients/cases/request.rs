@@ -1,4 +1,4 @@
-//! `LockRequest::run`.
+//! Tests `LockRequest::run`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `LockRequest::run` with `OnDrop::Finish`.
+//! Tests `LockRequest::run` with `OnDrop::Finish`.
 
 use distlock::OnDrop;
 

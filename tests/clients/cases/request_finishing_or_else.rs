@@ -1,4 +1,4 @@
-//! `LockRequest::run_or_else` with `OnDrop::Finish`.
+//! Tests `LockRequest::run_or_else` with `OnDrop::Finish`.
 
 use distlock::OnDrop;
 

@@ -1,4 +1,4 @@
-//! `LockRequest::run_or_else`.
+//! Tests `LockRequest::run_or_else`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `LockRequest::schedule`.
+//! Tests `LockRequest::schedule`.
 
 use std::time::Duration;
 

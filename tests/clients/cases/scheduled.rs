@@ -1,4 +1,4 @@
-//! `#[scheduled]`.
+//! Tests `#[scheduled]`.
 
 use crate::app::App;
 use crate::body::{Error, work};

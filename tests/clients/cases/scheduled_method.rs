@@ -1,4 +1,4 @@
-//! `#[scheduled]` with `or_else`, on a method that borrows `self`.
+//! Tests `#[scheduled]` with `or_else`, on a method that borrows `self`.
 
 use crate::app::App;
 use crate::body::{Error, work};

@@ -1,4 +1,4 @@
-//! A job that calls a locked function.
+//! Tests a job that calls a locked function.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

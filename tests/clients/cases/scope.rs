@@ -1,4 +1,4 @@
-//! `LockManager::scope`.
+//! Tests `LockManager::scope`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! Six nested locks.
+//! Tests six nested locks.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `Lease::spawn_blocking`, with a closure that owns the body.
+//! Tests `Lease::spawn_blocking`, with a closure that owns the future returned by `work`.
 
 use tokio::runtime::Handle;
 

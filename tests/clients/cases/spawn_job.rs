@@ -1,4 +1,4 @@
-//! `LockManager::spawn_job`.
+//! Tests `LockManager::spawn_job`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! `#[once]` above another lock attribute on the same function.
+//! Tests `#[once]` above another lock attribute on the same function.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

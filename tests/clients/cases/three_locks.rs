@@ -1,4 +1,4 @@
-//! Three nested locks.
+//! Tests three nested locks.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -1,4 +1,4 @@
-//! Three nested locks, each with a span.
+//! Tests three nested locks, each with a `tracing` span.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

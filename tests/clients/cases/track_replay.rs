@@ -1,4 +1,4 @@
-//! `track_replay`.
+//! Tests `track_replay`.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -72,7 +72,7 @@ async fn only_the_holder_can_mint_a_fencing_token() {
 }
 
 #[tokio::test]
-async fn a_multi_key_token_is_ordered_with_single_key_tokens() {
+async fn fencing_tokens_increase_across_single_key_and_multi_key_requests() {
     let backend = MemoryBackend::new();
     let entries =
         ["a", "b"].map(|key| Entry::new(key, ANNA, HOUR, HOUR).with_fencing(Fencing::ONE));
@@ -87,7 +87,7 @@ async fn a_multi_key_token_is_ordered_with_single_key_tokens() {
 }
 
 #[tokio::test]
-async fn waiter_leaves_the_queue_once() {
+async fn releasing_a_waiter_removes_it_from_the_queue_and_a_second_release_does_nothing() {
     let (backend, ben) = (held_by_anna().await, entry(BEN).with_waiter(MANAGER));
     assert!(matches!(
         backend.wait(ben, &mut None).await,

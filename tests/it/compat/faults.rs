@@ -1,4 +1,4 @@
-//! Backends that fail.
+//! Tests how a lock manager handles a backend that fails.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ async fn the_error_kind_determines_whether_to_retry(
 }
 
 #[tokio::test]
-async fn request_that_arrives_after_its_release_is_undone() {
+async fn an_acquire_request_that_arrives_after_its_release_does_not_leave_the_lock_held() {
     let backend = Wrapper::around(MemoryBackend::new());
     let locks = manager(backend.clone()).await;
     backend.state().error = Some(BackendError::unanswered("timeout"));
@@ -76,7 +76,7 @@ impl Route for Connection {
 }
 
 #[tokio::test]
-async fn unanswered_request_is_released_over_its_route() {
+async fn a_release_after_an_unanswered_request_uses_the_same_connection() {
     let (backend, connection) = (
         Wrapper::around(MemoryBackend::new()),
         Arc::new(Connection::default()),
@@ -106,7 +106,7 @@ async fn test_backend_fails_on_demand(#[case] fault: fn(&TestBackend), #[case] t
 }
 
 #[tokio::test]
-async fn test_backend_reports_a_loss_through_a_wrapper() {
+async fn test_backend_reports_a_lost_lock_even_through_a_wrapper() {
     let backend = TestBackend::new();
     let locks = manager(Wrapper::around(backend.clone())).await;
     let guard = locks.lock("k").acquire().await.unwrap();

@@ -1,4 +1,4 @@
-//! Lock managers on a custom backend, and on a wrapper around `MemoryBackend`.
+//! Tests lock managers that use a custom backend, or a wrapper around `MemoryBackend`.
 
 use std::collections::HashSet;
 use std::mem::discriminant;
@@ -170,7 +170,7 @@ async fn retries_reuse_lock_values_only_if_the_backend_allows_it(
 }
 
 #[tokio::test]
-async fn managers_share_a_backend() {
+async fn managers_that_share_a_backend_exclude_each_other() {
     let one = LockManager::in_memory();
     let _guard = one.lock("k").acquire().await.unwrap();
     assert!(

@@ -1,4 +1,5 @@
-//! A custom wrapper that forwards every method, records requests, and fails on demand.
+//! A custom backend that wraps another one. It forwards every method, records the requests, and
+//! fails on demand.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,4 +1,5 @@
-//! Locks held by an old version must block calls from the current version, as in a rolling update.
+//! Tests that locks held by an old version block calls from the current version, as they must
+//! during a rolling update.
 
 use distlock::{LockError, LockGuard, LockMode, Mode};
 
@@ -20,13 +21,17 @@ pub(super) async fn exclusive_lock_excludes_every_mode(Fixture { locks, .. }: &F
     }
 }
 
-pub(super) async fn readers_admit_only_readers(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn old_read_locks_block_everything_but_other_readers(
+    Fixture { locks, .. }: &Fixture,
+) {
     acquire_and_release(locks.lock("held:readers").mode(Mode::Read)).await;
     assert_held(locks.lock("held:readers").acquire().await);
     assert_held(locks.lock("held:readers").permits(3).acquire().await);
 }
 
-pub(super) async fn held_permits_count(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn permits_held_by_the_old_version_count_toward_the_limit(
+    Fixture { locks, .. }: &Fixture,
+) {
     let third = locks
         .lock("held:permits")
         .permits(3)
@@ -69,7 +74,7 @@ pub(super) async fn old_holders_are_listed(Fixture { locks, .. }: &Fixture) {
     }
 }
 
-pub(super) async fn revoked_holders_still_exclude(fixture: &Fixture) {
+pub(super) async fn revoked_locks_still_block_other_callers(fixture: &Fixture) {
     for lock in fixture.locks.list("held:").into_vec().await.unwrap() {
         assert_eq!(
             fixture.locks.revoke(&lock.key).await.unwrap().len(),
@@ -77,8 +82,8 @@ pub(super) async fn revoked_holders_still_exclude(fixture: &Fixture) {
         );
     }
     exclusive_lock_excludes_every_mode(fixture).await;
-    readers_admit_only_readers(fixture).await;
-    held_permits_count(fixture).await;
+    old_read_locks_block_everything_but_other_readers(fixture).await;
+    permits_held_by_the_old_version_count_toward_the_limit(fixture).await;
 }
 
 pub(super) async fn fencing_tokens_keep_rising(
@@ -93,7 +98,7 @@ pub(super) async fn fencing_tokens_keep_rising(
         .await
         .unwrap();
     let token = guard.lease().fencing_token().unwrap().get();
-    // The old process may have used the next 15 tokens for its local queue.
+    // The old process may have given the next 15 tokens to callers in its in-process queue.
     assert!(token >= last_fence + 16, "{token} follows {last_fence}");
     guard.release().await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Loads the fixture into PostgreSQL, with the tables and functions of schema 1.
+//! Runs the compatibility tests on PostgreSQL, after loading the old version's rows along with the
+//! tables and functions of schema 1.
 
 use std::sync::OnceLock;
 
@@ -17,7 +18,7 @@ macro_rules! postgres_tests {
     ($load:expr) => {
         store_tests!($load);
         store_tests!($load;
-            postgres::transaction_record_replays,
+            postgres::a_result_saved_in_a_transaction_by_the_old_version_is_replayed,
             postgres::transaction_saves_a_new_record,
             postgres::new_lock_is_renewed,
         );
@@ -48,7 +49,9 @@ async fn an_old_holder_cannot_renew_a_revoked_lock() {
     }
 }
 
-async fn transaction_record_replays(Fixture { url, .. }: &Fixture) {
+async fn a_result_saved_in_a_transaction_by_the_old_version_is_replayed(
+    Fixture { url, .. }: &Fixture,
+) {
     let runs = Runs::default();
     assert_eq!(
         shop::bill(1, 1200, url, &runs).await.unwrap(),

@@ -1,4 +1,5 @@
-//! A saved result is replayed for the request that wrote it. Any other request is rejected.
+//! Tests that a result saved by the old version is replayed for the same request, and that any
+//! other request is rejected.
 
 use std::fmt::Debug;
 
@@ -7,7 +8,7 @@ use distlock::{IdempotentRequest, LockError, LockManager};
 use super::shop::{self, Cart, Ledger, Receipt, Runs};
 use super::{DAY, Fixture};
 
-pub(super) async fn attribute_records_replay(_: &Fixture) {
+pub(super) async fn results_saved_by_annotated_functions_are_replayed(_: &Fixture) {
     let runs = Runs::default();
     attribute_calls(&runs).await;
     assert_eq!(runs.count(), 0, "functions ran again");
@@ -22,8 +23,8 @@ async fn attribute_calls(runs: &Runs) {
             cents: 1200
         }
     );
-    // Including their quotes, these are the longest fingerprint that is stored verbatim and the
-    // shortest that is hashed.
+    // With its quotes, the first string is the longest fingerprint that is stored verbatim. The
+    // second string is the shortest one that is hashed.
     assert_eq!(shop::note(1, &"a".repeat(98), runs).await.unwrap(), 98);
     assert_eq!(shop::note(2, &"a".repeat(99), runs).await.unwrap(), 99);
     assert_eq!(
@@ -38,7 +39,7 @@ async fn attribute_calls(runs: &Runs) {
     assert_eq!(shop::redeem("50%}off", runs).await.unwrap(), "50%}off");
 }
 
-pub(super) async fn request_records_replay(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn results_saved_by_manual_calls_are_replayed(Fixture { locks, .. }: &Fixture) {
     let runs = Runs::default();
     request_calls(locks, &runs).await;
     assert_eq!(runs.count(), 0, "futures ran again");
@@ -74,7 +75,7 @@ async fn request_calls(locks: &LockManager, runs: &Runs) {
     }
 }
 
-pub(super) async fn error_record_replays_its_error(_: &Fixture) {
+pub(super) async fn a_saved_serialization_error_is_replayed(_: &Fixture) {
     let answer = shop::count_stock(1, &Runs::default()).await;
     let Err(LockError::UnreadableResult { reason, .. }) = answer else {
         panic!("{answer:?}")
@@ -82,7 +83,9 @@ pub(super) async fn error_record_replays_its_error(_: &Fixture) {
     assert!(reason.contains("key must be a string"), "{reason}");
 }
 
-pub(super) async fn other_fingerprints_are_refused(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn a_call_with_a_different_fingerprint_is_rejected(
+    Fixture { locks, .. }: &Fixture,
+) {
     let runs = &Runs::default();
     assert_refused(shop::pay(1, 1201, runs).await);
     assert_refused(shop::note(1, &"b".repeat(98), runs).await);
@@ -105,7 +108,7 @@ pub(super) async fn other_fingerprints_are_refused(Fixture { locks, .. }: &Fixtu
     }
 }
 
-pub(super) async fn other_functions_are_refused(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn a_call_from_a_different_function_is_rejected(Fixture { locks, .. }: &Fixture) {
     let runs = &Runs::default();
     assert_refused(shop::recall(1, runs).await);
     assert_refused(shop::handle(1, "another type", runs).await);
@@ -121,7 +124,9 @@ pub(super) async fn other_functions_are_refused(Fixture { locks, .. }: &Fixture)
     }
 }
 
-pub(super) async fn other_keys_are_refused(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn a_call_with_a_different_list_of_keys_is_rejected(
+    Fixture { locks, .. }: &Fixture,
+) {
     assert_refused(shop::transfer(2, 3, 500, &Runs::default()).await);
     assert_refused(run(locks.lock("job:c").idempotent(DAY)).await);
     assert_refused(run(locks.lock_all(["job:c", "job:a", "job:b"]).idempotent(DAY)).await);

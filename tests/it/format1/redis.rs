@@ -1,4 +1,4 @@
-//! Loads the fixture into Redis.
+//! Runs the compatibility tests on Redis, after loading the data that the old version wrote.
 
 use harness::server::Server;
 use redis::cmd;

@@ -1,5 +1,5 @@
-//! The application that wrote the records. The records contain the paths of its functions and
-//! types, so don't move or rename any of them.
+//! The application that wrote the saved results in the fixtures. Those results contain the paths of
+//! the functions and types in this file, so don't move or rename any of them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -44,7 +44,7 @@ struct Address {
 }
 
 impl Cart {
-    /// Serializes to less than 100 bytes of JSON, so the record stores it verbatim.
+    /// Returns a cart whose JSON is shorter than 100 bytes, so its fingerprint is stored verbatim.
     pub(super) fn short() -> Cart {
         Cart {
             total: 1200,
@@ -57,7 +57,7 @@ impl Cart {
         }
     }
 
-    /// Serializes to more than 100 bytes of JSON, so the record stores a hash.
+    /// Returns a cart whose JSON is longer than 100 bytes, so its fingerprint is stored as a hash.
     pub(super) fn long() -> Cart {
         Cart {
             address: Address {
@@ -81,7 +81,7 @@ pub(super) async fn ship(id: u32, runs: &Runs) -> Result<(), LockError> {
     runs.add(Ok(()))
 }
 
-/// Differs from [`ship`] only in its name, and has no record.
+/// This function differs from [`ship`] only in its name. The fixtures have no result for it.
 #[distributed_lock(key = "parcel:<id>", idempotent = "24h")]
 pub(super) async fn recall(id: u32, runs: &Runs) -> Result<(), LockError> {
     runs.add(Ok(()))

@@ -1,4 +1,5 @@
-//! With `at_most_once`, the handler doesn't run again after an unknown outcome.
+//! Tests that with `at_most_once`, the handler doesn't run again if the outcome of an earlier
+//! attempt is unknown.
 
 use harness::eventually::eventually;
 
@@ -31,7 +32,7 @@ async fn the_handler_runs_again_only_after_a_definite_rejection() {
 }
 
 #[tokio::test]
-async fn a_retry_after_a_crash_is_in_doubt() {
+async fn a_retry_after_a_crash_fails_with_an_in_doubt_error() {
     let folder = tempfile::tempdir().unwrap();
     let url = format!("file://{}", folder.path().display());
     let [first, second] = [
@@ -54,7 +55,7 @@ async fn a_retry_after_a_crash_is_in_doubt() {
 }
 
 #[tokio::test]
-async fn a_response_that_leaves_a_key_in_doubt_has_no_retry_after() {
+async fn a_response_that_leaves_a_key_in_doubt_has_no_retry_after_header() {
     let process = Process::start("http: serve", "memory://").await;
     for (query, status) in [
         ("busy=true", 500),
@@ -73,7 +74,7 @@ async fn a_response_that_leaves_a_key_in_doubt_has_no_retry_after() {
             .assert_is(500, "in-doubt");
     }
 
-    // Retrying these requests runs the handler again, so they still get `Retry-After`.
+    // These responses keep their `Retry-After` header, because a retry would run the handler again.
     for (line, status) in [
         ("POST /once?status=429&retry_after=true", 429),
         ("POST /pay?busy=true", 409),

@@ -1,4 +1,4 @@
-//! How a `LockError` is converted to an HTTP response.
+//! Tests how a `LockError` is converted to an HTTP response.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ async fn the_response_tells_the_client_whether_to_retry() {
 }
 
 #[tokio::test]
-async fn a_moved_function_is_reported_as_a_server_error() {
+async fn retrying_after_the_function_was_renamed_returns_a_server_error() {
     capture_logs();
     let locks = LockManager::in_memory();
 

@@ -1,4 +1,4 @@
-//! The storage format of saved responses.
+//! Tests the storage format of saved HTTP responses.
 
 use std::convert::Infallible;
 

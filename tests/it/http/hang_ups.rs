@@ -1,4 +1,5 @@
-//! Clients disconnect from real axum and tonic servers, while the servers receive SIGTERM.
+//! Tests what happens when clients disconnect from real axum and tonic servers, and the servers
+//! receive SIGTERM.
 
 pub(crate) mod servers;
 mod grpc;
@@ -41,8 +42,8 @@ impl Shop {
         }
     }
 
-    /// Pays over a new connection, which closes if the future is dropped. Returns whether the
-    /// response is a receipt.
+    /// Sends a payment request over a new connection, which closes if the future is dropped.
+    /// Returns whether the response is a receipt.
     async fn pay(&self, order: usize) -> bool {
         if self.protocol == "tonic" {
             return grpc::pay(&self.address, order).await.is_some();
@@ -64,7 +65,7 @@ impl Shop {
     }
 }
 
-/// How many times each step of a request has run for one order.
+/// How many times the charge for one order was started, completed and booked.
 #[derive(Debug, PartialEq)]
 struct Steps {
     begun: u32,
@@ -91,8 +92,8 @@ async fn steps_of_all_orders(redis: &Server) -> Vec<Steps> {
 
 /// Completes when it is time for the client of `order` to disconnect.
 async fn patience(order: usize, mut provider: MultiplexedConnection) {
-    // On a slow machine, a client that starts its timer immediately may always disconnect before
-    // the charge begins. To avoid this, every other client starts its timer when the charge begins.
+    // Every second client starts its timer only when the charge begins. Otherwise, on a slow
+    // machine, all clients might disconnect before their charges begin.
     let begun = format!("begun:{order}");
     while order.is_multiple_of(2) && !provider.exists::<_, bool>(&begun).await.unwrap() {
         sleep(CHARGE_TIME / 4).await;
@@ -102,8 +103,9 @@ async fn patience(order: usize, mut provider: MultiplexedConnection) {
     sleep(CHARGE_TIME.mul_f64(1.5 * share)).await;
 }
 
-/// Disconnects each client at a random moment. The first server receives SIGTERM after half of the
-/// clients, and the second after the last client. Returns the number of keys in doubt.
+/// Disconnects each client at a random moment, and returns the number of keys that are left in
+/// doubt. The first server receives SIGTERM once half of the clients have started, and the second
+/// server receives it after the last client is done.
 async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
     let first = Shop::start(protocol, layer, "stalled", redis).await;
     let second = Shop::start(protocol, layer, "stalled", redis).await;
@@ -150,7 +152,9 @@ async fn retry(protocol: &'static str, layer: &str, redis: &Server) -> usize {
 
 #[rstest]
 #[tokio::test]
-async fn with_the_layer_every_charge_completes(#[values("axum", "tonic")] protocol: &'static str) {
+async fn with_finish_layer_every_started_charge_completes_despite_disconnects(
+    #[values("axum", "tonic")] protocol: &'static str,
+) {
     let redis = Server::start().await;
 
     let doubts = hang_up(protocol, "layer", &redis).await;
@@ -171,7 +175,7 @@ async fn with_the_layer_every_charge_completes(#[values("axum", "tonic")] protoc
 
 #[rstest]
 #[tokio::test]
-async fn without_the_layer_in_doubt_keys_prevent_a_second_charge(
+async fn without_finish_layer_disconnects_leave_keys_in_doubt_but_never_charge_twice(
     #[values("axum", "tonic")] protocol: &'static str,
 ) {
     let redis = Server::start().await;

@@ -1,4 +1,4 @@
-//! Clients that send duplicates, disconnect and retry.
+//! Tests with clients that send duplicate requests, disconnect and retry.
 
 use std::time::Duration;
 
@@ -123,7 +123,7 @@ async fn curl_retries_after_a_409() {
     assert_eq!(process.get("/runs/by-curl").await, "1");
 }
 
-/// Runs curl with the options from the recipe.
+/// Runs curl with the options that `docs/recipes/http.md` recommends.
 fn curl(url: &str) -> tokio::task::JoinHandle<String> {
     let guide = include_str!("../../../docs/recipes/http.md");
     let options = guide

@@ -39,7 +39,7 @@ struct Orders {
     status: Option<u16>,
     retry_after: bool,
     millis: u64,
-    /// Whether to wait for `GET /open`.
+    /// Whether the handler blocks until the test sends `GET /open`.
     gate: bool,
     size: usize,
     stream: bool,

@@ -1,5 +1,5 @@
-//! With sqlx, the work and its result are committed atomically. This is tested inside the layer,
-//! and with a transaction that a function's caller owns.
+//! Tests that a handler's sqlx writes and its saved result are committed atomically. This covers a
+//! handler inside `IdempotencyLayer`, and a function that uses its caller's transaction.
 
 use std::future::pending;
 
@@ -34,7 +34,8 @@ const STEPS: [&str; 6] = [
     "rolled-back",
 ];
 
-/// The request body names a step. If the `Hangs` header is set, the handler hangs at that step.
+/// A payment request, whose body names one of the `STEPS`. If the `Hangs` header is set, the
+/// handler hangs when it reaches that step.
 #[derive(Clone)]
 struct Payment {
     step: String,
@@ -218,7 +219,8 @@ async fn the_sqlx_macros_return_the_right_lock_errors() {
             .contains("only hold locks that are stored in PostgreSQL")
     );
 
-    // This error's message includes the key, which is chosen to look like a lost-lock message.
+    // The key is chosen to look like the message for a lost lock. The error message below includes
+    // the key, and must not be mistaken for a lost lock.
     let twice = locks
         .lock("the lock `x` is not held any more")
         .idempotent(LONG)

@@ -1,4 +1,4 @@
-//! Streaming responses, and the layer's options.
+//! Tests streaming responses and the options of `IdempotencyLayer`.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -26,8 +26,8 @@ fn layer() -> IdempotencyLayer {
         .wait(LONG)
 }
 
-/// Sends a request to a handler that returns `response`. If that is `None`, the handler must not
-/// run.
+/// Sends a request to a handler that returns `response`. If `response` is `None`, the handler must
+/// not run.
 async fn send(
     layer: &IdempotencyLayer,
     method: Method,
@@ -71,7 +71,7 @@ async fn read(response: Response<Body>) -> (u16, String) {
     )
 }
 
-/// A body of unknown length. It ends when the sender is dropped.
+/// Returns a sender and a body of unknown length. The body ends when the sender is dropped.
 fn channel() -> (UnboundedSender<&'static str>, Body) {
     let (chunks, mut received) = unbounded_channel();
     let stream = stream::poll_fn(move |cx| {
@@ -91,7 +91,7 @@ fn streamed(chunks: &[&'static str]) -> Body {
 }
 
 #[tokio::test]
-async fn a_stream_within_the_limit_is_replayed() {
+async fn a_stream_within_the_size_limit_is_replayed() {
     for (head, chunks) in [
         (
             Response::builder().header("content-length", 7),
@@ -205,7 +205,7 @@ async fn the_first_response_keeps_its_trailers() {
 }
 
 #[tokio::test]
-async fn only_the_chosen_methods_are_protected() {
+async fn only_the_configured_http_methods_are_made_idempotent() {
     let layer = layer().methods([Method::PUT]);
     for (method, handled, expected) in [
         (Method::PUT, "a", "a"),
@@ -242,7 +242,7 @@ async fn a_problem_response_links_to_the_documentation() {
 
 /// Tests the recipe in `docs/recipes/shared-locks.md#limit-concurrency`.
 #[tokio::test]
-async fn a_permit_in_a_body_is_held_until_the_body_ends_or_is_dropped() {
+async fn a_response_body_that_owns_a_permit_holds_it_until_the_body_ends_or_is_dropped() {
     use futures_util::StreamExt as _;
 
     let locks = LockManager::in_memory();

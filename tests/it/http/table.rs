@@ -36,8 +36,8 @@ impl Pair {
         count(&self.0).await + count(&self.1).await
     }
 
-    /// Runs `then` while a request with this key and body is blocked at the first process's gate,
-    /// and unblocks the request afterwards.
+    /// Sends a request that blocks in the handler of the first process, runs `then`, and unblocks
+    /// the request. `key` is used as both the idempotency key and the request body.
     async fn during<T>(&self, line: &str, key: &str, then: impl Future<Output = T>) -> (Reply, T) {
         tokio::join!(self.0.send(line, key, key), async {
             eventually("the handler to begin", async || self.runs(key).await == 1).await;
@@ -68,8 +68,8 @@ async fn all_rows(store: &Fixture) {
     only_final_responses_are_saved(&pair).await;
     work_is_done_once_without_its_response(&pair).await;
     let warnings = pair.0.get("/warnings/api:").await + &pair.1.get("/warnings/api:").await;
-    // Reusing a key is the only client mistake that logs a warning. If the client keeps retrying,
-    // the handler would run a second time once the saved response expires.
+    // Reusing a key is the only client mistake that logs a warning. It deserves one because, if the
+    // client keeps retrying, the handler runs a second time once the saved response expires.
     let mut warnings = warnings.split_inclusive('}');
     let other = warnings.find(|warning| !warning.contains("belongs to another request"));
     assert_eq!(other, None, "a client's mistake is a warning");
@@ -123,7 +123,8 @@ async fn bad_requests_run_nothing(pair: &Pair) {
             .await
             .assert_is(403, "scope-missing");
     }
-    // Neither body ever ends, so the server must have responded without waiting for the end.
+    // Neither request body is ever completed, so any response shows that the server didn't wait for
+    // the whole body.
     let chunk = format!("{size:x}\r\n{:-<size$}", "refused", size = LIMIT + 1);
     for (framing, body) in [
         ("Content-Length: 9999999999", ""),
@@ -241,8 +242,8 @@ async fn duplicates_run_once(pair: &Pair) {
     let (first, duplicates) = pair.during(line, "busy", duplicates).await;
     for duplicate in duplicates {
         duplicate.assert_is(409, "in-progress");
-        // `Retry-After` is longer on a slow machine, so its exact value is checked in the
-        // simulation.
+        // Accept a range of values, because `Retry-After` is longer on a slow machine. The
+        // simulation tests check the exact value.
         let has_pause = |seconds| {
             duplicate
                 .headers
@@ -255,7 +256,8 @@ async fn duplicates_run_once(pair: &Pair) {
         .await
         .assert_replays(&first);
 
-    // Only one duplicate may wait, so once one is rejected, we know that the other is waiting.
+    // Only one duplicate request is allowed to wait. Once one of the two is rejected, we know that
+    // the other is waiting.
     let line = "POST /crowded?gate=true";
     let duplicate = || Box::pin(other.send(line, "waits", "waits"));
     let (first, Either::Left((refused, waiting)) | Either::Right((refused, waiting))) = pair

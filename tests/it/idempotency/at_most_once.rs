@@ -99,7 +99,7 @@ async fn a_charge_made_before_a_crash_is_recovered_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_after_a_crash_before_the_charge_waits_for_the_lease_and_settle() {
+async fn if_a_crash_precedes_the_charge_the_retry_waits_for_the_ttl_plus_the_settle_time() {
     let (store, locks, provider) = start().await;
     let begin = Instant::now();
     timeout(
@@ -155,7 +155,7 @@ async fn a_retry_long_after_a_crash_does_not_wait() {
     )
     .await
     .unwrap_err();
-    // Wait for the mark's initial horizon (60 s), plus `settle`.
+    // Wait until the crashed attempt's deadline (60 s) and the `settle` time (20 s) have passed.
     sleep((60 + 20) * SECOND).await;
     assert_eq!(
         locks.scope(pay(provider, 1, Duration::ZERO)).await.unwrap(),
@@ -164,7 +164,7 @@ async fn a_retry_long_after_a_crash_does_not_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_mark_that_the_store_loses_during_settle_is_written_again() {
+async fn an_at_most_once_mark_that_the_store_loses_during_the_settle_time_is_rewritten() {
     let (store, locks, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -192,7 +192,7 @@ async fn a_mark_that_the_store_loses_during_settle_is_written_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_cancels_the_wait_for_settle() {
+async fn a_shutdown_cancels_a_retry_that_is_waiting_for_the_settle_time() {
     let (store, locks, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -221,7 +221,8 @@ async fn results_and_in_doubt_keys_expire_after_the_idempotent_period() {
         .await;
     sleep(DAY.checked_sub(10 * SECOND).unwrap()).await;
     assert_eq!(locks.doubts("").await.unwrap().len(), 1);
-    // After a crash, the expiry is measured from the mark's horizon (60 s).
+    // After a crash, the idempotent period starts only at the attempt's deadline, which is 60 s
+    // after the attempt began.
     sleep((10 + 60) * SECOND).await;
     assert_eq!(locks.doubts("").await.unwrap(), []);
     assert_eq!(
@@ -230,9 +231,10 @@ async fn results_and_in_doubt_keys_expire_after_the_idempotent_period() {
     );
 }
 
-/// Otherwise the mark would expire before anybody could acquire the lock.
+/// If the at-most-once mark lasted only for the idempotent period, it would expire before a retry
+/// could acquire the lock.
 #[tokio::test(start_paused = true)]
-async fn a_mark_survives_a_ttl_longer_than_the_idempotent_period() {
+async fn a_crash_leaves_the_key_in_doubt_even_if_the_ttl_exceeds_the_idempotent_period() {
     let (store, locks, provider) = start().await;
     let pay = |locks: LockManager| {
         locks
@@ -251,7 +253,7 @@ async fn a_mark_survives_a_ttl_longer_than_the_idempotent_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_key_in_doubt() {
+async fn an_outage_before_the_work_starts_fails_the_call_without_leaving_the_key_in_doubt() {
     let (store, locks, provider) = start().await;
     let call = || {
         locks
@@ -261,7 +263,7 @@ async fn an_outage_before_the_mark_runs_nothing_and_leaves_no_key_in_doubt() {
             .run(provider.charge())
     };
     let refused = locks.lock("k").run(async {
-        // The nested call takes 10 ms to look for a result, and then writes its mark.
+        // The nested call takes 10 ms to look for a result, and then writes its at-most-once mark.
         store.delay(SECOND / 100);
         let outage = async {
             sleep(SECOND / 200).await;
@@ -298,7 +300,8 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
         .unwrap_err()
 }
 
-/// The first renewal after 20 s rewrites the mark.
+/// The error is timed to coincide with the first renewal after 20 s, which rewrites the
+/// at-most-once mark.
 #[tokio::test(start_paused = true)]
 async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
     let (store, locks, _) = start().await;
@@ -322,7 +325,7 @@ async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_until_a_mark_is_cleared() {
+async fn a_shutdown_waits_until_a_declined_calls_at_most_once_mark_is_cleared() {
     let (store, locks, _) = start().await;
     let outage = async {
         sleep(SECOND).await;
@@ -337,7 +340,8 @@ async fn a_shutdown_waits_until_a_mark_is_cleared() {
     assert!(matches!(decline(&next, async {}).await, PayError::Declined));
 }
 
-/// Each retry is a new process, which has never seen the mark.
+/// Each retry uses a new lock manager, like a new process that has never seen the at-most-once
+/// mark.
 #[tokio::test(start_paused = true)]
 async fn the_settle_wait_does_not_restart_for_retries_from_other_processes() {
     let (store, _, provider) = start().await;
@@ -368,7 +372,7 @@ async fn the_settle_wait_does_not_restart_for_retries_from_other_processes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forget_after_a_crash_waits_for_one_lease() {
+async fn forget_waits_for_one_ttl_after_a_crash() {
     let (store, locks, provider) = start().await;
     store
         .crash(|_| pay(provider.clone(), 1, Duration::ZERO))
@@ -403,7 +407,7 @@ async fn forget_reports_busy_while_a_body_keeps_running_without_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn constant_retries_do_not_rerun_the_work_within_keep_doubt() {
+async fn daily_retries_do_not_rerun_the_work_during_the_keep_doubt_period() {
     #[distributed_lock(
         key = "k",
         global,
@@ -504,7 +508,7 @@ async fn listeners_are_notified_of_each_in_doubt_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_is_fired_at_its_due_time() {
+async fn fire_runs_a_job_at_its_next_scheduled_time() {
     #[scheduled(key = "report", cron = "0 2 * * *", tz = "UTC")]
     async fn report(runs: Arc<Mutex<u32>>) {
         *runs.lock().unwrap() += 1;

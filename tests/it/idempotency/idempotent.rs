@@ -1,4 +1,4 @@
-//! Idempotent calls: the function runs once, and every other call receives its result.
+//! Tests that an idempotent function runs once, and that every other call receives its result.
 
 mod faults;
 mod identity;

@@ -1,4 +1,4 @@
-//! The defaults of `#[once]`, on Tokio's paused clock.
+//! Tests the defaults of `#[once]`, using Tokio's paused clock.
 
 mod advice;
 mod borrowing;
@@ -76,7 +76,7 @@ async fn the_work_continues_when_its_caller_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_function_is_rejected_unless_it_uses_the_name_from_the_error() {
+async fn another_function_can_replay_a_result_only_with_the_name_that_the_error_suggests() {
     #[once(key = "order:<id>")]
     async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the refund has run under the key of the charge")
@@ -98,8 +98,8 @@ async fn another_function_is_rejected_unless_it_uses_the_name_from_the_error() {
     assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
 }
 
-/// The holder's process has crashed, but its lock remains for a full `ttl`. Here, that is the
-/// manager's default `ttl`.
+/// The test simulates a crashed process whose lock remains for a full `ttl`. The retrying lock
+/// manager has the same `ttl` as its default.
 #[tokio::test(start_paused = true)]
 async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
     #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]
@@ -118,7 +118,7 @@ async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
 }
 
 #[tokio::test]
-async fn once_shares_results_and_marks_with_the_equivalent_distributed_lock() {
+async fn once_shares_results_and_in_doubt_keys_with_the_equivalent_distributed_lock() {
     macro_rules! pair {
         ($key:literal, ($($parameter:ident),*), $($fingerprint:tt)*) => {{
             #[once(key = $key, name = $key)]

@@ -1,4 +1,5 @@
-//! The records of idempotent calls: which request they belong to, and what they replay.
+//! Tests the records that idempotent calls save: which request a record belongs to, and which
+//! result it replays.
 
 mod fingerprints;
 mod names;
@@ -71,7 +72,8 @@ async fn repeated_keys_do_not_grow_the_record() {
         "{other:?}"
     );
 
-    // Earlier versions stored the whole list.
+    // A record from an earlier version, which stored the whole list of keys, must still be
+    // replayed.
     let keys = r#""k","#.repeat(20_000);
     let record = format!(r#"{{"format":2,"keys":[{keys}"other"],"name":"pack","result":7}}"#);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Warnings about idempotent calls that succeed, but probably return the wrong result.
+//! Tests the warnings about idempotent calls that succeed, but probably return the wrong result.
 
 use distlock::{LockError, LockManager, distributed_lock, once};
 use serde::de::DeserializeOwned;
@@ -13,7 +13,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_duplicate_name_warns_once_within_or_across_processes() {
+async fn two_functions_with_the_same_name_warn_once_even_in_different_processes() {
     #[once(key = "order:<id>", name = "copied")]
     async fn charge(id: u64) -> Result<u8, LockError> {
         Ok(1)
@@ -48,7 +48,7 @@ async fn a_duplicate_name_warns_once_within_or_across_processes() {
 }
 
 #[tokio::test]
-async fn a_function_that_ignores_another_functions_marks_warns_once() {
+async fn an_idempotent_function_warns_once_if_it_shares_keys_with_an_at_most_once_function() {
     #[once(key = "invoice:<id>")]
     async fn marked(id: u64) -> Result<(), LockError> {
         Ok(())

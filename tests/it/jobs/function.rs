@@ -1,4 +1,4 @@
-//! How the scheduler calls a job's function, and when it drops the function's future.
+//! Tests how the scheduler calls a job's function, and when it drops the function's future.
 
 use std::cell::{Cell, OnceCell};
 use std::future::{pending, ready};
@@ -28,7 +28,8 @@ async fn manager(store: &TestStore) -> LockManager {
     builder.build().await.unwrap()
 }
 
-/// Returns the key of the lock that decides which replica executes this run.
+/// Returns the key of the outer lock, which decides which instance of the service executes this
+/// run.
 fn outer_key(run: &JobRun) -> String {
     let due = run.due.duration_since(UNIX_EPOCH).unwrap();
     format!("job@{}", due.as_secs())
@@ -121,14 +122,16 @@ async fn a_cancelled_run_is_dropped_before_unlocking_or_recording_the_failure(
     let (locks, observer) = (manager(store).await, manager(store).await);
     let (started, dropped, seen) = (&Notify::new(), &Notify::new(), OnceCell::new());
 
-    // The destructor is slow, so that a premature release by the watchdog has time to show up.
+    // Make the destructor slow, so that the test would notice if the watchdog released the lock too
+    // early.
     let destructor = || {
         thread::sleep(Duration::from_millis(200));
         let lock = observer.status("job").now_or_never().unwrap().unwrap();
         let job = observer.job_status("job").now_or_never().unwrap().unwrap();
         let has_failed = job.unwrap().history.iter().any(|run| run.outcome == Failed);
 
-        // The next run may start before the test ends, and is then dropped too.
+        // Record only the first drop. Another run may start before the test ends, and that run is
+        // also dropped.
         seen.get_or_init(|| (lock.holders.len(), has_failed));
         dropped.notify_one();
     };

@@ -1,4 +1,5 @@
-//! Keys built from user input can't touch distlock's internal records. All other keys are accepted.
+//! Tests that keys which would collide with distlock's internal records are rejected, and that all
+//! other keys are accepted. This matters because keys are often built from user input.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -31,8 +32,8 @@ async fn with_jobs(keys: &[&'static str]) -> LockManager {
     locks
 }
 
-/// Makes an at-most-once call that returns `receipt`. If that is `None`, the call leaves its key in
-/// doubt.
+/// Makes an at-most-once call that returns `receipt`. If `receipt` is `None`, the call fails and
+/// leaves its key in doubt.
 async fn pay(locks: &LockManager, key: &str, receipt: Option<u32>) -> Result<u32, LockError> {
     let request = locks.lock(key).idempotent(10 * HOURLY).at_most_once();
     request
@@ -61,7 +62,7 @@ async fn assert_accepted(locks: &LockManager, key: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn marks_and_the_trigger_list_are_protected_even_without_jobs() {
+async fn the_keys_of_at_most_once_marks_and_the_trigger_list_are_reserved_even_without_jobs() {
     let locks = with_jobs(&[]).await;
     pay(&locks, "order:1", None).await.unwrap_err();
 
@@ -81,7 +82,7 @@ async fn marks_and_the_trigger_list_are_protected_even_without_jobs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_record_keys_of_a_job_are_reserved_only_while_it_exists() {
+async fn the_internal_keys_of_a_job_are_reserved_only_while_the_job_exists() {
     let locks = with_jobs(&["report"]).await;
     for record in ["@status", "%distlock.job", "@1798765200", "@1798765200/2"] {
         assert_rejected(&locks, &format!("report{record}")).await;
@@ -217,7 +218,7 @@ async fn the_reserved_key_check_reads_each_job_once_and_respects_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn removing_a_job_keeps_another_jobs_state_stored_under_its_key() {
+async fn removing_a_job_whose_key_is_another_jobs_status_key_leaves_the_other_job_intact() {
     let locks = with_jobs(&["report:acme@status", "report:acme"]).await;
     locks.pause_job("report:acme", None).await.unwrap();
 
@@ -233,7 +234,7 @@ async fn removing_a_job_keeps_another_jobs_state_stored_under_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unreadable_job_does_not_fail_the_list() {
+async fn listing_jobs_succeeds_even_if_the_state_of_one_job_is_unreadable() {
     let locks = with_jobs(&["listed:a"]).await;
     for key in ["listed:b@status", "listed:c@copy"] {
         locks
@@ -256,6 +257,6 @@ async fn an_unreadable_job_does_not_fail_the_list() {
     let problems: Vec<_> = jobs.iter().map(|job| job.problem).collect();
     assert_eq!(problems, [None, Some(JobProblem::Unreadable), None]);
 
-    // The other call's result isn't one of the job's records, so it can be deleted.
+    // The idempotent call's result isn't one of the job's records, so it can be deleted.
     assert!(locks.forget("listed:b@status").await.unwrap());
 }

@@ -1,4 +1,5 @@
-//! The warning that is logged when two programs use the same job key. Runs on virtual time.
+//! Tests the warning that is logged when two programs use the same job key. The tests run on
+//! virtual time.
 
 use tokio::time::sleep;
 
@@ -37,7 +38,7 @@ async fn warnings(key: &str) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_program_warns_once_and_keeps_running() {
+async fn programs_that_share_a_job_key_each_warn_once_and_keep_running() {
     let [billing, shop] = processes();
     let jobs = ["shared-job:1", "shared-job:2"].map(|key| {
         [
@@ -57,7 +58,8 @@ async fn each_program_warns_once_and_keeps_running() {
     assert!(jobs.iter().flatten().all(|job| !job.is_finished()));
 }
 
-/// The second program was the last to start, but the first has run the job since then.
+/// The restarted program (`shop`) was the last one to register the job, but it must still warn,
+/// because `billing` has run the job since then.
 #[tokio::test(start_paused = true)]
 async fn a_restarted_program_warns_again() {
     let [billing, shop, restarted] = processes();
@@ -72,7 +74,7 @@ async fn a_restarted_program_warns_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replicas_with_different_type_arguments_do_not_warn() {
+async fn instances_that_run_the_same_job_with_different_type_arguments_do_not_warn() {
     fn start<T: 'static>(locks: &LockManager, _client: T) {
         let work = |_| async { Ok::<_, LockError>(()) };
         locks.spawn_job(

@@ -1,5 +1,5 @@
-//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after a due
-//! time.
+//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after a time at
+//! which the job was due.
 
 use std::sync::Mutex;
 
@@ -12,10 +12,10 @@ use crate::events::{capture_logs, logs_containing};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Midnight UTC.
+/// The time that the tests count from, which is midnight UTC.
 const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
 
-/// Two replicas, and the runs of their job. A run takes 20 s.
+/// Two instances (replicas) of a service, and a log of their job's runs. Each run takes 20 s.
 struct World {
     key: String,
     store: TestStore,
@@ -26,7 +26,7 @@ struct World {
 }
 
 impl World {
-    /// `key` has to be unique, because all tests share one log.
+    /// Creates the two instances. `key` has to be unique, because all tests share one log.
     fn new(key: &str) -> World {
         capture_logs();
         follow_tokio_clock(UNIX_EPOCH + BEGINNING + SECOND);
@@ -72,7 +72,7 @@ impl World {
     }
 }
 
-/// Awaits `future` with a deadline. Otherwise a job that fails to stop would run forever.
+/// Awaits `future` with a deadline, so that the test doesn't hang if a job fails to stop.
 async fn in_time<F: Future>(future: F) -> F::Output {
     timeout(10 * MINUTE, future)
         .await
@@ -124,8 +124,8 @@ async fn a_job_can_stop_and_forget_itself() {
     world.assert_no_warning();
 }
 
-/// One replica is waiting for the job's lock, and the other is waiting for the lock on the due
-/// time.
+/// One instance is waiting for the job's lock. The other is waiting for the lock that decides which
+/// instance executes the scheduled run.
 #[tokio::test(start_paused = true)]
 async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     let world = World::new("stopping:waiting");
@@ -145,8 +145,9 @@ async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     world.assert_no_warning();
 }
 
-/// Two replicas each stop and forget the job. This covers all 24 orders of the four calls, starting
-/// at each stage of the job, with and without pauses between the calls, on a fast and a slow store.
+/// Two instances each call `stop_job` and `forget`. The test tries all 24 orders of these four
+/// calls. It starts them at each stage of the job, with and without pauses between the calls, on
+/// both a fast and a slow store.
 #[test]
 fn stopping_and_forgetting_in_any_order_leaves_no_records() {
     let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
@@ -169,7 +170,8 @@ fn stopping_and_forgetting_in_any_order_leaves_no_records() {
     }
 }
 
-/// Steps 0 and 1 stop the job on replicas 0 and 1. Steps 2 and 3 forget it on those replicas.
+/// Makes the four calls in the given `order`. The numbers 0 and 1 stand for `stop_job` on the first
+/// and second instance, and 2 and 3 stand for `forget` on those instances.
 async fn remove(order: [usize; 4], times: [Duration; 3]) {
     let [begin, pause, delay] = times;
     let key = format!("stopping:{order:?}{times:?}");
@@ -212,13 +214,13 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_replica_that_executes_a_run_logs_it() {
+async fn only_the_instance_that_executes_a_run_logs_it() {
     let world = World::new("stopping:quiet");
     let _jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
     sleep(150 * SECOND).await;
 
-    // Both replicas log their schedule. Each of the two runs logs its start, its end, and a long
-    // hold.
+    // Both instances log their schedule. Each of the two runs logs its start and its end. It also
+    // logs that it held its lock for a long time, which isn't counted here.
     let mut lines = logs_containing(Level::INFO, &world.key);
     lines.retain(|line| !line.contains("held_for"));
     assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");

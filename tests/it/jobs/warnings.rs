@@ -1,4 +1,5 @@
-//! A replica warns if it skips due times under load, and if the store has lost a job's state.
+//! Tests that an instance of a service warns if it skips scheduled runs under load, or if the store
+//! has lost a job's state.
 
 use tokio::time::sleep;
 
@@ -30,7 +31,7 @@ fn has_warned(key: &str, text: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_warns_when_more_jobs_are_due_than_it_can_start() {
+async fn an_instance_warns_when_more_jobs_are_due_than_it_can_start() {
     let store = TestStore::new();
     let locks = replica(&store).await;
     store.delay(SECOND);
@@ -47,7 +48,7 @@ async fn a_replica_warns_when_more_jobs_are_due_than_it_can_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_warns_when_it_restores_lost_job_state() {
+async fn an_instance_warns_when_it_restores_lost_job_state() {
     let locks = replica(&TestStore::new()).await;
     start_job(&locks, "job:restored");
     sleep(7 * SECOND).await;

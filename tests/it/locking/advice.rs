@@ -72,7 +72,7 @@ async fn a_zero_wait_disables_the_default_retry_but_not_an_explicit_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_call_warns_once_unless_it_has_on_drop() {
+async fn a_dropped_call_warns_once_unless_on_drop_is_set_or_it_holds_a_read_lock() {
     slow!(dropped_lock);
     slow!(dropped_permit, permits = 2);
     slow!(chosen_cancel, on_drop = cancel);
@@ -108,7 +108,7 @@ async fn a_dropped_call_warns_once_unless_it_has_on_drop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_outer_lock_or_a_shutdown_does_not_suggest_on_drop() {
+async fn no_on_drop_warning_is_logged_if_a_lost_outer_lock_or_a_shutdown_stops_the_call() {
     slow!(stopped_by_a_loss);
     slow!(stopped_in_a_shutdown);
     let (_, locks) = start().await;
@@ -131,7 +131,7 @@ async fn a_lost_outer_lock_or_a_shutdown_does_not_suggest_on_drop() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_nested_call_warns_only_if_it_adds_keys() {
+async fn a_dropped_nested_call_warns_only_if_it_locked_additional_keys() {
     slow!(reenters);
 
     #[distributed_lock(keys = ["reenters", "added"])]
@@ -153,7 +153,7 @@ async fn a_dropped_nested_call_warns_only_if_it_adds_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_dropped_by_a_leader_task_does_not_suggest_on_drop() {
+async fn no_on_drop_warning_is_logged_if_a_leader_task_drops_the_call() {
     slow!(helps_a_leader);
     let (_, locks) = start().await;
 
@@ -194,14 +194,15 @@ async fn max_hold_for_a_reentrant_call_must_be_set_on_its_caller() {
     assert!(outer.run(limited()).await.unwrap_err().is_lost());
     assert_eq!(warnings("limited"), [""; 0]);
 
-    // The caller may need a longer limit for its other work.
+    // A longer `max_hold` on the caller causes no warning, because the caller may need the time for
+    // its other work.
     let outer = locks.lock("limited").wait(SECOND).max_hold(10 * SECOND);
     outer.run(limited()).await.unwrap();
     assert_eq!(warnings("limited"), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn permits_under_once_limit_concurrency_without_repeating_work() {
+async fn stacking_once_on_a_semaphore_limits_concurrency_without_repeating_work() {
     static CHARGES: AtomicU32 = AtomicU32::new(0);
 
     #[once(key = "order:<id>")]

@@ -1,5 +1,5 @@
-//! Synchronous functions behave the same as without the attribute, and a command-line tool leaves
-//! no lock behind when it exits.
+//! Tests that the attribute doesn't change how a synchronous function behaves, and that a
+//! command-line tool leaves no lock behind when it exits.
 
 use distlock::{Lease, LockError, LockManager, distributed_lock};
 use harness::process::Child;

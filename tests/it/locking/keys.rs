@@ -1,4 +1,4 @@
-//! Which locks a call acquires: one for each key, and never an unintended one.
+//! Tests that a call acquires one lock for each of its keys, and never an unintended lock.
 
 use distlock::{LockError, LockManager, distributed_lock};
 
@@ -45,8 +45,8 @@ async fn a_call_can_lock_at_most_256_keys() {
 #[tokio::test]
 async fn values_that_contain_the_separator_do_not_collide() {
     let manager = LockManager::in_memory();
-    // The last value needs no encoding, so `format!("order:{id}")` names the same lock as
-    // `order:<id>`.
+    // The value of the last placeholder isn't encoded, so that `format!("order:{id}")` names the
+    // same lock as the template `order:<id>`.
     let _held = manager
         .lock_all(["pair:x:y:z", "pair:x%3Ay:z"])
         .acquire()
@@ -86,8 +86,9 @@ async fn a_key_expression_that_fails_to_render_does_not_panic() {
 
 #[tokio::test]
 async fn a_multi_key_lease_reports_the_first_key_given() {
-    // Users derive the idempotency key for their payment provider from this key. The key that sorts
-    // first wouldn't work, because it may be an account's key.
+    // Users derive the idempotency key for their payment provider from the lease's key. Reporting
+    // the key that sorts first wouldn't work, because here that key identifies an account instead
+    // of the transfer.
     let guard = LockManager::in_memory()
         .lock_all(["transfer:1", "account:8", "account:9"])
         .acquire()

@@ -1,4 +1,4 @@
-//! Nested calls that could deadlock are reported before a deadlock happens.
+//! Tests that nested calls which could deadlock are reported before a deadlock happens.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -105,7 +105,7 @@ async fn cycles_of_any_length_are_found() {
 }
 
 #[tokio::test]
-async fn consistent_nesting_and_keys_never_warn() {
+async fn locks_that_are_always_acquired_in_the_same_order_cause_no_warning() {
     let calls = [
         order(1, stock(1, user(1, done()))),
         order(2, user(2, done())),
@@ -122,7 +122,7 @@ async fn consistent_nesting_and_keys_never_warn() {
 }
 
 #[tokio::test]
-async fn the_warning_is_logged_only_once() {
+async fn the_deadlock_warning_is_logged_only_once() {
     capture_logs();
     warnings((1..4).map(|id| logged(id, logged(0, done())))).await;
     assert_eq!(logs_containing(Level::WARN, "holds `logged:*`").len(), 1);

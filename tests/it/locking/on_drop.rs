@@ -1,4 +1,4 @@
-//! What happens to a function when its caller drops the future.
+//! Tests what happens to a locked function when its caller drops the future.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ async fn a_lost_outer_lock_is_not_reacquired() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_keeps_its_span_manager_and_reentrancy() {
+async fn a_dropped_call_keeps_its_span_and_manager_and_can_still_reenter_outer_locks() {
     use tracing_subscriber::filter::filter_fn;
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::keep_callsites_enabled();
@@ -214,7 +214,8 @@ async fn every_kind_of_method_finishes_after_its_call_is_dropped() {
     }
 }
 
-/// A framework may shut down its worker runtimes before `shutdown` is called.
+/// This can happen in practice, because a web framework may shut down its worker runtimes before
+/// the application calls `LockManager::shutdown`.
 #[rstest::rstest]
 fn a_runtime_shutdown_is_logged_if_it_interrupts_a_function(
     #[values(true, false)] is_detached: bool,

@@ -1,4 +1,5 @@
-//! A process that holds locks exits without a panic or a hang, wherever its guards are dropped.
+//! Tests that a process which holds locks exits without a panic or a hang, no matter where its
+//! guards are dropped.
 
 use std::cell::RefCell;
 use std::sync::OnceLock;

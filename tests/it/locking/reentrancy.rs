@@ -1,4 +1,4 @@
-//! Nested calls with several keys, and deep nesting.
+//! Tests nested calls that have several keys, and deeply nested calls.
 
 use std::future::pending;
 
@@ -15,7 +15,7 @@ async fn under<T>(
 }
 
 #[tokio::test]
-async fn losing_an_added_key_stops_only_the_nested_call() {
+async fn losing_a_key_that_only_the_nested_call_holds_does_not_stop_the_outer_call() {
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())
@@ -48,7 +48,7 @@ async fn a_nested_call_uses_the_mode_of_the_outer_call_that_holds_all_its_keys()
     assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
 }
 
-/// About as large as the arguments of a handler that takes a parsed request.
+/// A type that is about as large as the arguments of a handler that takes a parsed request.
 type Large = [u64; 512];
 
 macro_rules! nest {

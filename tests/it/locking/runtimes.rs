@@ -1,4 +1,4 @@
-//! Calls without a runtime, and calls that move between runtimes.
+//! Tests calls that run without a Tokio runtime, and calls that move between runtimes.
 
 use std::time::Duration;
 

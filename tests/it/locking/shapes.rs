@@ -1,4 +1,4 @@
-//! For every kind of function, the lock is held while the body runs, and only then.
+//! Tests that every kind of function holds its lock while its body runs, and only then.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -453,7 +453,7 @@ fn with_statements(
 }
 
 #[tokio::test]
-async fn statements_before_the_future_run_when_the_function_is_called() {
+async fn code_before_a_returned_future_runs_as_soon_as_the_function_is_called() {
     let manager = LockManager::in_memory();
     let mut steps = Vec::new();
     let future = with_statements(1, &mut steps);

@@ -1,4 +1,4 @@
-//! `Lease::spawn_blocking` keeps the lock held until its closure returns.
+//! Tests that `Lease::spawn_blocking` keeps the lock held until its closure returns.
 
 use distlock::test_util::TestStore;
 use distlock::{Lease, LockError, LockManager, distributed_lock};

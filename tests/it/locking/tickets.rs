@@ -1,4 +1,4 @@
-//! The calls that `suspend` and `resume` reject, and the secrecy of a ticket.
+//! Tests which calls `suspend` and `resume` reject, and that a ticket is kept secret.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ fn assert_rejected(error: &LockError, method: &str, advice: &str) {
     );
 }
 
-/// Returns requests for `k` that can't have a ticket, each with a part of its error message.
+/// Returns requests for the key `k` that can't be suspended or resumed, each with a part of the
+/// expected error message.
 fn unsupported(locks: &LockManager) -> [(LockRequest, &'static str); 4] {
     let min_hold = Duration::from_millis(100);
     [
@@ -95,7 +96,8 @@ async fn a_lock_is_not_suspended_while_a_blocking_closure_runs() {
     store.until_free("k").await;
 }
 
-/// Reentering the lock would accept a spent ticket.
+/// If the nested call were allowed to reenter the lock, it would succeed with a ticket that has
+/// already been used.
 #[tokio::test]
 async fn a_task_cannot_resume_a_key_that_it_holds() {
     let store = Fixture::memory().await;
@@ -108,7 +110,7 @@ async fn a_task_cannot_resume_a_key_that_it_holds() {
 }
 
 #[tokio::test]
-async fn a_custom_store_without_transfers_is_rejected() {
+async fn suspend_and_resume_fail_on_a_custom_store_that_does_not_implement_transfer() {
     #[derive(Debug)]
     struct Custom(MemoryStore);
 
@@ -157,7 +159,7 @@ async fn a_ticket_appears_in_no_log_error_or_debug_output() {
 }
 
 #[tokio::test]
-async fn a_ticket_travels_as_a_json_string() {
+async fn a_ticket_round_trips_through_a_json_string() {
     let store = Fixture::memory().await;
     let ticket = suspend(store.other.lock("k"), FOREVER).await.unwrap();
 

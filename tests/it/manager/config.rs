@@ -1,4 +1,4 @@
-//! Combining configuration from a URL, a file and the builder.
+//! Tests how settings from a URL, a config file and the builder are combined.
 
 use std::time::Duration;
 
@@ -86,7 +86,7 @@ async fn the_default_wait_applies_only_to_calls_without_retry() {
     released.and(waited.map(drop)).unwrap();
 }
 
-/// Only lock managers with the same prefix exclude each other.
+/// Asserts that lock managers exclude each other only if they have the same prefix.
 pub(crate) async fn prefixes_are_apart(url: &str) {
     let with = async |prefix| {
         connect(&format!(

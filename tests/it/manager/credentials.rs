@@ -1,4 +1,4 @@
-//! Password rotation.
+//! Tests that a lock manager keeps working when its password is rotated.
 
 use std::future::{pending, ready};
 
@@ -14,7 +14,8 @@ use crate::calls::{hold, lock_and_release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// `set` replaces the password of the `app` user, and closes that user's connections.
+/// Rotates the password and checks that the lock manager still works. The `set` callback must
+/// replace the password of the `app` user and close that user's connections.
 async fn rotate(url: String, set: impl AsyncFn(&str)) -> LockManager {
     let (password, current) = watch::channel("first");
     set("first").await;
@@ -121,7 +122,8 @@ async fn passwords_rotate_on_mysql() {
     .await;
 }
 
-/// The ping finds its connection closed, and the server rejects the new login.
+/// The ping finds that its connection is closed and reconnects, but the server rejects the old
+/// password.
 #[cfg(feature = "mysql")]
 #[tokio::test]
 async fn an_outdated_password_is_reported_on_mysql() {

@@ -1,4 +1,4 @@
-//! The builder's `migrate` option.
+//! Tests the builder's `migrate` option.
 
 use distlock::LockManager;
 

@@ -1,4 +1,4 @@
-//! Application mistakes that would go unnoticed unless distlock reported them.
+//! Tests that distlock reports mistakes in an application that would otherwise go unnoticed.
 
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
@@ -115,7 +115,7 @@ async fn a_memory_url_logs_a_warning_but_the_in_memory_constructor_does_not() {
     );
 }
 
-/// Runs in its own process, because this error is logged only once per process.
+/// The check runs in a child process, because this error is logged only once per process.
 #[tokio::test]
 async fn awaiting_a_finished_call_again_logs_an_error() {
     let child = Child::spawn("misuse: await twice", &[]).await;
@@ -295,7 +295,7 @@ pub(crate) async fn install_twice(_arguments: &[&str]) {
     emit("done", "");
 }
 
-/// Runs in its own process, because the installed manager is global.
+/// The check runs in a child process, because the installed manager is global.
 #[tokio::test]
 async fn nothing_runs_without_a_manager_and_a_second_install_is_rejected() {
     let child = Child::spawn("misuse: install twice", &[""]).await;

@@ -1,4 +1,5 @@
-//! An application that keeps its lock manager in its own state instead of installing it globally.
+//! Tests an application that keeps its lock manager in its own state instead of installing it
+//! globally.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -47,13 +48,15 @@ impl App {
     }
 }
 
-/// Fails as busy unless it inherits the lock manager of the payment that calls it.
+/// Locks the same key as `pay`, so this only succeeds if it inherits the lock manager of `pay` and
+/// reenters the lock.
 #[distributed_lock(key = "order:<id>")]
 async fn reenter(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Doesn't specify a lock manager. Returns whether its lock ended up in the store of `locks`.
+/// Acquires a lock without specifying a lock manager, and returns whether that lock is in the store
+/// of `locks`.
 #[distributed_lock(key = "nested", global)]
 async fn is_held_in(locks: &LockManager) -> Result<bool, LockError> {
     Ok(locks.status("nested").await?.is_held())

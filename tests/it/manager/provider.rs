@@ -1,5 +1,5 @@
-//! When distlock installs a process-wide crypto provider. Builds without ring are tested in
-//! `tests/applications/own_tls`.
+//! Tests when distlock installs a process-wide crypto provider. Builds without the `ring` crate are
+//! tested in `tests/applications/own_tls`.
 
 use harness::certificates::Certificates;
 use harness::mysql::Mysql;

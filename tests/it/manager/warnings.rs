@@ -1,4 +1,4 @@
-//! distlock warns about mistakes, but not about what a program does on purpose.
+//! Tests that distlock warns about mistakes, but not about what a program does on purpose.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tracing::Level;
 
 use crate::events::{capture_logs, events_for, logs_containing};
 
-/// Prints the number of warnings after a `scope`, and after `install`.
+/// Runs as a child process, and prints the number of warnings after `scope` and after `install`.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn install_in_memory(arguments: &[&str]) {
     capture_logs();

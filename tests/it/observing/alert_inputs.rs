@@ -48,7 +48,7 @@ async fn a_gauge_shows_whether_a_job_is_unscheduled(#[case] zones: &[&str], #[ca
 }
 
 #[tokio::test(start_paused = true)]
-async fn standbys_record_no_long_wait_that_the_alert_counts() {
+async fn standby_instances_of_jobs_and_leaders_do_not_trigger_the_long_wait_alert() {
     follow_tokio_clock(SystemTime::now());
     let recorder = DebuggingRecorder::new();
     let _local = metrics::set_default_local_recorder(&recorder);

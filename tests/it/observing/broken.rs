@@ -1,4 +1,4 @@
-//! A metrics recorder that panics.
+//! Tests that locks keep working when the metrics recorder panics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +17,8 @@ struct Broken(Arc<AtomicU64>);
 impl Broken {
     fn panic(&self) -> ! {
         self.0.fetch_add(1, Ordering::Relaxed);
-        // This skips the panic hook, because printing a backtrace can take a whole ttl on a slow
-        // machine.
+        // Use `resume_unwind` to skip the panic hook, because printing a backtrace can take a whole
+        // ttl on a slow machine.
         std::panic::resume_unwind(Box::new("as it should"));
     }
 }
@@ -38,7 +38,8 @@ impl Recorder for Broken {
     }
 }
 
-/// Runs in its own process, because only a global recorder also applies to the watchdog's thread.
+/// Runs as a child process, because the recorder has to be global to apply to the watchdog's
+/// thread.
 pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     let recorder = Broken::default();
     metrics::set_global_recorder(recorder.clone()).unwrap();

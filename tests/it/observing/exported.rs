@@ -1,4 +1,4 @@
-//! Traces as `tracing-opentelemetry` exports them, with a typical user's setup.
+//! Tests the traces that `tracing-opentelemetry` exports with a typical user's setup.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ async fn exported(id: u32) -> Result<u32, LockError> {
     Ok(id)
 }
 
-/// Calls the function inside a span while its lock is initially held, and returns the exported
-/// spans.
+/// Calls `exported` inside a span, and returns the exported spans. The call has to wait, because
+/// its lock is initially held.
 fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -34,7 +34,7 @@ fn spans_of_a_call(without_keys: bool, keys_in_spans: bool) -> Vec<SpanData> {
     let provider = SdkTracerProvider::builder()
         .with_simple_exporter(exporter.clone())
         .build();
-    // With `without_keys`, this is the filter from the monitoring guide.
+    // If `without_keys` is true, this is the filter that the monitoring guide recommends.
     let filter = filter_fn(move |it| {
         !without_keys || *it.level() <= Level::INFO || it.is_span() && it.target() == "distlock"
     });

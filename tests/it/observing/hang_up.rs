@@ -1,5 +1,5 @@
-//! Which logger receives the events of a request after its client disconnects, and which receives
-//! the events of the rest of the program.
+//! Tests which logger receives the events of a request after its client disconnects, and which
+//! logger receives the events of the rest of the program.
 
 use distlock::http::FinishLayer;
 use distlock::{LockError, LockManager, once};
@@ -27,8 +27,8 @@ async fn pay(body: &Body) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Runs as a child process in which a client disconnects during its payment. The arguments are the
-/// logger, and which one finishes first: `payment` or `runtime`.
+/// Runs as a child process in which a client disconnects during its payment. The first argument
+/// names the logger. The second says whether the `payment` or the `runtime` finishes first.
 pub(crate) fn serve(arguments: &[&str]) {
     let scoped = set_up(arguments[0]);
     let mut builder = tokio::runtime::Builder::new_current_thread();

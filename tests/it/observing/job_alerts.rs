@@ -62,7 +62,8 @@ struct World {
     locks: LockManager,
     begin: Instant,
     gauges: Gauges,
-    /// The minute at which a replica was last stopped, and the gauges just before that.
+    /// The minute at which an instance of the service was last stopped, and the gauges just before
+    /// it stopped.
     before_stop: RefCell<(u32, Times)>,
 }
 
@@ -85,7 +86,7 @@ impl World {
         sleep_until(self.begin + minute * MINUTE).await;
     }
 
-    /// Lets a replica run until `minute`, then stops it.
+    /// Lets an instance of the service run until `minute`, then stops it.
     async fn stop_at(&self, minute: u32, replica: JoinHandle<()>) {
         self.until(minute).await;
         self.before_stop.replace((minute, self.times()));
@@ -102,15 +103,16 @@ impl World {
         times
     }
 
-    /// Returns the series for `promtool`, with one sample per minute. The current values apply from
-    /// the start, or, if no replica is left, from the moment the last one stopped.
+    /// Returns the time series for `promtool`, with one sample per minute. If an instance is still
+    /// running, every sample has the gauge's current value. Otherwise the samples switch to the
+    /// current value at the minute when the last instance stopped.
     fn series(&self, minutes: u32) -> Value {
         let times = self.times();
         let has_replica = !times["distlock_job_overdue_timestamp_seconds"].is_nan();
         let (stop, before_stop) = &*self.before_stop.borrow();
 
         let series = times.iter().map(|(name, value)| {
-            // `promtool` would read `NaNx9` as one word.
+            // Add an increment after NaN, because `promtool` would parse `NaNx9` as a single word.
             let increment = if value.is_nan() { "+0" } else { "" };
             let values = if has_replica {
                 format!("{value}x{minutes}")

@@ -20,8 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// How long after a due time the job is checked. At that point, a replica could still start the
-/// run.
+/// How long after a run is due the test checks the job. At that point, it is not yet too late to
+/// start the run.
 const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
 const START_WITHIN: Duration = Duration::from_secs(7 * 60);
 
@@ -33,17 +33,18 @@ enum Ending {
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// The next due time arrives while a replica is up.
+    /// The next run becomes due while an instance of the service is running.
     Due(Ending),
-    /// The next due time arrives while no replica is up. A replica comes back for the next run.
+    /// The next run becomes due while no instance is running. An instance is started again for the
+    /// following run.
     Missed,
     Trigger(Ending),
-    /// A triggered run starts before the next due time. By the time it succeeds, it is too late to
-    /// start the scheduled run.
+    /// A triggered run starts just before the next scheduled run is due. By the time the triggered
+    /// run succeeds, it is too late to start the scheduled one.
     LongTrigger,
-    /// An operator reruns the latest period that wasn't paused.
+    /// An operator reruns the job for the latest period in which it wasn't paused.
     RedoLatest(Ending),
-    /// An operator reruns the period before that.
+    /// An operator reruns the job for the period before the one that `RedoLatest` uses.
     RedoOlder(Ending),
     PauseOrResume,
 }
@@ -86,7 +87,8 @@ impl Model {
     }
 }
 
-/// A job with at most one replica, and its operator.
+/// A job that runs on at most one instance (replica) of a service, and the operator who controls
+/// it.
 struct World {
     locks: LockManager,
     begin: Instant,
@@ -94,7 +96,8 @@ struct World {
     fails: Arc<AtomicBool>,
     is_slow: Arc<AtomicBool>,
     is_paused: bool,
-    /// The index of the latest due time, and of the latest one that wasn't paused.
+    /// The number of the latest period. `unpaused_period` is the latest one in which the job wasn't
+    /// paused.
     period: u32,
     unpaused_period: u32,
 }
@@ -150,8 +153,8 @@ impl World {
         sleep(2 * SECOND).await;
     }
 
-    /// Sets the outcome of the next run. If no replica is up, waits until it is too late to catch
-    /// up on the last due time, and then starts a replica.
+    /// Sets the outcome of the next run. If no instance is running, this waits until it is too late
+    /// to catch up on the last scheduled run, and then starts an instance.
     async fn prepare_run(&mut self, ending: Ending) {
         self.fails.store(ending == Failure, Ordering::Relaxed);
         if self.replica.is_some() {
@@ -207,7 +210,7 @@ struct Recorded {
 }
 
 impl Recorded {
-    /// Reads the replica's gauges. If no replica is up, the previous values are kept.
+    /// Reads the job's gauges. If no instance is running, the previous values are kept.
     fn update(&mut self, gauges: &Gauges) {
         let gauges = gauges.of_job();
         let time = |name: &str| gauges[&format!("distlock_job_{name}_timestamp_seconds")];
@@ -236,9 +239,9 @@ async fn compare(events: &[Event]) {
         let has_failed = recorded.has_failed;
         let is_overdue = (START + world.begin.elapsed()).as_secs_f64() > recorded.overdue;
 
-        // A job may fire both alerts. Once a due time passes with no replica up, the alerts treat
-        // the job as overdue even during a pause, because no replica would report the end of the
-        // pause.
+        // A job may fire both alerts. If a run becomes due while no instance is running, the alerts
+        // treat the job as overdue even if it is paused, because no instance would report the end
+        // of the pause.
         let agrees = match expected {
             _ if world.replica.is_none() => is_overdue,
             Some(JobProblem::Failed) => has_failed,
@@ -271,7 +274,7 @@ fn each_sequence_of_three_events_agrees_with_the_model() {
 
 /// The job's state stores only the latest pause, so testing several pauses takes longer sequences.
 #[test]
-fn each_sequence_of_pauses_and_missed_times_agrees_with_the_model() {
+fn each_sequence_of_pauses_and_missed_runs_agrees_with_the_model() {
     for bits in 0..1 << 7 {
         let event = |bit: u8| [Event::Missed, Event::PauseOrResume][bits >> bit & 1];
         let events: Vec<_> = (0..7).map(event).chain([Event::Trigger(Failure)]).collect();

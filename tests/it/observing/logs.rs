@@ -1,4 +1,4 @@
-//! The level and the fields of each log event.
+//! Tests the level and the fields of each log event.
 
 use distlock::test_util::TestStore;
 use distlock::{LockError, LockManager, LostReason, Mode, distributed_lock};
@@ -128,7 +128,7 @@ async fn failed_renewals_log_one_warning_and_the_loss_logs_one_error() {
     assert_eq!(events_for("logs:outage", "lost").len(), 1);
 }
 
-/// Panics like a subscriber that prints to a closed pipe.
+/// A layer that panics, as a subscriber would if it printed to a closed pipe.
 struct Panics;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Panics {

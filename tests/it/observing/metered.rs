@@ -1,4 +1,4 @@
-//! The metrics, as an exporter sees them.
+//! Tests the metrics as an exporter sees them.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex};
@@ -186,7 +186,8 @@ async fn a_multi_key_call_counts_as_one_acquisition_and_one_hold_per_key() {
     assert_eq!(group.searches(), [("acquired", 1), ("busy", 2)]);
     assert_eq!(within.searches(), [("nested", 1)]);
     assert!(group.value("distlock_held", "").abs() < 0.1);
-    // Locks that were acquired along the way and released again aren't counted.
+    // Locks that a call acquired and released again while waiting for its other keys aren't
+    // counted.
     assert!((group.value("distlock_held_seconds", "") - 3.0).abs() < 0.1);
 }
 
@@ -233,10 +234,10 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
     );
 }
 
-/// The first run takes longer than two periods. As a result, one later due time is skipped, or more
-/// on a slow machine, but the run's own due time must not be counted as skipped.
+/// The first run takes longer than two periods, so one scheduled run is skipped, or more on a slow
+/// machine. The slow run itself must not be counted as skipped.
 #[tokio::test]
-async fn each_due_time_of_a_job_is_counted_once() {
+async fn each_scheduled_run_is_counted_once_as_failed_succeeded_or_skipped() {
     Said::begin();
     let (locks, dues) = (LockManager::in_memory(), Mutex::new(Vec::new()));
     let replica = || {
@@ -303,7 +304,8 @@ async fn each_metric_of_a_call_and_a_job_has_a_description() {
     .await;
 }
 
-/// A snapshot resets the gauges, so each point in time needs its own simulation.
+/// The test runs a separate simulation for each point in time, because taking a snapshot resets the
+/// gauges.
 #[test]
 fn a_gauge_shows_when_a_run_hangs_and_a_pause_raises_no_alert() {
     const START: u32 = 1_798_761_600;

@@ -1,4 +1,4 @@
-//! The log and traces of a small service, using common loggers.
+//! Tests the logs and traces that a small service produces with commonly used loggers.
 
 use std::time::{Duration, SystemTime};
 
@@ -96,8 +96,8 @@ async fn run_part(part: &str, store: &TestStore) {
     }
 }
 
-/// The arguments are the logger and the part to run. Loggers are global, so this needs its own
-/// process.
+/// Runs the service as a child process, because loggers are global. The arguments are the name of
+/// the logger and the part of the service to run.
 pub(crate) fn serve(arguments: &[&str]) {
     if arguments[0] == "env_logger" {
         env_logger::builder().parse_filters("info").init();
@@ -258,7 +258,9 @@ fn the_span_of_a_stopped_run_has_an_error_status() {
 }
 
 #[rstest]
-fn instrument_gives_each_run_a_span(#[values("below", "above")] order: &str) {
+fn the_instrument_attribute_creates_a_span_for_each_job_run(
+    #[values("below", "above")] order: &str,
+) {
     let spans = spans_of(order, "debug");
 
     let own = format!("job/instrumented_{order}");

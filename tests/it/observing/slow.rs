@@ -1,4 +1,5 @@
-//! Long waits and long holds are logged, with a bounded number of lines.
+//! Tests that a call is logged if it waits for or holds a lock for a long time, and that the number
+//! of these log lines is bounded.
 
 use std::time::{Duration, SystemTime};
 
@@ -94,7 +95,7 @@ async fn the_number_of_log_lines_is_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quick_calls_and_leaders_log_nothing() {
+async fn neither_a_quick_call_nor_a_long_running_leader_is_logged_as_slow() {
     let locks = start();
     locks.scope(export("e", 4 * SECOND)).await.unwrap();
     locks
@@ -106,7 +107,7 @@ async fn quick_calls_and_leaders_log_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_with_two_keys_logs_nothing() {
+async fn a_standby_that_waits_to_lead_on_two_keys_is_not_logged_as_slow() {
     let locks = start();
     let campaign = || {
         locks

@@ -1,4 +1,4 @@
-//! A build with both versions of the `metrics` crate, and a recorder for each.
+//! Tests a build that uses both versions of the `metrics` crate, with a recorder for each.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

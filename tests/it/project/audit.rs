@@ -75,7 +75,8 @@ fn section(heading: &str) -> &'static str {
     rest.split("\n## ").next().unwrap()
 }
 
-/// Returns the names in the invariant's list item that starts with `label`.
+/// Returns the backticked names in one field of an invariant. The field is the nested list item
+/// that starts with `label`.
 fn field<'a>(invariant: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
     let mut items = invariant.split("\n  - ");
     let item = items.find_map(|item| item.strip_prefix(label)?.strip_prefix(": "));
@@ -87,7 +88,8 @@ fn names(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Resolves a path on the page, which is relative to the runtime unless it starts with a crate.
+/// Resolves a path from `ARCHITECTURE.md`. The path is relative to `distlock-runtime/src`, unless
+/// it starts with the name of a crate.
 fn path_of(name: &str) -> PathBuf {
     if name.starts_with("distlock-") {
         root().join(name)
@@ -96,7 +98,8 @@ fn path_of(name: &str) -> PathBuf {
     }
 }
 
-/// Returns whether `file` has the test's function and its innermost module other than `tests`.
+/// Returns whether `file` defines `test`. Both the function's name and its innermost module must
+/// match, ignoring any module named `tests`.
 fn defines(file: &File, test: &str) -> bool {
     let mut parts = test.rsplit("::").filter(|part| *part != "tests");
     let (function, module) = (parts.next().unwrap(), parts.next().unwrap());
@@ -114,7 +117,7 @@ fn has_fault(path: &Path, test: &str) -> bool {
     })
 }
 
-/// Counts the lines of code in the files that `read` names and `skip` doesn't.
+/// Counts the lines of code in the files listed in `read`, except for those listed in `skip`.
 fn lines_to_read(read: &str, skip: &str) -> usize {
     let mut sizes: BTreeMap<_, _> = names(read)
         .flat_map(sources_of)
@@ -127,7 +130,8 @@ fn lines_to_read(read: &str, skip: &str) -> usize {
     sizes.values().sum()
 }
 
-/// Returns a file, or the files in a folder along with the file that has the folder's name.
+/// Returns the source files that `name` refers to. For a folder, these are the files inside it,
+/// plus the `.rs` file with the same name as the folder.
 fn sources_of(name: &str) -> Vec<File> {
     let path = path_of(name);
     assert!(path.exists(), "ARCHITECTURE.md names the missing `{name}`");

@@ -95,7 +95,8 @@ fn imported<'a>(module: &Module, sources: &'a BTreeMap<Module, &str>) -> Vec<&'a
         .collect()
 }
 
-/// Returns `None` for a path into another crate.
+/// Converts an imported `path` to an absolute module path. Returns `None` if it points into another
+/// crate.
 fn absolute(module: &Module, path: &str) -> Option<Module> {
     let parts: Vec<_> = path.split("::").map(str::to_owned).collect();
     let (base, rest) = match parts.iter().take_while(|part| *part == "super").count() {

@@ -1,4 +1,4 @@
-//! Which features of its dependencies distlock enables in an application's build.
+//! Tests which features of its dependencies distlock enables in an application's build.
 
 use std::process::Command;
 

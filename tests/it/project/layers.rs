@@ -24,7 +24,8 @@ const LAYERS: &[&str] = &[
     "base",
 ];
 
-/// The layers whose modules are also ordered. Their `mod` lines are listed from top to bottom.
+/// The layers whose modules are ordered like layers themselves. The `mod` lines in each of these
+/// layers list its modules from top to bottom.
 const GROUPS: [&str; 2] = ["types", "base"];
 
 /// The `LAYERS`, with each group replaced by its modules.
@@ -43,8 +44,9 @@ static ORDER: LazyLock<Vec<String>> = LazyLock::new(|| {
     order
 });
 
-/// APIs that only certain layers may use. The simulation replaces them, so that it can reproduce a
-/// run exactly. It uses no real store and no listener.
+/// APIs that only certain layers may use, because the simulation has to replace them to reproduce a
+/// run exactly. The real stores and the listener's thread are exempt, because the simulation
+/// doesn't use them.
 const SEAMS: &[(&str, &[&str])] = &[
     ("Instant::now", &["clock"]),
     ("SystemTime::now", &["clock"]),
@@ -111,8 +113,8 @@ fn may_import(from: &str, to: &str) -> bool {
     }
 }
 
-/// Returns the first directory or file below `src`. Within one of the `GROUPS`, each module is its
-/// own layer.
+/// Returns the layer of a file, which is the first directory or file name below `src`. Within one
+/// of the `GROUPS`, each module is its own layer.
 fn layer(file: &File) -> &str {
     let below = file.path.iter().skip_while(|part| *part != "src").skip(1);
     let mut names = below.map(|part| Path::new(part).file_stem().unwrap().to_str().unwrap());

@@ -1,4 +1,5 @@
-//! Tests for the harness's injected faults, where no other test would notice if they had no effect.
+//! Tests that the faults which the harness injects really take effect. Only faults that could stop
+//! working without any other test noticing are covered.
 
 use std::time::{Duration, Instant};
 
@@ -22,8 +23,8 @@ async fn set(url: String) -> bool {
 async fn each_proxy_fault_takes_effect() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
-    // Each row has the fault, whether the command gets a reply, whether it reaches the server, and
-    // the minimum time that takes.
+    // Each row lists a fault, whether the command gets a reply, whether the command reaches the
+    // server, and the minimum time until the fault is over.
     let table = [
         (Trip::Late(DELAY), true, true, DELAY),
         (Trip::LateReply(DELAY), true, true, DELAY),
@@ -47,7 +48,7 @@ async fn each_proxy_fault_takes_effect() {
 }
 
 #[tokio::test]
-async fn blocking_a_split_link_does_not_affect_other_clients() {
+async fn blocking_one_users_connections_at_the_proxy_does_not_affect_other_clients() {
     let server = Server::options()
         .user("asker on >password ~* +@all")
         .start()
@@ -89,7 +90,7 @@ async fn a_partitioned_node_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_cluster_waits_for_its_replica() {
+async fn waiting_for_replication_blocks_until_the_replica_has_the_write() {
     let cluster = Cluster::start(1, 1).await;
     cluster.nodes[1].freeze();
     cluster.nodes[0].set("the-key", "v").await;

@@ -1,4 +1,4 @@
-//! Uses distlock alongside the application's own `redis` dependency.
+//! Checks that distlock works in an application that has its own dependency on the `redis` crate.
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Checks that distlock leaves an application's TLS alone, and works with its crypto provider.
+//! Checks that distlock doesn't interfere with an application's TLS setup, and that it works with
+//! the application's crypto provider.
 //!
 //! A provider can only be installed once per process, so each case runs in its own process.
 
@@ -132,7 +133,8 @@ async fn run_case(case: &str, url: &str) -> Outcome {
     }
 }
 
-/// Builds a client with the default provider, as most crates do.
+/// Builds a TLS client with the default provider, as most crates do, and checks that the client
+/// offers a post-quantum key exchange.
 fn has_post_quantum_key_exchange() -> Outcome {
     let builder = ClientConfig::builder();
     let groups = &builder.crypto_provider().kx_groups;

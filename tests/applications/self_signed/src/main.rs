@@ -1,4 +1,5 @@
-//! Connects to a self-signed Redis in the way that distlock's own error message advises.
+//! Checks that the advice in distlock's error message works for connecting to a Redis server with a
+//! self-signed certificate.
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ async fn main() {
         assert_eq!(tls_finding(insecure()).await, Severity::Warning);
     }
 
-    // Only the `redis` crate knows a client's custom certificates, so distlock must not substitute
-    // others.
+    // distlock can't read the custom certificates of a `redis` client. It must fail in this case,
+    // rather than connect with different certificates.
     let certificates = TlsCertificates {
         client_tls: None,
         root_cert: Some(files.pem("ca.pem")),

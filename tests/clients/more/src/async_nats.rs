@@ -1,4 +1,4 @@
-//! A body that makes a NATS request.
+//! Sample user code that makes a NATS request.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! A body that sends a message to SQS.
+//! Sample user code that sends a message to SQS.
 
 use std::borrow::Cow;
 

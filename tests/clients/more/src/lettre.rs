@@ -1,4 +1,4 @@
-//! A body that sends an email.
+//! Sample user code that sends an email.
 
 use std::borrow::Cow;
 

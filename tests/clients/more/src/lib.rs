@@ -1,5 +1,5 @@
-//! Bodies for the cases in `../cases`. This library only makes Cargo build their clients, and lets
-//! rustfmt and Clippy check them. Nothing ever runs them.
+//! Sample user code for the test cases in `../cases`. This library exists only so that Cargo builds
+//! the client crates, and so that rustfmt and Clippy check the code. The code is never run.
 
 #![allow(
     dead_code,

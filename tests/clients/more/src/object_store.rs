@@ -1,4 +1,4 @@
-//! A body that downloads an object from S3.
+//! Sample user code that downloads an object from S3.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! A body that reads a key with the `redis` crate.
+//! Sample user code that reads a key with the `redis` crate.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! A body that makes a gRPC call in the way that tonic's generated clients do.
+//! Sample user code that makes a gRPC call in the way that tonic's generated clients do.
 
 use std::borrow::Cow;
 

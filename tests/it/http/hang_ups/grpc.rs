@@ -49,7 +49,7 @@ impl Service<Request<Body>> for PaymentsServer {
     }
 }
 
-/// Pays over a new connection. Returns `None` after any error.
+/// Sends a payment request over a new connection. Returns `None` after any error.
 pub(super) async fn pay(address: &str, order: usize) -> Option<String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let mut client = tonic::client::Grpc::new(endpoint.connect().await.ok()?);

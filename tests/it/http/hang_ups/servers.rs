@@ -55,7 +55,7 @@ impl Payments for Shop {
 }
 
 impl Shop {
-    /// Handles a request, which does more work after the payment.
+    /// Handles a request: makes the payment, and then books it.
     pub(super) async fn handle(&self, id: &str) -> Result<String, Failure> {
         let mut connection = self.provider.clone();
         let receipt = self.pay(&mut connection, id).await?;
@@ -66,8 +66,9 @@ impl Shop {
     }
 }
 
-/// Takes four arguments: `axum` or `tonic`, `layer` or `none`, the provider's state (`stalled` or
-/// `healthy`), and the Redis URL.
+/// Runs the service. It takes four arguments: the framework (`axum` or `tonic`), whether to use
+/// `FinishLayer` (`layer` or `none`), the payment provider's state (`stalled` or `healthy`), and
+/// the Redis URL.
 pub(crate) fn serve(arguments: &[&str]) {
     let &[protocol, layer, provider, url] = arguments else {
         panic!("{arguments:?}")
@@ -100,7 +101,7 @@ async fn serve_until_sigterm(shop: Shop, protocol: &str, has_layer: bool) {
     shop.locks.shutdown(Duration::from_secs(50)).await;
 }
 
-/// Uses long timeouts, so that requests don't fail on a slow machine.
+/// Connects with long timeouts, so that requests don't fail on a slow machine.
 async fn connect(url: &str) -> Shop {
     let builder = LockManager::builder()
         .url(url)

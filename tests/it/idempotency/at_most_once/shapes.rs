@@ -1,4 +1,4 @@
-//! The kinds of functions that can have `recover` and `definite`.
+//! Tests `recover` and `definite` on different kinds of functions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::PayError;
 type Paid = Result<String, PayError>;
 type Found = Result<Option<String>, PayError>;
 
-/// Deliberately not `Clone`.
+/// This type deliberately doesn't implement `Clone`.
 struct Order(String);
 
 #[allow(clippy::unused_async)]
@@ -23,7 +23,7 @@ fn order() -> Order {
     Order("found".to_owned())
 }
 
-/// The first call times out, and the second one recovers.
+/// Asserts that the first call times out, and that the second call recovers the result.
 async fn assert_recovers(call: impl AsyncFn() -> Paid) {
     let calls = async {
         assert!(matches!(call().await, Err(PayError::Timeout)));
@@ -118,7 +118,7 @@ fn a_blocking_function_recovers_without_a_runtime() {
 }
 
 #[tokio::test]
-async fn definite_accepts_or_patterns_and_a_guard() {
+async fn definite_accepts_patterns_with_alternatives_or_a_match_guard() {
     #[distributed_lock(
         key = "k", global, idempotent = "1h", at_most_once,
         definite = PayError::Declined | PayError::Lock(LockError::NotInstalled),

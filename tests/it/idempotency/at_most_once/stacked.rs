@@ -1,4 +1,5 @@
-//! Functions with two stacked attributes, where one or both are idempotent.
+//! Tests functions with two stacked lock attributes, one or both of which are idempotent. "Upper"
+//! and "lower" refer to the order of the attributes in the source.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -41,9 +42,10 @@ async fn the_result_is_saved_even_if_the_lower_lock_is_lost() {
     assert_eq!(locks.scope(pay(&store, &charges)).await.unwrap(), 0);
 }
 
-/// The function has returned, and the request that releases the lower lock is still in flight.
+/// The lock is lost, or the call is dropped, after the function has returned but while the request
+/// that releases the lower lock is still in flight.
 #[tokio::test(start_paused = true)]
-async fn the_result_survives_a_loss_or_drop_while_the_lower_lock_is_released() {
+async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_the_lower_lock() {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
     #[distributed_lock(key = "account:<id>")]
     async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
@@ -94,7 +96,7 @@ async fn one_in_doubt_key_does_not_leave_the_other_key_in_doubt() {
 }
 
 #[tokio::test]
-async fn a_result_from_the_upper_recover_clears_both_marks() {
+async fn recovering_a_result_for_the_upper_key_clears_the_at_most_once_marks_of_both_keys() {
     #[distributed_lock(key = "order", idempotent = "1h", recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", idempotent = "1h", at_most_once)]
     async fn pay() -> Result<u32, LockError> {
@@ -117,7 +119,7 @@ async fn a_result_from_the_upper_recover_clears_both_marks() {
 }
 
 #[tokio::test]
-async fn the_upper_recover_respects_the_lower_fingerprint() {
+async fn recovery_of_the_upper_key_is_rejected_if_the_lower_fingerprint_differs() {
     #[distributed_lock(key = "order", global, idempotent = "1h", skip(cents), recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", global, idempotent = "1h", fingerprint = cents, at_most_once)]
     async fn pay(cents: u32) -> Result<u32, LockError> {
@@ -187,9 +189,9 @@ async fn a_busy_lower_lock_does_not_emit_an_in_doubt_event() {
     );
 }
 
-/// With `on_lost = finish`, nothing would stop the function once it has started.
+/// The function must not start, because with `on_lost = finish`, nothing would stop it afterwards.
 #[tokio::test(start_paused = true)]
-async fn the_body_does_not_start_if_one_lock_is_lost_while_another_recovers() {
+async fn the_body_does_not_start_if_one_lock_is_lost_during_recovery_of_the_other_key() {
     #[distributed_lock(
         key = "request:<request>", idempotent = "1h", skip(order),
         at_most_once, on_lost = finish,

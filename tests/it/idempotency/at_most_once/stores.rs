@@ -1,4 +1,5 @@
-//! `at_most_once` with custom stores, and the format of stored marks.
+//! Tests `at_most_once` with custom stores. Also tests the storage format of the mark, the record
+//! that a call writes before it starts its work.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -148,7 +149,7 @@ async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_store_status_settle_starts_when_the_mark_is_first_seen() {
+async fn the_settle_time_starts_at_the_first_retry_if_the_store_does_not_implement_status() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::builder()
         .store(Minimal::default())
@@ -195,7 +196,7 @@ async fn a_store_that_cannot_replace_results_fails_closed() {
     );
 }
 
-/// Future versions must still be able to read these strings.
+/// Future versions must still be able to read the stored marks in this test.
 #[tokio::test]
 async fn format_1_marks_can_be_read() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", name = "pay", fingerprint = cents, at_most_once)]
@@ -238,10 +239,10 @@ async fn format_1_marks_can_be_read() {
     assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 
-/// Earlier versions rewrite a running mark on each renewal, and set its `ttl` to the length of the
-/// lease.
+/// While a call is running, earlier versions rewrite its mark on each renewal, and set the mark's
+/// `ttl` to the length of the lease.
 #[tokio::test(start_paused = true)]
-async fn a_running_mark_from_an_earlier_version_settles_after_its_ttl() {
+async fn an_unfinished_call_from_an_earlier_version_is_rerun_after_its_ttl_and_settle_time() {
     const RUNNING: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"format":2,"write":3,"state":"running"}"#;
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
@@ -261,8 +262,8 @@ async fn a_running_mark_from_an_earlier_version_settles_after_its_ttl() {
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
 }
 
-/// Earlier versions assume that a running attempt is over `ttl` after its mark was written. They
-/// compute the mark's age as `keep` minus its remaining lifetime.
+/// Earlier versions assume that an attempt has ended once its mark is older than the mark's `ttl`.
+/// They compute the age as `keep` minus the mark's remaining lifetime.
 #[tokio::test(start_paused = true)]
 async fn an_earlier_version_never_mistakes_a_running_call_for_a_finished_one() {
     follow_tokio_clock(UNIX_EPOCH);

@@ -1,5 +1,5 @@
-//! Idempotent calls when something fails: the store, the lock, the caller, or serialization of the
-//! result.
+//! Tests how idempotent calls handle a failure of the store, the lock, the caller, or the
+//! serialization of the result.
 
 use distlock::test_util::TestStore;
 use distlock::{LostReason, distributed_lock};
@@ -200,6 +200,6 @@ async fn a_shutdown_logs_each_result_that_is_not_saved() {
         "{errors:?}"
     );
 
-    // Otherwise the watchdog would retry until the tests end.
+    // End the outage, or the watchdog would keep retrying until all tests have finished.
     store.fail(0);
 }

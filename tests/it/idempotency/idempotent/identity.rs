@@ -1,5 +1,5 @@
-//! Which request a result belongs to. A different function, key or fingerprint makes it a different
-//! request.
+//! Tests that a saved result is only replayed for the same request. A call with a different
+//! function, key or fingerprint is a different request.
 
 use std::fmt::Debug;
 use std::marker::PhantomData;

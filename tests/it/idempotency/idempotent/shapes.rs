@@ -96,7 +96,7 @@ impl Till for Shop {
 }
 
 #[tokio::test]
-async fn a_fingerprint_tells_requests_apart() {
+async fn a_result_is_replayed_only_for_a_call_with_the_same_fingerprint() {
     let shop = Shop::open();
     let paid = shop.pay(1, 1200).await.unwrap();
     assert_eq!(
@@ -116,7 +116,7 @@ async fn a_fingerprint_tells_requests_apart() {
 }
 
 #[tokio::test]
-async fn a_function_that_returns_unit_also_runs_once() {
+async fn a_function_that_returns_unit_runs_only_once() {
     let shop = Shop::open();
     for _ in 0..3 {
         shop.report(1).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_function_that_returns_unit_also_runs_once() {
 }
 
 #[tokio::test]
-async fn non_result_return_values_are_always_saved() {
+async fn a_return_value_is_always_saved_if_its_type_is_not_result() {
     let shop = Shop::open();
     assert_eq!((shop.label(1).await, shop.label(1).await), (1, 1));
 }
@@ -163,7 +163,7 @@ async fn the_result_of_a_multi_key_call_is_saved_under_its_first_key() {
 }
 
 #[tokio::test]
-async fn functions_that_return_a_future_are_idempotent_too() {
+async fn results_are_replayed_for_returned_futures_async_traits_and_stacked_attributes() {
     let shop = Shop::open();
     assert_eq!(
         (shop.boxed(1).await.unwrap(), shop.boxed(1).await.unwrap()),
@@ -213,7 +213,7 @@ async fn a_different_function_with_the_same_key_is_rejected() {
 }
 
 #[tokio::test]
-async fn a_field_may_be_added_to_a_result() {
+async fn a_saved_result_is_replayed_after_an_optional_field_is_added_to_its_type() {
     #[derive(Serialize, Deserialize)]
     struct Before {
         number: u32,

@@ -1,5 +1,5 @@
-//! Follows the advice in each warning and error literally, and checks that it never leads to a
-//! wrong `Ok`. The messages are in `tests/ui/fail`.
+//! Tests that following the advice in each warning and error literally never makes a call return a
+//! wrong `Ok` value. The messages are in `tests/ui/fail`.
 #![deny(deprecated)]
 #![allow(
     unused_variables,
@@ -41,7 +41,7 @@ const fn order(cents: u64) -> Order {
 }
 
 #[tokio::test]
-async fn replacing_or_renaming_a_request_id_in_the_key_works() {
+async fn retries_replay_after_a_request_id_in_the_key_is_replaced_or_renamed() {
     #[once(key = "order:<order>:refund:<refund_id>", skip(request_id))]
     async fn replaced(order: u64, refund_id: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
@@ -66,7 +66,7 @@ async fn skipping_a_request_id_lets_retries_replay() {
 }
 
 #[tokio::test]
-async fn adding_an_ignored_parameter_to_the_fingerprint_works() {
+async fn a_parameter_is_compared_once_it_is_added_to_the_fingerprint() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", fingerprint = (cents, currency))]
     async fn pay(id: u64, cents: u64, currency: &str) -> Result<u32, LockError> {
         charge()
@@ -83,13 +83,13 @@ impl Order {
 }
 
 #[tokio::test]
-async fn listing_the_fields_of_self_in_the_fingerprint_works() {
+async fn fields_of_self_are_compared_if_they_are_listed_in_the_fingerprint() {
     check!(order(100).pay(5), retry: order(100).pay(5), other: order(900).pay(5));
     check!(order(100).pay(5), retry: order(100).pay(5), other: order(100).pay(9));
 }
 
 #[tokio::test]
-async fn destructuring_a_wrapper_and_skipping_a_pool_works() {
+async fn a_destructured_json_body_is_compared_and_a_skipped_pool_is_not() {
     struct Json<T>(T);
     struct Pool;
     #[once(key = "order:<id>", skip(_pool))]
@@ -116,7 +116,7 @@ async fn returning_a_failure_as_a_definite_error_allows_a_retry() {
 }
 
 #[tokio::test]
-async fn setting_a_name_allows_different_type_arguments() {
+async fn setting_a_name_lets_calls_with_different_type_arguments_share_a_result() {
     #[once(key = "order:<id>", skip(db))]
     async fn pay<D: Sync>(id: u64, db: &D) -> Result<u32, LockError> {
         charge()

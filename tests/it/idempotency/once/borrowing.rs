@@ -1,4 +1,5 @@
-//! Functions that borrow their parameters, and wrapping their callers in `finish_on_drop`.
+//! Tests `#[once]` functions that borrow their parameters, and the effect of wrapping their callers
+//! in `finish_on_drop`.
 
 use std::sync::Mutex;
 
@@ -17,7 +18,7 @@ use tracing::Level;
 use super::*;
 use crate::events::{capture_logs, logs_containing};
 
-/// Records the steps that have completed.
+/// Records which steps of a request have completed, such as the charge or the booking.
 #[derive(Default)]
 struct Shop(Mutex<Vec<&'static str>>);
 
@@ -59,7 +60,8 @@ impl Payments for Shop {
     }
 }
 
-/// A request that does some work before the payment, some after it, and some under another lock.
+/// Handles a request. It does some work before the payment and some after it, and then sends an
+/// email under another lock.
 async fn request(shop: Arc<Shop>) -> Result<(), LockError> {
     let id = String::from("1");
     shop.step("check").await;
@@ -131,7 +133,7 @@ async fn a_dropped_request_finishes_if_recover_has_started() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_only_waits_or_replays_can_be_cancelled() {
+async fn a_request_is_cancellable_if_it_has_only_waited_for_a_lock_or_replayed_a_result() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -151,7 +153,7 @@ async fn a_request_that_only_waits_or_replays_can_be_cancelled() {
 #[case::outside(true, &["check", "charge", "book", "mail"])]
 #[case::inside(false, &["check"])]
 #[tokio::test(start_paused = true)]
-async fn the_charge_survives_a_timeout_only_if_it_is_outside_the_layer(
+async fn the_charge_survives_a_timeout_only_if_the_timeout_is_outside_finish_layer(
     #[case] is_outside: bool,
     #[case] steps: &[&str],
 ) {
@@ -204,7 +206,7 @@ async fn a_shutdown_waits_for_the_whole_request(#[values(false, true)] has_left:
     let began = Instant::now();
     let caller = tokio::spawn(locks.scope(finish_on_drop(request(shop.clone()))));
 
-    // By then the payment has finished, so the request holds no lock.
+    // After this sleep, the payment has finished, so the request holds no lock.
     sleep(5 * SECOND / 2).await;
     if has_left {
         caller.abort();
@@ -257,9 +259,10 @@ async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
     assert!(errors.concat().contains("runtime shut down"), "{errors:?}");
 }
 
-/// A supertrait makes this future `'static`, which the attribute can't see.
+/// The function's future is `'static` only because of a supertrait, which the attribute macro can't
+/// see.
 #[tokio::test(start_paused = true)]
-async fn a_generic_function_that_owns_its_parameters_finishes_automatically() {
+async fn a_generic_function_that_owns_its_parameters_finishes_after_its_call_is_dropped() {
     trait Owned: AsRef<Shop> + Send + Sync + 'static {}
     impl Owned for Arc<Shop> {}
     #[once(key = "order:<id>", skip(shop))]
@@ -277,8 +280,8 @@ async fn a_generic_function_that_owns_its_parameters_finishes_automatically() {
     assert_eq!(shop.steps(), ["charge"]);
 }
 
-/// Defines a function that borrows. Each case needs its own, because the warning is logged only
-/// once per function.
+/// Defines a function that borrows its argument. Each case needs its own function, because the
+/// warning is logged only once per function.
 macro_rules! borrowing {
     ($name:ident $(, $($argument:tt)*)?) => {
         #[once(key = "order:<id>" $(, $($argument)*)?)]
@@ -289,7 +292,7 @@ macro_rules! borrowing {
 }
 
 #[tokio::test]
-async fn a_borrowing_function_warns_once_if_nothing_would_finish_it() {
+async fn a_borrowing_function_warns_once_if_it_is_not_protected_from_cancellation() {
     borrowing!(without_a_finisher);
     borrowing!(in_a_spawned_task);
     capture_logs();
@@ -311,7 +314,7 @@ async fn a_borrowing_function_warns_once_if_nothing_would_finish_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_function_that_has_a_finisher_or_allows_cancellation_does_not_warn() {
+async fn a_borrowing_function_does_not_warn_if_cancellation_is_prevented_or_allowed() {
     borrowing!(quiet_with_cancel, on_drop = cancel);
     borrowing!(quiet_in_a_request);
     borrowing!(quiet_after_a_drop);
@@ -357,7 +360,7 @@ async fn a_function_that_has_a_finisher_or_allows_cancellation_does_not_warn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_warning_points_to_a_timeout_inside_the_layer() {
+async fn a_timeout_inside_finish_on_drop_is_reported_as_the_cause_of_a_dropped_call() {
     capture_logs();
     let (_, locks, _) = start().await;
     let shop: &Shop = Box::leak(Box::default());
@@ -368,7 +371,7 @@ async fn the_warning_points_to_a_timeout_inside_the_layer() {
             .count()
     };
 
-    // As with tower's timeout, the call isn't dropped until the timeout's future is.
+    // As with tower's timeout, the call is only dropped when the timeout's own future is dropped.
     let inside = finish_on_drop(timeout(SECOND / 2, shop.mail("timeout-inside")));
     locks.scope(inside).await.unwrap_err();
     assert_eq!(causes("mail:timeout-inside"), 1);

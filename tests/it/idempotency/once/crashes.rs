@@ -131,7 +131,7 @@ async fn a_correct_function_passes_at_every_crash_point(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scenario_that_tests_nothing_fails() {
+async fn a_scenario_fails_if_it_never_simulates_a_crash_on_the_given_store() {
     let message = failure(async |_| ()).await;
     assert!(message.contains("never called `crash`"), "{message}");
 

@@ -1,4 +1,5 @@
-//! The default fingerprint: what it compares, and which signature changes it tolerates.
+//! Tests which parameters the default fingerprint compares, and which changes to a function's
+//! signature it tolerates.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -70,7 +71,8 @@ async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
     }
     assert_differs_in(locks.scope(by_template(order(900))).await, "order");
     assert_differs_in(locks.scope(by_expression(order(900))).await, "order");
-    // Earlier versions expect this kind of function to have no fingerprint.
+    // The record must have no `fingerprint` field, because earlier versions don't expect one when
+    // every parameter appears in the key.
     assert_eq!(record(&locks, "order:1").await.get("fingerprint"), None);
 }
 
@@ -181,8 +183,8 @@ async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
     assert_differs_in(retry(900).await, "cents");
 }
 
-/// Records written by `2e3d392` contain only the hash of the whole tuple, like records with an
-/// explicit `fingerprint`.
+/// Records written by commit `2e3d392` contain only one hash for the tuple of all parameters. The
+/// test creates such a record by passing an explicit `fingerprint`.
 #[tokio::test]
 async fn a_record_without_parameter_names_is_compared_by_position() {
     let locks = LockManager::in_memory();
@@ -198,7 +200,7 @@ async fn a_record_without_parameter_names_is_compared_by_position() {
     assert!(is_other_request(&shifted));
 }
 
-/// The hashes were computed from `FORMATS.md`, and must never change.
+/// The hashes in this record were computed by following `FORMATS.md`, and must never change.
 #[tokio::test]
 async fn a_stored_record_is_compared_by_parameter_name() {
     let record = r#"{"fingerprint":"6382ea50a3e4fc44608606ae7e607b2d05e2903910838d6ae4b907482db9bc67","format":2,"name":"pay","parameters":{"cents":"1005fb0ca9e6d40e","source":null,"card+cvc":"d26f5d0c2fa4f56e"},"result":7,"token":"t"}"#;
@@ -283,7 +285,7 @@ async fn warnings_about_rejected_requests_are_rate_limited() {
     );
 }
 
-/// Tests advice from the payments guide.
+/// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
 async fn skipping_the_card_token_lets_a_retry_with_a_new_token_recover() {
     #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
@@ -301,7 +303,7 @@ async fn skipping_the_card_token_lets_a_retry_with_a_new_token_recover() {
     }
 }
 
-/// Tests advice from the payments guide.
+/// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
 async fn a_new_parameter_can_be_rolled_out_by_skipping_it_first() {
     #[once(key = "order:<id>", name = "pay")]
@@ -322,7 +324,8 @@ async fn a_new_parameter_can_be_rolled_out_by_skipping_it_first() {
     assert!(is_other_request(&locks.scope(third(1, 100, false)).await));
     assert_eq!(locks.scope(second(1, 100, true)).await.unwrap(), 1);
 
-    // Both directions matter during a rolling deployment.
+    // During a rolling deployment, both the older and the newer version must be able to replay the
+    // result.
     locks.scope(second(2, 100, true)).await.unwrap();
     assert_eq!(locks.scope(first(2, 100)).await.unwrap(), 2);
     assert_eq!(locks.scope(third(2, 100, true)).await.unwrap(), 2);

@@ -1,5 +1,5 @@
-//! A job that reconciles orders that nobody retries, tested with several kinds of functions and
-//! IDs.
+//! Tests an hourly job that recovers in-doubt orders that no client retries. The tests cover
+//! several kinds of functions and order IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -103,7 +103,7 @@ mod numbers {
     shop!(u64);
 
     #[tokio::test(start_paused = true)]
-    async fn trait_methods_and_generic_functions_are_recovered() {
+    async fn the_job_recovers_calls_to_trait_methods_and_generic_functions() {
         let shop = Shop::new().await;
         shop.pay(1).await.unwrap_err();
         shop.pay_by(2, 0_i32).await.unwrap_err();
@@ -123,7 +123,7 @@ mod texts {
     shop!(String);
 
     #[tokio::test(start_paused = true)]
-    async fn encoded_ids_are_recovered() {
+    async fn orders_whose_ids_are_percent_encoded_in_the_key_are_recovered() {
         let shop = Shop::new().await;
         let (first, second) = ("a%3D\n/é+", "0f8fad5b-d9cb");
         shop.pay(first.to_owned()).await.unwrap_err();
@@ -136,7 +136,8 @@ mod texts {
         }
     }
 
-    /// This job has a bug: it passes the whole key to the lookup instead of the ID.
+    /// The test simulates a job with a bug: it looks up the charge by the whole key instead of the
+    /// order ID.
     #[tokio::test(start_paused = true)]
     async fn a_job_with_a_wrong_lookup_is_reported_and_causes_no_second_charge() {
         events::capture_logs();
@@ -149,7 +150,7 @@ mod texts {
         let outcome = shop.locks.recover(&doubt, lookup).await.unwrap();
         assert_eq!(outcome, distlock::Recovery::NotDone);
 
-        // The mark is kept for as long as a result would be.
+        // The at-most-once mark is kept for as long as a result would be, which is one day.
         sleep(DAY.saturating_sub(SECOND)).await;
         let receipt = shop.pay("4712".to_owned()).await.unwrap();
         assert_eq!(receipt, "receipt of 4712");
@@ -176,7 +177,7 @@ async fn pay_amount(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_charge_that_recover_missed_is_not_replayed_for_another_amount() {
+async fn a_retry_with_another_amount_is_rejected_even_if_recovery_found_no_charge() {
     let (locks, provider) = (start().await.1, Provider::default());
     let pay = |cents| pay_amount(&locks, &provider, 4, cents);
     pay(500).await.unwrap_err();

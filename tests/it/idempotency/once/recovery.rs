@@ -1,4 +1,4 @@
-//! What happens when `recover` is slow, or when it replaces an unreadable result.
+//! Tests what happens when `recover` is slow, and when it replaces an unreadable result.
 
 use distlock::track_replay;
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ async fn retries_with_a_short_timeout_eventually_resolve_an_in_doubt_key(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_work_is_not_rerun_after_the_caller_is_cancelled() {
+async fn the_work_is_not_rerun_if_the_caller_is_cancelled_during_recovery() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, None));
     pay().await.unwrap_err();
@@ -67,7 +67,7 @@ async fn the_work_is_not_rerun_after_the_caller_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rerun_gets_the_full_max_hold() {
+async fn time_spent_in_recover_does_not_count_toward_the_max_hold_of_a_rerun() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, None));
     pay().await.unwrap_err();
@@ -92,10 +92,11 @@ async fn max_hold_still_limits_a_rerun() {
     assert_eq!(start.elapsed().as_secs(), (SEARCH + 6 * SECOND).as_secs());
 }
 
-/// The `max_hold` of an outer call can't be extended.
+/// The rerun can't be given more time here, because the `max_hold` of an outer call can't be
+/// extended.
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
-async fn a_rerun_without_enough_time_is_left_to_the_next_call(
+async fn the_work_is_rerun_by_the_next_call_if_too_little_of_the_outer_max_hold_remains(
     #[values("order:1", "customer:1")] outer_key: &str,
 ) {
     let (_, locks, charges) = start().await;

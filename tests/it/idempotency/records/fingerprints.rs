@@ -1,4 +1,4 @@
-//! Equal requests have equal fingerprints, and different ones don't.
+//! Tests that equal requests have equal fingerprints, and that different requests don't.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -37,8 +37,8 @@ async fn are_equal(locks: &LockManager, first: impl Serialize, retry: impl Seria
     replays(locks, retry).await
 }
 
-/// Generates a random value without null members. The strings mimic JSON punctuation, and there are
-/// only a few of them, so that many values are nearly equal.
+/// Generates a random JSON value whose objects have no null members. Its strings come from a short
+/// list and mimic JSON punctuation, so that many of the values are nearly equal.
 fn generate(random: &mut Rng, depth: u8) -> Value {
     let text = |random: &mut Rng| {
         random
@@ -123,7 +123,7 @@ enum Method {
 }
 
 #[tokio::test]
-async fn rust_types_compare_by_value() {
+async fn fingerprints_of_structs_enums_and_collections_are_compared_by_value() {
     #[derive(Serialize)]
     struct Charge {
         note: Option<u8>,

@@ -1,4 +1,5 @@
-//! A result that is saved under an explicit `name` survives refactoring.
+//! Tests that a result saved under an explicit `name` is still replayed after the function is moved
+//! or renamed.
 
 use distlock::{LockError, LockManager, distributed_lock};
 
@@ -24,7 +25,8 @@ impl Shop<'_> {
     }
 }
 
-/// Returns `true` if `call` replays a record with these members, and `false` if it is rejected.
+/// Saves a record with the given JSON members. Returns `true` if `call` replays that record, and
+/// `false` if `call` is rejected.
 async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError>>) -> bool {
     let record = format!(
         r#"{{{},"result":7}}"#,

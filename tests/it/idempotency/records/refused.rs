@@ -1,4 +1,4 @@
-//! The store renews the lock, but refuses to save the result.
+//! Tests what happens when the store renews the lock but refuses to save the result.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_tombstone_prevents_a_second_run() {
+    async fn an_error_record_saved_in_place_of_the_result_prevents_a_second_run() {
         let (_database, locks, other) = refusing().await;
         assert_eq!(pay(&locks, "k", async { "first" }).await.unwrap(), "first");
         let retry = pay(&other, "k", async { "second" }).await;
@@ -79,7 +79,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_shutdown_saves_the_tombstone_immediately() {
+    async fn a_shutdown_immediately_saves_an_error_record_in_place_of_the_result() {
         let (_database, locks, other) = refusing().await;
         locks
             .lock("k")

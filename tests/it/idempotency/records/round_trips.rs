@@ -1,4 +1,5 @@
-//! Either a result is replayed unchanged, or the first call reports that it can't be saved.
+//! Tests that a result is either replayed unchanged, or reported by the first call as impossible to
+//! save.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -102,7 +103,7 @@ async fn replays<T: Clone + Debug + PartialEq + Serialize + DeserializeOwned>(
 }
 
 #[tokio::test]
-async fn a_value_is_reported_if_and_only_if_it_does_not_round_trip() {
+async fn a_result_is_reported_as_unsaved_if_and_only_if_it_does_not_round_trip() {
     let (locks, mut survivors) = (LockManager::in_memory(), 0);
     for seed in 0..300 {
         let value = generate(&mut Rng::with_seed(seed), 2);
@@ -118,7 +119,7 @@ async fn a_value_is_reported_if_and_only_if_it_does_not_round_trip() {
 }
 
 #[tokio::test]
-async fn a_changed_enum_variant_is_reported_except_for_cow() {
+async fn a_result_that_deserializes_to_another_variant_is_reported_unless_it_is_a_cow() {
     let locks = LockManager::in_memory();
     assert!(!replays(&locks, State::Refunded { id: 1 }).await);
     assert!(replays(&locks, State::Pending { id: 1 }).await);
@@ -164,7 +165,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_result_in_a_transaction_is_checked_too() {
+    async fn replaying_an_unreadable_result_saved_in_a_transaction_fails() {
         let store = Fixture::postgres().await;
         pay(&store).await.unwrap();
         assert!(matches!(
