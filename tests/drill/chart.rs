@@ -106,7 +106,8 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Draws a line for each mode, which shows the percentage of devices that had a receipt over time.
+/// Draws a line for each mode, which shows how the percentage of devices with a receipt grows over
+/// time.
 fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     let longest = reports
         .iter()

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_all_mode_requires_exactly_one_charge_per_order() {
+    fn the_claim_of_full_protection_fails_unless_each_order_is_charged_once() {
         assert!(broken(&[report("all", &[1, 1, 1])]).is_empty());
         assert_eq!(broken(&[report("all", &[1, 2, 0])]).len(), 2);
     }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_without_a_receipt_breaks_the_claim() {
+    fn a_claim_fails_if_an_order_is_charged_without_a_receipt() {
         let mut report = report("all", &[1]);
         report.bills[0].has_receipt = false;
         assert_eq!(
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn weakly_protected_modes_must_show_a_double_charge() {
+    fn the_claim_of_a_weakly_protected_mode_fails_if_no_order_is_charged_twice() {
         assert!(broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]).is_empty());
         assert_eq!(
             broken(&[report("none", &[1, 1]), report("lock", &[1, 1])]).len(),

@@ -46,8 +46,9 @@ enum Answer {
 }
 
 impl Customer {
-    /// Sends the planned taps, and then retries one request at a time until it receives a receipt.
-    /// Returns the time since the first tap, or `None` if the customer gave up.
+    /// Sends the device's planned payment requests (its taps), and then retries one request at a
+    /// time until a receipt arrives. Returns the time since the first request, or `None` if the
+    /// customer gave up.
     pub(crate) async fn pay(
         self,
         device: Device,
@@ -65,8 +66,8 @@ impl Customer {
                 (customer.tap(tap.instance).await, first.elapsed())
             });
         }
-        // Let every tap finish, because a request in flight can cause a charge even if we already
-        // have a receipt.
+        // Let every request finish, because a request in flight can cause a charge even if we
+        // already have a receipt.
         let (mut receipt, mut pause) = (None, LONGEST_PAUSE);
         while let Some(tap) = taps.join_next().await {
             match tap? {

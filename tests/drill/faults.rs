@@ -10,7 +10,7 @@ use crate::plan::{Fault, Group};
 use crate::progress::Progress;
 use crate::world::World;
 
-/// How often we poll the provider. This is much shorter than the fastest charge.
+/// How often we poll the payment provider. The interval is much shorter than the fastest charge.
 const LOOK: Duration = Duration::from_millis(20);
 
 /// Waits until one of the group's payments is in progress, injects the group's fault, and then

@@ -1,4 +1,4 @@
-//! The kinds of protection that are compared.
+//! Defines the kinds of protection against double charges that the drill compares.
 
 use crate::store::StoreKind;
 
@@ -49,7 +49,7 @@ pub(crate) const MODES: &[Mode] = &[
 
 impl Mode {
     /// Returns the mode as it runs on `store`. distlock doesn't guarantee a single charge on a
-    /// store that loses its marks.
+    /// store that loses its at-most-once marks.
     pub(crate) fn on(self, store: StoreKind) -> Mode {
         match (self.claim, store) {
             (Some(Claim::Once), StoreKind::VolatileRedis) => Mode {

@@ -1,4 +1,5 @@
-//! The schedule of taps and faults. It is derived from the seed, and is the same in every mode.
+//! Plans the faults, and the moments at which customers tap the pay button. The plan is derived
+//! from the seed, and is the same in every mode.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,8 +19,8 @@ pub(crate) struct Group {
     /// When the group's customers arrive, relative to the start of the run.
     pub(crate) begins: Duration,
     pub(crate) fault: Fault,
-    /// How long after the provider receives the group's first charge the fault is injected. The
-    /// provider hasn't responded by then.
+    /// The delay before the fault is injected, measured from when the provider receives the group's
+    /// first charge. The delay is so short that the provider hasn't responded yet.
     pub(crate) strikes_after: Duration,
     /// How long the fault lasts.
     pub(crate) lasts: Duration,

@@ -1,4 +1,4 @@
-//! The results of running one mode.
+//! Holds the results of running the drill in one protection mode.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Runs one mode, from starting its processes to building its report.
+//! Runs the drill in one protection mode, from starting the processes to building the report.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! The command-line options.
+//! Defines the drill's command-line options.
 
 use std::path::PathBuf;
 
@@ -11,8 +11,8 @@ use crate::store::StoreKind;
 #[derive(Debug, Parser)]
 #[command(name = "drill")]
 pub(crate) struct Settings {
-    /// The seed for the plan, which decides when and where customers tap, and what fails when. It
-    /// is random by default.
+    /// The seed for the plan, which decides when customers send their payments and to which
+    /// instance, and when each fault happens. It is random by default.
     #[arg(long)]
     pub(crate) seed: Option<u64>,
     /// Which server stores the locks.

@@ -1,4 +1,4 @@
-//! The server that stores the locks, and its faults.
+//! Starts the server that stores the locks, and injects faults into it.
 
 use clap::ValueEnum;
 use harness::postgres::Postgres;
@@ -11,7 +11,7 @@ pub(crate) enum StoreKind {
     Redis,
     /// PostgreSQL.
     Postgres,
-    /// Redis without persistence. A restart loses all locks, results and marks.
+    /// Redis without persistence. A restart loses all locks, results and at-most-once marks.
     VolatileRedis,
 }
 

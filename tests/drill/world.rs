@@ -1,5 +1,5 @@
-//! The system under test for one mode: three instances, their shared database, a payment provider
-//! and a lock store.
+//! Starts the system under test for one protection mode: three instances of the service, their
+//! shared database, a payment provider and a lock store.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -148,8 +148,9 @@ impl Instance {
             ("--ttl", format!("{}ms", TTL.as_millis())),
             ("--wait", "1500ms".to_owned()),
             ("--provider-timeout", "2500ms".to_owned()),
-            // This must exceed the longest pause plus the longest charge, because a pause may fall
-            // between the last lease check and the request.
+            // `--settle-after` must exceed the longest process pause plus the longest charge,
+            // because an instance may be paused between its last lease check and its request to the
+            // provider.
             ("--settle-after", "6s".to_owned()),
             ("--owner", format!("instance-{number}")),
         ];
@@ -180,7 +181,7 @@ impl Instance {
 
 /// Starts this program as the service or the provider, and returns it with its address.
 async fn start_role(arguments: &[String], log: &Path) -> Result<(Program, String), Failure> {
-    /// This is much longer than a program needs to start, even on a busy machine.
+    /// The startup timeout, which is much longer than a program needs even on a busy machine.
     const START: Duration = Duration::from_secs(20);
 
     let mut command = Command::new(std::env::current_exe()?);

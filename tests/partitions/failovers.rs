@@ -1,4 +1,5 @@
-//! Failovers after which the former primary still accepts writes.
+//! Tests how a service behaves after a failover in which the store's former primary still accepts
+//! writes. Here, a "replica" is an instance of the service, not a database replica.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::history::{LEADER, now};
 use crate::service::Service;
 use crate::stores::Setup;
 
-/// A replica makes this many payments in about five seconds.
+/// An instance of the service makes this many payments in about five seconds.
 const MANY_PAYMENTS: usize = 40;
 
 /// The primary is cut off and replaced, and becomes reachable again before anyone has demoted it.
@@ -19,7 +20,7 @@ const MANY_PAYMENTS: usize = 40;
 #[case::one_name(Setup::PostgresByName)]
 #[case::synchronous(Setup::PostgresSynchronous)]
 #[tokio::test]
-async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
+async fn a_former_postgres_primary_is_not_used_after_it_comes_back(#[case] setup: Setup) {
     let Some(mut service) = Service::start(setup).await else {
         return;
     };
@@ -45,10 +46,10 @@ async fn a_former_postgres_primary_is_not_used(#[case] setup: Setup) {
     }
 }
 
-/// No connection breaks, and the replicas connected while the name still resolved to only one
-/// address.
+/// The instances of the service connect while the host name still resolves to only one address.
+/// They have to find the new primary even though none of their connections breaks.
 #[tokio::test]
-async fn replicas_switch_to_a_promoted_postgres_standby_added_to_dns_later() {
+async fn the_service_switches_to_a_promoted_postgres_standby_that_was_added_to_dns_later() {
     let Some(service) = Service::start(Setup::PostgresByNewName).await else {
         return;
     };
@@ -65,7 +66,7 @@ async fn replicas_switch_to_a_promoted_postgres_standby_added_to_dns_later() {
 }
 
 #[tokio::test]
-async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
+async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
     let Some(mut service) = Service::start(Setup::Mariadb).await else {
         return;
     };
@@ -78,8 +79,8 @@ async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
     let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
     service.until_error(fresh, &[&former, &current]).await;
 
-    // On a slow machine, the first calls can start before the other host has been checked. Give
-    // them time to finish, and then watch the later calls fail.
+    // Wait for the first calls to finish, because on a slow machine they can start before the other
+    // host has been checked. Then verify that all later calls fail.
     sleep(Duration::from_secs(2)).await;
     let reported = now();
     sleep(Duration::from_secs(3)).await;
@@ -90,7 +91,7 @@ async fn a_new_replica_does_not_use_a_former_mariadb_primary() {
 }
 
 #[tokio::test]
-async fn with_replica_acks_a_leader_isolated_with_the_sentinel_primary_steps_down() {
+async fn replica_acks_make_a_leader_step_down_if_it_reaches_only_the_old_sentinel_primary() {
     let Some(service) = Service::start(Setup::SentinelWithAcks).await else {
         return;
     };
@@ -110,7 +111,7 @@ async fn with_replica_acks_a_leader_isolated_with_the_sentinel_primary_steps_dow
 }
 
 #[tokio::test]
-async fn without_replica_acks_an_isolated_sentinel_primary_is_reported() {
+async fn an_isolated_sentinel_primary_is_logged_as_an_error_if_replica_acks_are_off() {
     let Some(service) = Service::start(Setup::Sentinel).await else {
         return;
     };

@@ -1,4 +1,4 @@
-//! Reconstructs what the replicas did from their output.
+//! Reads the output of the service's replicas, and reconstructs what each replica did.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

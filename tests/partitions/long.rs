@@ -1,5 +1,5 @@
-//! The scenarios that take too long for CI. They make assertions about timing, so they need an idle
-//! machine.
+//! Tests the network faults whose scenarios take too long for CI. The tests make assertions about
+//! timing, so they need an idle machine.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const PROMOTION_DELAY: Duration = Duration::from_secs(2);
 /// How long a former primary stays writable after the network has healed.
 const DEMOTION_DELAY: Duration = Duration::from_secs(10);
 
-/// The replicas' `ttl`.
+/// The `ttl` that the instances of the service use for their locks.
 const TTL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +29,11 @@ enum Fault {
     BlackHole,
     /// Like `BlackHole`, but the leader is on the primary's side of the partition.
     Split,
-    /// The leader can send packets, but doesn't receive any.
+    /// The service's leader can send packets, but doesn't receive any.
     OneWay,
     /// The leader's host disappears for good.
     Vanish,
-    /// A firewall forgets the open connections of all replicas.
+    /// A firewall loses track of the open connections of all service instances.
     Forget,
 }
 
@@ -86,7 +86,8 @@ async fn each_fault(
         );
     }
 
-    // In these setups, an isolated primary keeps granting locks to the replica on its side.
+    // In these setups, an isolated primary keeps granting locks to the service instance on its side
+    // of the partition.
     let is_split = fault == Fault::Split
         && matches!(
             setup,
@@ -97,8 +98,8 @@ async fn each_fault(
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::Mariadb {
-        // Checking the other hosts takes up to 5 s, and the next renewal follows within a third of
-        // the ttl.
+        // Allow 8 s for the overlaps to stop. distlock needs up to 5 s to check the other hosts,
+        // and the next renewal follows within a third of the ttl.
         assert_eq!(history.overlaps(healed + Duration::from_secs(8)), []);
     }
 }
@@ -127,8 +128,8 @@ async fn inject(service: &mut Service, fault: Fault, leader: usize) {
     sleep(FAULT_TIME.saturating_sub(PROMOTION_DELAY)).await;
 }
 
-/// Heals the network, and returns when it did so. After a failover, a new replica starts while the
-/// former primary is still running.
+/// Heals the network, and returns when it did so. After a failover, it also starts a new service
+/// instance while the former primary is still running.
 async fn heal(service: &mut Service, fault: Fault) -> Time {
     service.network.heal().await;
     let healed = now();
@@ -161,11 +162,11 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
     );
 }
 
-/// A session's row locks are released when it ends, so this also frees the key of an interrupted
-/// request.
+/// Ending a session releases its row locks, which frees any key that an interrupted request had
+/// locked.
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
-async fn postgres_ends_the_sessions_of_a_vanished_replica() {
+async fn postgres_closes_the_sessions_of_a_client_whose_host_has_disappeared() {
     let Some(mut service) = Service::start(Setup::Postgres).await else {
         return;
     };

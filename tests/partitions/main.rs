@@ -1,4 +1,5 @@
-//! Runs three replicas of a service and their store in network namespaces, and drops their packets.
+//! Tests how a service behaves during network partitions. Three instances of the service and their
+//! store run in network namespaces, and the tests drop their packets.
 //!
 //! CI runs the tests in `failovers`. `cargo xtask full partitions` also runs the ignored ones.
 

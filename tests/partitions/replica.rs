@@ -1,12 +1,12 @@
-//! One replica of a service that is configured like `examples/service`. It makes payments, takes a
-//! plain lock, campaigns for leadership and runs a job.
+//! This program is one replica of a service that is configured like `examples/service`. It makes
+//! payments, takes a plain lock, campaigns for leadership and runs a job.
 //!
-//! Its payment provider has no idempotency keys, so the charges show what distlock prevents on its
+//! The payment provider has no idempotency keys, so the charges show what distlock prevents on its
 //! own.
 //!
-//! Its only argument is a folder that all replicas share, and that stands in for the payment
-//! provider. It prints one line for each event, which `history.rs` reads. It uses only the public
-//! API, so it also builds with earlier releases.
+//! The program's only argument is a folder that all replicas share, and that stands in for the
+//! payment provider. The program prints one line for each event, which `history.rs` reads. It uses
+//! only distlock's public API, so it also builds with earlier releases.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -77,7 +77,7 @@ async fn find_charge(charge: PathBuf) -> Result<Option<()>, LockError> {
 
 async fn keep_restocking() {
     loop {
-        // distlock logs the errors, and the next round tries again.
+        // Ignore errors, because distlock logs them and the next iteration tries again.
         let _ = restock().await;
         sleep(Duration::from_millis(100)).await;
     }

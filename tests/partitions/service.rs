@@ -1,4 +1,4 @@
-//! A store and the replicas of a service, each on its own host.
+//! Starts a store and the replicas of a service, each on its own host.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -13,7 +13,8 @@ use tempfile::TempDir;
 use crate::history::{History, Time, now};
 use crate::stores::{NAME, Setup, Store};
 
-/// Gives a program its own `/etc/hosts`. The mount is visible only in its new namespace.
+/// A shell command that gives a program its own `/etc/hosts`. The mount is visible only in the
+/// program's new namespace.
 const WITH_HOSTS_FILE: &str = r#"mount --bind "$0" /etc/hosts && exec "$@""#;
 
 pub(crate) struct Service {
@@ -26,7 +27,8 @@ pub(crate) struct Service {
 pub(crate) struct Replica {
     pub(crate) host: Host,
     program: Program,
-    /// The file with the replica's events. Its log file is in the same folder.
+    /// The file that the replica writes its events to. The replica's log file is in the same
+    /// folder.
     output: PathBuf,
     killed: Option<Time>,
 }
@@ -137,8 +139,8 @@ impl Service {
         leaders[0]
     }
 
-    /// Waits until every replica has made a payment after `since`, the lock and the job have run,
-    /// and one replica is the leader.
+    /// Waits until every replica has made a payment after `since`, the `stock` lock has been
+    /// acquired, the `report` job has run, and one replica is the leader.
     pub(crate) async fn until_working(&self, since: Time) {
         for replica in self.alive() {
             self.until_paid(replica, 1, since).await;

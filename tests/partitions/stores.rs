@@ -1,4 +1,4 @@
-//! The setups of each store, with every server on its own host.
+//! Starts each store in its various setups, with every server on its own host.
 
 mod redis;
 
@@ -93,7 +93,7 @@ impl Store {
         }
     }
 
-    /// Returns the environment variables that connect a replica to this store.
+    /// Returns the environment variables that connect an instance of the service to this store.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let hosts = list(&self.hosts, |host| host.address.to_string());
         let url = match self.setup {

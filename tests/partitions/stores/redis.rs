@@ -1,4 +1,4 @@
-//! Redis servers, sentinels and clusters on the hosts of a network.
+//! Starts Redis servers, sentinels and clusters on the hosts of a test network.
 
 use std::fs;
 use std::path::Path;

@@ -35,11 +35,13 @@ pub(crate) trait Backend {
         let _ = watch::list_locks(world).await;
     }
 
-    /// Keeps recording the intervals in which the servers are too slow for the time scale. Returns
-    /// immediately for stores where only machine stalls matter.
+    /// Keeps recording the intervals in which the servers respond too slowly for the run's time
+    /// limits. The default returns immediately, because for most stores only stalls of the whole
+    /// machine matter.
     async fn measure_stalls(&self, _stalls: &mut Vec<Stall>) {}
 
-    /// Returns how many requests distlock has sent. A store that measures stalls must count them.
+    /// Returns how many requests distlock has sent. A store that measures stalls must also count
+    /// requests.
     async fn requests(&self) -> Option<u64> {
         None
     }

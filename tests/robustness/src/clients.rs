@@ -1,4 +1,4 @@
-//! The client processes, with their proxies and clocks.
+//! Starts and replaces the client processes, along with their proxies and fake clocks.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,7 +81,8 @@ impl Clients {
         clock: Option<&FakeClock>,
     ) -> (u64, Child) {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        // On PostgreSQL, only a client without a proxy prepares its statements.
+        // Let some PostgreSQL clients connect directly, because only a client without a proxy
+        // prepares its statements.
         let is_direct = world.topology == Topology::Postgres && number % 5 == 4;
         let links: &[Proxy] = if is_direct { &[] } else { links };
         let config = ClientConfig {
@@ -92,8 +93,8 @@ impl Clients {
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
             scale: scale::get(),
-            // Calls only race for a connection, a batch or a local queue if there are several
-            // threads.
+            // Give one client several threads, because only then do calls race for a connection, a
+            // batch or a local queue.
             threads: if at == 0 { THREADS } else { 1 },
             topology: world.topology,
             plant: self.plant,

@@ -17,8 +17,8 @@ use crate::timestamp::Timestamp;
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
-/// The calls for each kind of lock, with a threshold. Once a kind has that many grants, each of its
-/// calls must have been granted at least once.
+/// The calls for each kind of lock, with a threshold. Once that many locks of a kind have been
+/// granted, each call of that kind must have been granted at least once.
 const KINDS: [(&[Call], usize); 7] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn jobs_http_requests_and_blocking_calls_are_required() {
+    fn a_run_must_cover_jobs_http_requests_and_blocking_calls() {
         for (what, journal) in [
             (
                 "granted Blocking",
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn kubernetes_needs_results_and_marks_but_no_shared_locks() {
+    fn a_kubernetes_run_must_cover_idempotent_and_at_most_once_calls_but_no_shared_locks() {
         let Coverage(counts) = Coverage::of(&[], &[], Topology::Kubernetes);
         for what in ["granted Paid", "granted Charged", "refused in doubt"] {
             assert!(counts.contains_key(what), "{what}");
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nested_call_is_covered_once_its_outer_body_resumes() {
+    fn a_nested_call_counts_as_covered_once_the_outer_function_continues() {
         let journal = "1 0.1 call Nested 1\n2 0.1 grant a 1\n3 0.1 grant b 1\n";
         assert_eq!(seen("granted Nested", journal, ""), 0);
         assert_eq!(
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_counts_as_hitting_the_limit_only_if_all_permits_are_taken() {
+    fn a_busy_error_counts_as_hitting_the_limit_only_if_all_permits_are_taken() {
         let journal = "1 0.1 call PermitTried 0\n20 0.1 done busy\n";
         let two = "10 start a p3 p:0\n10 start b p3 p:0\n30 step a p3 p:0\n30 step b p3 p:0\n";
         let three = format!("{two}11 start c p3 p:0\n30 step c p3 p:0\n");

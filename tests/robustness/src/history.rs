@@ -108,7 +108,7 @@ pub(crate) enum What {
         began: Timestamp,
     },
     /// `unsettled <key> <token> <began>`: a release has found that a delayed request may still set
-    /// the lock. Only timelines read this line, and `unreleased`.
+    /// the lock. This line and `unreleased` are only used to print timelines.
     Unsettled {
         key: String,
         token: String,
@@ -148,19 +148,22 @@ pub(crate) enum What {
     },
     /// `resumes <token>`: a worker is about to use the ticket whose lock has this token.
     Resumes(String),
-    /// `resumed <key> <token>`: that ticket has worked, and the worker is about to start its body.
+    /// `resumed <key> <token>`: the ticket with this token has been accepted, and the worker is
+    /// about to start its body.
     Resumed {
         key: String,
         token: String,
     },
     /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and `1` means that it found
-    /// one.
+    /// an effect.
     Asked(bool),
     /// `replayed`: the HTTP layer has replayed a saved response.
     Replayed,
-    /// `began <key>`: a run of the job has begun. The key names its due time or its trigger.
+    /// `began <key>`: a run of the job has begun. The key contains the time for which the run was
+    /// scheduled, or at which it was triggered.
     Began(String),
-    /// `finished <key>`: the body of that run has completed. Its outcome isn't saved yet.
+    /// `finished <key>`: the function of a job run has completed. The run's outcome isn't saved
+    /// yet.
     Finished(String),
     /// `skipped <key>`: a client is about to record this run as skipped in the job's history.
     Skipped(String),
@@ -170,8 +173,9 @@ pub(crate) enum What {
         sent: Timestamp,
         time: u64,
     },
-    /// `entry <outcome> <due> <count>`: that history has a new entry for a due time. A skip covers
-    /// `count` due times, up to `due`.
+    /// `entry <outcome> <due> <count>`: the job's history has a new entry for the run that was
+    /// scheduled for `due`. An entry for skipped runs covers `count` runs, the last of which was
+    /// scheduled for `due`.
     Entry {
         is_skip: bool,
         due: u64,
@@ -390,7 +394,7 @@ pub(crate) fn holds(log: &str) -> Vec<Hold> {
     holders::holds(log).into_iter().map(convert).collect()
 }
 
-/// A holder's lease, as its body saw it.
+/// A holder's lease, as the locked function saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
     /// When the client sent the request that the body's first deadline is based on. The store may
@@ -501,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nested_body_has_its_own_lease_record() {
+    fn a_nested_call_has_its_own_lease_record() {
         let events = read(
             "1 0.1 grant a 1\n2 0.1 believes t 900000000\n3 0.1 grant b 1\n4 0.1 believes t 900000000\n",
         );

@@ -302,7 +302,7 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         _ => {
             world.fail_over(server, fault.victim).await;
-            // The old primary accepts writes until it learns of the failover.
+            // Wait, because the old primary accepts writes until it learns of the failover.
             sleep(ttl()).await;
         }
     }
@@ -349,8 +349,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         server.restart().await;
     }
     if world.topology == Topology::Sentinel {
-        // The server was the primary when it was killed. In production, the configuration that
-        // sentinels rewrite would restore that role.
+        // Make the server a primary again, because it was the primary when it was killed. In
+        // production, the configuration file that the sentinels rewrite would restore that role.
         let _ = server
             .query::<()>(cmd("REPLICAOF").arg("NO").arg("ONE"))
             .await;
@@ -375,8 +375,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Steps the clock of the server that stores `keys`, and restores it after the fault. Whichever of
-/// the two steps goes forward makes the existing leases expire early.
+/// Changes the clock of the server that stores `keys`, and restores it after the fault. One of
+/// these two changes moves the clock forward, which makes the existing leases expire early.
 pub(crate) async fn step(
     world: &World,
     clock: &FakeClock,
@@ -393,9 +393,11 @@ pub(crate) async fn step(
     for (to, is_forward) in [(seconds, seconds > 0), (0, seconds < 0)] {
         let from = Timestamp::now();
         clock.jump_to(to);
-        // A server reads its clock only at the start of a batch of requests.
+        // Wait for the change to take effect, because a server reads its clock only at the start of
+        // a batch of requests.
         sleep(Duration::from_millis(5)).await;
-        // Redis also drops a shared lock that a script renews while the clock goes back.
+        // A backward jump also counts as a loss on Redis, which drops a shared lock if a script
+        // renews it while the clock goes back.
         if is_forward || !matches!(world.topology, Topology::Postgres | Topology::Redlock) {
             journal_loss(
                 world,
@@ -417,16 +419,16 @@ pub(crate) async fn step(
     };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {
-        // Fencing tokens are now ahead by `by`. They keep increasing only if the clocks agree or no
-        // data is lost, so delay the next fault until the clocks have caught up.
+        // Fencing tokens are now ahead by `by`. Delay the next fault until the clocks have caught
+        // up, because the tokens keep increasing only if the clocks agree or no data is lost.
         sleep(fault.lasts + by).await;
     }
 }
 
 async fn without_loss(server: &Server, kind: FaultKind, lasts: Duration) {
     let send = async |command: &mut redis::Cmd| {
-        // The server may still be down after an earlier fault. In that case, the outage takes the
-        // place of this fault.
+        // Ignore errors, because the server may still be down after an earlier fault. In that case,
+        // the outage takes the place of this fault.
         let _ = server.query::<()>(command).await;
     };
     match kind {

@@ -15,8 +15,9 @@ use crate::world::World;
 /// The pause between two reads. The job's history covers at least ten seconds.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long the job may go without progress after the last fault. A replica backs off for 10 s
-/// after the store has rejected a request, and waits 6 s after a run that came from a wrong clock.
+/// How long the job may go without progress after the last fault. A client's scheduler backs off
+/// for 10 s after the store has rejected a request, and waits 6 s after a run that came from a
+/// wrong clock.
 const RECOVERY: Duration = Duration::from_secs(30);
 
 /// Journals the job's history.
@@ -44,8 +45,9 @@ impl JobWatcher<'_> {
         }
     }
 
-    /// Waits until a due time after `since` has succeeded or was skipped. Returns a description if
-    /// none has. The period isn't scaled, so a slow store may miss every due time.
+    /// Waits until a run that was scheduled after `since` has succeeded or was skipped. Returns a
+    /// description of the problem if that doesn't happen in time. The job's interval doesn't grow
+    /// with the time scale, so on a slow store every run may be skipped.
     pub(crate) async fn wait_for_progress(&mut self, since: SystemTime) -> Option<String> {
         if !self.world.topology.has_results() {
             return None;
@@ -56,7 +58,8 @@ impl JobWatcher<'_> {
         };
         let end = async {
             while !self.read().await.iter().any(is_recent) {
-                // A client whose clock was ahead may have paused the job for an hour.
+                // Resume the job, because a client whose clock was ahead may have paused it for an
+                // hour.
                 if let Some(locks) = &self.locks {
                     let _ = locks.resume_job(JOB).await;
                 }

@@ -1,11 +1,11 @@
-//! The journal: one file to which all processes append a line for each event.
+//! Implements the journal, a single file to which all processes append a line for each event.
 //!
 //! A line is `<stamp> <who> <what>`. The timestamp is a [`Timestamp`]. `who` is a worker
 //! (`<client>.<task>`), a client, or `-` for the main process. Each line is one write to a file
 //! opened with `O_APPEND`, so lines never interleave, and a killed process loses none.
 //!
-//! The steps of bodies go to a second file, the harness's log of holders, which uses the same
-//! clock.
+//! The locked functions record their steps of work in a second file, the harness's log of holders,
+//! which uses the same clock.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

@@ -1,4 +1,5 @@
-//! The injected faults, as the journal records them. The checks derive their excuses from these.
+//! Defines how the journal records the injected faults. The checks use these records to decide
+//! whether a fault *excuses* a broken rule, which means that the guarantees allow it.
 //!
 //! - A [`Loss`] (`lost` line) says that a server may have lost locks or results, through a restart,
 //!   a failover, a flush or a clock step. Only a loss can excuse two holders of one lock.
@@ -48,8 +49,8 @@ pub(crate) const SAVED: &str = "back with what was saved";
 /// renewal is due within a third of the ttl (267 ms), and the reply arrives within the command
 /// timeout (400 ms).
 const DETECTION: Duration = Duration::from_millis(267 + 400);
-/// An allowance for a busy machine. A step that began before its lease expired may be timestamped
-/// up to this long after the expiry.
+/// An allowance for a busy machine. A step of work that began before its lease expired may be
+/// timestamped up to this long after the expiry.
 const SLACK: Duration = Duration::from_millis(50);
 /// How long a fault may still delay a client after it has ended. Delayed requests arrive, lost
 /// requests time out, and their retries need replies. PostgreSQL also starts a process for each new
@@ -131,19 +132,20 @@ impl Loss {
         self.why == SAVED || self.why == FAILOVER
     }
 
-    /// Returns whether the loss can destroy a result or a mark that was saved by `at`.
+    /// Returns whether the loss can destroy a result or an at-most-once mark that was saved by
+    /// `at`.
     ///
-    /// Three kinds of loss can't. A clock step is only a few seconds, while results are retained
-    /// for an hour. With `replica_acks`, replicas confirm a result just as they confirm a grant.
-    /// And a snapshot or a promoted replica contains everything that was saved before
-    /// [`Loss::from`].
+    /// Three kinds of loss leave results intact. A clock step moves the time by only a few seconds,
+    /// while results are retained for an hour. With `replica_acks`, replicas confirm a result just
+    /// as they confirm a grant. Finally, a snapshot or a promoted replica contains everything that
+    /// was saved before [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: Timestamp) -> bool {
         !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
 
     /// Returns whether the loss may affect `key`. On a cluster, a charge is affected through the
-    /// hash slot of its key or of its mark. Orders and jobs count as affected by a loss on any
-    /// node.
+    /// hash slot of its key or of its at-most-once mark. Orders and jobs count as affected by a
+    /// loss on any node.
     pub(crate) fn concerns(&self, key: &str) -> bool {
         if self.keys.is_empty() {
             return true;
@@ -153,7 +155,7 @@ impl Loss {
             let mark = format!("{key}{}", MARK.replace('%', "%25"));
             return self.has_slot_of(key) || self.has_slot_of(&mark);
         }
-        // There are too many orders and due times to query each node for their keys.
+        // There are too many orders and job runs to query each node for their keys.
         let is_numerous = key.starts_with("order:") || key.starts_with("job:");
         is_numerous || self.keys.iter().any(|other| other == key)
     }
@@ -178,7 +180,8 @@ impl Loss {
         let hinders = |other: &&Broken| {
             other.hits(client) && other.from < noticed && self.from <= other.recovered_at()
         };
-        // The server fault that caused this loss doesn't count, because `back` covers it.
+        // The server fault that caused this loss doesn't count, because `back` already includes its
+        // duration.
         let is_other =
             |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.to);
         let mut hindering = failed.broken.iter().filter(hinders);
@@ -289,8 +292,8 @@ impl Ahead {
         })
     }
 
-    /// Returns when the clock has passed the fencing tokens from this interval: `by` after it was
-    /// set back, plus [`RECOVERY`].
+    /// Returns when the clock has caught up with the fencing tokens that were issued in this
+    /// interval. That is `by` after the clock was set back, plus [`RECOVERY`].
     pub(crate) fn caught_up(&self) -> Timestamp {
         self.to.saturating_add(self.by + scaled(RECOVERY))
     }

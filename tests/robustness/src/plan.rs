@@ -1,5 +1,5 @@
-//! The fault plan: which faults to inject, in what order and for how long. It is derived from the
-//! seed and the topology.
+//! Plans which faults to inject, in what order and for how long. The plan is derived from the seed
+//! and the topology.
 
 use std::fmt;
 use std::time::Duration;
@@ -105,8 +105,9 @@ impl FaultKind {
     }
 }
 
-/// The network faults. Those that stress leases most are listed several times. `Refuse` comes last,
-/// because it isn't used on shared links, where the servers connect to the same listener.
+/// The network faults. The faults that stress leases most are listed several times. `Refuse` comes
+/// last, so that it can be left out on shared links, where refusing connections would also cut off
+/// the servers.
 const LINK_FAULTS: [FaultKind; 10] = [
     FaultKind::BlackHole,
     FaultKind::BlackHole,
@@ -121,7 +122,7 @@ const LINK_FAULTS: [FaultKind; 10] = [
 ];
 
 impl Plan {
-    /// Generates enough faults to fill `time`, which isn't scaled yet.
+    /// Generates enough faults to fill `time`, which hasn't been multiplied by the time scale yet.
     pub(crate) fn of(seed: u64, topology: Topology, clients: usize, time: Duration) -> Plan {
         let mut random = Rng::with_seed(seed);
         // Each fault takes at least a quarter of a second.
@@ -216,7 +217,8 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
         .nth(at)
         .copied()
         .unwrap_or(FaultKind::Pause);
-    // These stores need more time to recover.
+    // Space the faults further apart on the SQL and quorum-based stores, which need more time to
+    // recover.
     let pace = if topology.has_consensus() {
         4
     } else {

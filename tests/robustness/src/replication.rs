@@ -19,7 +19,8 @@ use tokio::time::sleep;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The pause between two samples of a server. This overestimates the lag by up to this much.
+/// The pause between two samples of a server. The measured lag can exceed the real lag by up to
+/// this much.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The samples from all servers. Each server's samples are in chronological order.
@@ -70,9 +71,9 @@ impl Offsets {
         }
     }
 
-    /// Returns a time up to which the successor of `old` has all its writes. `old` was a primary at
-    /// `before`. Returns `None` if none of `primaries` was replicating from it, for example after
-    /// two failovers.
+    /// Returns a time such that the successor of `old` has every write that `old` accepted up to
+    /// that time. `old` must have been a primary at time `before`. Returns `None` if none of
+    /// `primaries` was replicating from `old`, for example after two failovers.
     pub(crate) async fn replicated_until(
         &self,
         old: &Server,
@@ -179,9 +180,9 @@ mod tests {
         }
     }
 
-    /// The old primary is at offset 100 at time 10, and so on up to offset 500 at time 50. Its
-    /// replica last reports the replica role at time 45, and has replicated `stream` up to
-    /// `offset`.
+    /// Returns the time up to which writes were replicated in the following scenario. The old
+    /// primary is at offset 100 at time 10, and so on up to offset 500 at time 50. Its replica last
+    /// reports the replica role at time 45, and has replicated `stream` up to `offset`.
     fn until(stream: &str, offset: u64) -> Option<u64> {
         let of_old = |sent| {
             let info = format!("role:master master_replid:a master_repl_offset:{sent}0");
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_ends_with_the_last_write_of_the_old_primary() {
+    fn the_window_of_lost_writes_ends_with_the_last_write_to_the_old_primary() {
         // The samples are requested at times 10, 20 and so on. A count of `None` means that the
         // server is a replica.
         let since = |counts: &[Option<u64>]| {

@@ -1,9 +1,9 @@
-//! The verdict on a run, and its printed summary.
+//! Decides whether a run has passed, and prints its summary.
 //!
-//! A run without a violation proves little if too little happened, or if the checks excused too
-//! much. The verdict therefore also requires minimum counts, and limits the share of three kinds of
-//! excuses: losses, repeated effects and slow releases. The other excuses are only counted and
-//! printed.
+//! A run without a violation proves little if too little happened, or if the checks *excused* too
+//! many broken rules as allowed consequences of a fault. The verdict therefore also requires
+//! minimum counts, and limits the share of three kinds of excuses: losses of data, repeated side
+//! effects and slow releases. The other excuses are only counted and printed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -33,8 +33,8 @@ pub(crate) struct Report {
     /// beyond their limit.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// The failures at the end of the run that no stall excuses: errors that clients have reported,
-    /// crashed clients, and entries that remain in the store.
+    /// The failures at the end of the run that a stall can't explain: errors that clients have
+    /// reported, crashed clients, and entries that remain in the store.
     pub(crate) leftovers: Vec<String>,
     /// The time limits that were missed at the end of the run: a lock wasn't free, a charge didn't
     /// finish, the job made no progress, or a client leaked tasks, threads, files or memory.
@@ -46,7 +46,8 @@ pub(crate) struct Report {
 pub(crate) enum Verdict {
     /// All guarantees held or, if a fault was planted, the checks detected it.
     Good,
-    /// The run proves nothing, because too little happened or too much was excused.
+    /// The run proves nothing, because too little happened or too many broken rules had to be
+    /// tolerated.
     TooLittle,
     /// The run missed time limits during measured stalls. It fails unless it passes with a longer
     /// lease.
@@ -56,13 +57,13 @@ pub(crate) enum Verdict {
     Broken,
 }
 
-/// The share of charges that may be repeated on topologies where no fault loses data. The only
-/// excuse there is a client that was paused right before its effect.
+/// The share of charges that may be repeated on topologies where no fault loses data. On those
+/// topologies, a repeat is tolerated only if a client was paused right before its side effect.
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
 /// The maximum average number of requests per call, including retries, renewals, the job and the
-/// watcher's listings. A stall never excuses exceeding it, because a flood of requests can be what
-/// caused the stall.
+/// watcher's listings. Exceeding this limit fails the run even if there was a stall, because a
+/// flood of requests can be what caused the stall.
 const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
@@ -96,8 +97,8 @@ impl Report {
             };
         }
 
-        // A store that hides its marks never leaves a key in doubt, so that coverage requirement
-        // can't be met.
+        // Skip the coverage requirements. This planted bug hides the at-most-once marks, so no key
+        // is ever in doubt, and the requirement to see such a key can't be met.
         if matches!(plant, Some(Plant::MarkNotRead)) {
             return Verdict::Good;
         }
@@ -193,7 +194,8 @@ impl Report {
         }
     }
 
-    /// Returns the largest share of the charges that may have an excused second effect.
+    /// Returns the largest share of the charges whose side effect may be repeated because of a
+    /// fault.
     fn max_repeated(&self) -> f64 {
         match self.topology {
             // A flush or a restart loses all charges, and clients retry the charges from the last
@@ -201,14 +203,14 @@ impl Report {
             Topology::Single | Topology::Bare => 0.2,
             // Most losses are failovers, which lose only the writes within the replication lag.
             Topology::Sentinel | Topology::Cluster => 0.15,
-            // A clock step only excuses a call with `recover` whose effect the provider doesn't
-            // show yet.
+            // A clock step can only cause a repeat in a call with `recover`, and only while the
+            // provider doesn't show the first effect yet.
             Topology::Postgres if self.has_clock_faults => 0.05,
             _ => MAX_REPEATED_WITHOUT_LOSS,
         }
     }
 
-    /// Returns what the run has left out or excused, as lines that begin with `NOTE `.
+    /// Returns what the run has skipped or tolerated, as lines that begin with `NOTE `.
     pub(crate) fn notes(&self) -> Vec<String> {
         let Exempt {
             time,
@@ -410,7 +412,7 @@ mod tests {
     }
 
     /// Returns a report that meets all other minimums. The watcher sees `needed` locks right after
-    /// their call, and `slow` locks twice, 600 ms after it.
+    /// their call, and sees `slow` other locks twice, 600 ms after the call.
     fn with_locks(needed: usize, slow: usize) -> Report {
         let mut journal = [
             "1 7.1 call Tried 1",
@@ -455,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_releases_are_counted_and_bounded() {
+    fn a_run_fails_if_more_than_one_percent_of_its_locks_are_released_slowly() {
         assert_eq!(with_locks(99, 1).verdict(None), Verdict::Good);
         assert_eq!(with_locks(98, 2).verdict(None), Verdict::Broken);
         let stalled = Report {
@@ -471,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_violation_during_a_stall_does_not_pass() {
+    fn a_run_with_a_violation_does_not_pass_even_if_a_stall_explains_it() {
         let mut report = Report {
             stalls_explain_failures: true,
             ..with_locks(100, 0)
@@ -484,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_requests_never_passes() {
+    fn a_run_that_sends_too_many_requests_fails_even_if_the_machine_stalled() {
         let with_requests = |requests| Report {
             requests: Some(requests),
             stalls_explain_failures: true,
@@ -513,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passing_run_reports_its_excuses() {
+    fn a_passing_run_reports_the_cases_that_it_tolerated() {
         assert!(
             with_locks(99, 1)
                 .to_string()
@@ -522,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn the_exempt_share_limit_depends_on_clock_faults() {
+    fn time_may_be_exempt_from_checks_on_redlock_only_if_clock_faults_are_enabled() {
         let verdict = |time, has_clock_faults| {
             let mut report = Report {
                 has_clock_faults,
@@ -569,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn holds_after_the_last_fault_do_not_count_towards_coverage() {
+    fn locks_acquired_after_the_last_fault_do_not_count_towards_coverage() {
         let mut report = with_locks(100, 0);
         report
             .checked

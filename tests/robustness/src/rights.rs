@@ -1,4 +1,4 @@
-//! The clients' ACL user, and the permissions that faults revoke. The harness, replicas and
+//! Defines the clients' ACL user, and the permissions that faults revoke. The harness, replicas and
 //! sentinels log in as another user, which always has all permissions.
 
 use harness::server::Server;

@@ -35,8 +35,9 @@ const SLACK: Duration = Duration::from_secs(5);
 const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
 /// How long a server retains the entries of waiters, and of writers that retry.
 const WAITER_EXPIRY: Duration = Duration::from_secs(20);
-/// How long the clients keep running after the last fault. On topologies with shared links, nearly
-/// every leftover lock before this period is excused by some fault.
+/// How long the clients keep running after the last fault. The leftover check needs this period on
+/// topologies with shared links, where nearly every earlier leftover lock can be blamed on some
+/// fault.
 const FAULT_FREE: Duration = Duration::from_secs(3);
 /// The maximum factor by which a run is extended if its coverage is too low.
 const MAX_LENGTH: u32 = 4;
@@ -96,7 +97,8 @@ async fn repeat_until_conclusive(
     loop {
         let report = run_once(settings, topology, seed, time * length, repeats).await;
         let verdict = report.verdict(settings.plant);
-        // A few short stalls don't explain a shortage of calls.
+        // Blame the machine for a shortage of calls only if it stalled for more than a tenth of the
+        // run. A few short stalls wouldn't explain the shortage.
         let is_starved = report.stalled > scaled(time * length) / 10;
         let is_slow = verdict == Verdict::TooSlow || verdict == Verdict::TooLittle && is_starved;
         let next_scale = if is_slow {
@@ -208,7 +210,7 @@ struct Ended {
 }
 
 impl Ended {
-    /// Returns whether all waits finished in time, or stalls explain the timeouts. These limits are
+    /// Returns whether all waits finished in time, or stalls explain the timeouts. The timeouts are
     /// many seconds long, so the stalls must cover more than a third of the waiting time.
     fn is_in_time(&self, stalls: &[Stall]) -> bool {
         let Range { start, end } = self.waits;
@@ -246,8 +248,8 @@ async fn exercise(
     };
     let start = Timestamp::now();
     let standstill = job.wait_for_progress(calm_since).await;
-    // The job keeps running while the clients stop, and stopping can take longer than the job's
-    // history covers.
+    // Keep watching the job while the clients stop. The job is still running, and stopping can take
+    // so long that entries would drop out of its history unseen.
     let (leftovers, mut timeouts) = tokio::select! {
         stopped = stop_clients(clients) => stopped,
         () = job.watch() => unreachable!("nobody tells it to end"),
@@ -343,8 +345,8 @@ async fn still_held(world: &World) -> Vec<String> {
     held
 }
 
-/// Completes every charge with `recover` that a client attempted. Returns the errors for those that
-/// can't be completed.
+/// Completes every charge that uses `recover` and that a client has attempted. Returns the errors
+/// for the charges that can't be completed.
 async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     let events = read(&std::fs::read_to_string(folder.join("journal")).unwrap_or_default());
     let number = |what: What| {

@@ -1,5 +1,5 @@
-//! The time scale: the factor by which the lease, the calls, the faults and the time limits of the
-//! checks are all stretched.
+//! Manages the time scale, which is the factor by which the lease, the calls, the faults and the
+//! time limits of the checks are all stretched.
 //!
 //! A slow machine then runs the same calls and faults, but takes longer. The durations in this
 //! package assume scale 1. A process has one scale at a time. The runner sets it before each
@@ -15,8 +15,8 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::loss::Stall;
 use crate::timestamp::Timestamp;
 
-/// With a larger scale, a call could take longer than the minute that the harness allows for a
-/// client to exit.
+/// The largest time scale. With a larger one, a call could take longer than the minute that the
+/// harness allows for a client to exit.
 pub(crate) const MAX_SCALE: u32 = 8;
 
 static SCALE: AtomicU32 = AtomicU32::new(1);
@@ -91,9 +91,9 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
     stalls
 }
 
-/// Estimates the time that an overloaded machine lost between two delayed rounds of work, assuming
-/// that it lost the same share as in the faster round. Measuring it would take CPU time away from
-/// the run.
+/// Estimates how much time an overloaded machine lost between two bursts of the probe's CPU work
+/// that were both delayed. The estimate assumes that the machine lost the same share of time as
+/// during the faster burst. Measuring the loss directly would take CPU time away from the run.
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
     let time = (next.from - last.to).as_nanos();
@@ -128,9 +128,9 @@ fn processor_time() -> Duration {
 mod tests {
     use super::*;
 
-    /// The faster round took 80 ms for 20 ms of work.
+    /// The faster of the two bursts took 80 ms to do 20 ms of CPU work.
     #[test]
-    fn time_lost_to_overload_is_estimated_from_the_faster_round() {
+    fn time_lost_to_overload_is_estimated_from_the_shorter_of_two_delays() {
         let stall = |from: u64, to: u64| Stall {
             from: Timestamp::from_millis(from),
             to: Timestamp::from_millis(to),

@@ -1,4 +1,4 @@
-//! The command-line options.
+//! Defines the command-line options of the robustness test.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -111,9 +111,10 @@ pub(crate) enum Plant {
     RenewalErrorIgnored,
     /// A call's result is saved regardless of who holds the lock now.
     SaveWithoutCheck,
-    /// A compare-and-swap on a mark reports success regardless of the key's current mark.
+    /// A compare-and-swap on an at-most-once mark reports success regardless of the key's current
+    /// mark.
     MarkNotRead,
-    /// A transfer reports success, whoever holds the lock by now.
+    /// A transfer reports success regardless of who holds the lock now.
     TransferWithoutCheck,
     /// Every other client uses a different prefix, so it doesn't see the other clients' locks and
     /// results.
@@ -207,7 +208,7 @@ impl Topology {
         self != Topology::Redlock && !self.has_consensus()
     }
 
-    /// Whether a quorum commits each write, in which case no fault excuses a lost lock.
+    /// Whether a quorum commits each write, in which case no fault is allowed to lose a lock.
     pub(crate) fn has_consensus(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,5 @@
-//! The timeline of a violation: who held the key when, and what failed meanwhile.
+//! Renders the timeline of a violation, which shows who held the key at each moment, and which
+//! faults were injected in the meantime.
 
 use std::fmt::Write as _;
 use std::time::Duration;

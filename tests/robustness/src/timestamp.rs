@@ -1,4 +1,4 @@
-//! The timestamp type that the journal and the log of holders use.
+//! Defines the timestamp type that the journal and the log of holders use.
 
 use std::fmt;
 use std::num::ParseIntError;

@@ -1,4 +1,5 @@
-//! The watcher, which polls the store and journals each lock with its expiry.
+//! Implements the watcher, which polls the store and records each lock and its expiry in the
+//! journal.
 
 use std::time::Duration;
 
@@ -17,11 +18,11 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 /// The pause between two listings. It is longer, because a listing takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest valid ttl, which fencing tokens use: an hour, plus a step of the server's clock from
-/// 5 s ahead to 5 s behind.
+/// The longest valid ttl, apart from that of an at-most-once mark. Fencing tokens are stored for an
+/// hour, and the server's clock may jump from 5 s ahead to 5 s behind, which adds to their ttl.
 const MAX_TTL_MILLIS: i64 = (60 * 60 + 11) * 1_000;
-/// The mark of a running call is retained for an additional period, called its horizon. The horizon
-/// is one minute, and doubles once if a body runs for 20 s.
+/// How much longer than other entries the at-most-once mark of a running call may be retained. The
+/// extra time is one minute, and doubles once if the function runs for 20 s.
 const MAX_HORIZON_MILLIS: i64 = 2 * 60 * 1_000;
 
 /// Takes an atomic snapshot of Redis. Returns the server's time, and an [`Entry`] for each key.
@@ -73,7 +74,8 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
         .await?;
     loop {
         let sent = Timestamp::now();
-        // Listing fails during some faults. The manager reconnects automatically.
+        // Ignore errors, because listing fails during some faults and the manager reconnects
+        // automatically.
         if let Ok(locks) = manager.list("").into_vec().await {
             let now = Timestamp::now();
             world.journal.note_at(now, "-", &format!("listed {sent}"));
@@ -226,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn only_marks_may_exceed_the_maximum_ttl() {
+    fn only_at_most_once_marks_may_exceed_the_maximum_ttl() {
         let is_endless = |key: &str, millis| {
             !journaled(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty()
         };
@@ -251,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_with_a_foreign_value_is_journaled() {
+    fn a_lock_is_recorded_even_if_its_value_has_an_unknown_format() {
         assert_eq!(
             journaled("lock:{x:1}", 100, &["t"]),
             ["stands x:1 t  106000000"]
@@ -263,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn each_share_has_its_own_expiry() {
+    fn each_holder_of_a_shared_lock_is_recorded_with_its_own_expiry() {
         let values = [
             "r:t/client-7",
             "1099",

@@ -1,5 +1,5 @@
-//! The servers of a run: those of its topology, and one fault-free Redis for registers and
-//! counters.
+//! Starts and controls the servers of a run. Besides the topology's own servers, there is one Redis
+//! server for the data that the locks protect. No faults are injected into that server.
 
 use std::path::Path;
 use std::time::Duration;
@@ -40,9 +40,9 @@ pub(crate) struct World {
     pub(crate) journal: Journal,
     pub(crate) store: Server,
     /// The links that all clients share, on topologies where they discover the servers. Each server
-    /// then announces a proxy's address as its own. Replicas and sentinels use that proxy, too
-    /// ([`Server::link`]). The proxy tells their connections from the clients' by the user name, so
-    /// that each group can be partitioned separately. A cluster bus has its own proxies.
+    /// then announces a proxy's address as its own. Replicas and sentinels connect through the same
+    /// proxy ([`Server::link`]). The proxy tells their connections from the clients' by the user
+    /// name, so that each group can be partitioned separately. A cluster bus has its own proxies.
     shared: Vec<Proxy>,
     /// How many replicas have to confirm a lock. The seed determines it.
     pub(crate) acks: u32,
@@ -179,8 +179,8 @@ impl World {
         }
     }
 
-    /// Returns the shared links that a fault hits. Victim 0 selects all links, and any other victim
-    /// selects one.
+    /// Returns the shared links that a fault hits: all links if `victim` is 0, and otherwise a
+    /// single link.
     pub(crate) fn shared(&self, victim: usize) -> &[Proxy] {
         if victim == 0 {
             &self.shared
@@ -323,8 +323,8 @@ impl World {
             Servers::Plain(_) | Servers::Other(_) => {}
             Servers::Guarded(guarded) => {
                 let failover = cmd("SENTINEL").arg("FAILOVER").arg(SERVICE).clone();
-                // A sentinel rejects this during another failover, or if there is no healthy
-                // replica.
+                // Ignore errors, because a sentinel rejects this command during another failover,
+                // or if there is no healthy replica.
                 let _ = guarded.sentinels[victim % guarded.sentinels.len()]
                     .query::<()>(&failover)
                     .await;
@@ -356,7 +356,7 @@ impl World {
         }
     }
 
-    /// Waits until a primary has a successor that all clients can discover. Until then, they are
+    /// Waits until a primary has a successor that all clients can discover. Until then, clients are
     /// still routed to the old primary, if it answers.
     pub(crate) async fn wait_for_successor(&self, primary: &Server) {
         let is_replaced = async || {

@@ -1,5 +1,6 @@
-//! Setup for etcd, and faults for quorum-based stores. None of these faults is recorded as a loss,
-//! so none excuses two holders, a decreasing token or a lost result.
+//! Starts etcd, and injects faults into quorum-based stores. None of these faults is allowed to
+//! lose data, so the checks never tolerate two holders, a decreasing fencing token or a lost
+//! result.
 
 use async_trait::async_trait;
 use harness::daemon::Daemon;

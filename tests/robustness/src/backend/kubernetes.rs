@@ -1,9 +1,10 @@
-//! Kubernetes, backed by a three-member etcd cluster.
+//! Starts a Kubernetes API server on a three-member etcd cluster, and injects faults into both.
 //!
 //! The API server shares the CPUs with etcd and the clients. Under that load, a write may take
-//! longer than the release timeout even though the probe thread still gets CPU time, so we treat a
-//! slow write as a stall. Two rules stop this from hiding distlock's own bugs: the probe uses plain
-//! HTTP, and a run always fails if distlock sent too many requests.
+//! longer than the release timeout even though the machine as a whole hasn't stalled. We therefore
+//! send probe writes, and treat a slow one as a stall, which extends the checks' time limits. Two
+//! rules stop this from hiding distlock's own bugs: the probe uses plain HTTP, and a run always
+//! fails if distlock sent too many requests.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -68,7 +69,7 @@ impl Backend for Kubernetes {
     }
 
     async fn inject(&self, _: &World, fault: &Fault) {
-        // A restart resets the server's metrics.
+        // Save the request count first, because a restart resets the server's metrics.
         if fault.kind == FaultKind::Crash {
             self.requests_before_crashes
                 .set(self.lease_requests().await);
@@ -81,7 +82,7 @@ impl Backend for Kubernetes {
     async fn measure_stalls(&self, stalls: &mut Vec<Stall>) {
         let path = format!("{CONFIG_MAPS}/probe");
         loop {
-            // Both requests can fail during some faults.
+            // Ignore failures, because both requests can fail during some faults.
             let from = Timestamp::now();
             if let Some(mut probe) = self.cluster.request("GET", &path, None).await {
                 probe["data"] = json!({ "time": from.to_string() });

@@ -1,5 +1,5 @@
-//! Setup and faults for MariaDB and MySQL. None of these faults is recorded as a loss, so none
-//! excuses two holders.
+//! Starts MariaDB or MySQL, and injects faults into it. None of these faults is allowed to lose
+//! data, so the checks never tolerate two holders of one lock.
 
 use async_trait::async_trait;
 use distlock::LockManager;

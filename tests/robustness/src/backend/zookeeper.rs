@@ -1,4 +1,5 @@
-//! Setup for ZooKeeper. It uses the same faults as etcd, and none of them is recorded as a loss.
+//! Starts ZooKeeper, and injects the same faults as for etcd. None of these faults is allowed to
+//! lose data.
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 //! An exclusive holder reads a counter, sleeps, and writes the value plus one, without a fencing
 //! token. The counters are on a Redis server that is never hit by faults.
 //!
-//! Reads the `count`, `counted` and `lost` lines.
+//! The check reads the journal's `count`, `counted` and `lost` lines.
 //!
 //! # Rule
 //!
@@ -11,13 +11,16 @@
 //!
 //! # Excuses
 //!
-//! Both excuses require that the cause began before the later increment was confirmed.
+//! An excuse is a reason to tolerate a lost update. There are two, and in both cases the cause must
+//! have begun before the later increment was confirmed.
 //!
-//! - **A loss** may have let two holders overlap. It must have ended at most [`AFTER_LOSS`] before
-//!   the earlier increment began. Any loss counts, regardless of its cause and its keys.
-//! - **An unconfirmed increment** of the same counter may have set the counter back: its body was
-//!   cancelled or killed, and its write arrived late. It must have begun at most [`MAX_IN_FLIGHT`]
-//!   before the earlier increment. It counts even if it never sent its write.
+//! - **A loss of the store's data** may have let two holders overlap. The loss must have ended at
+//!   most [`AFTER_LOSS`] before the earlier increment began. Any loss counts, regardless of its
+//!   cause and its keys.
+//! - **An unconfirmed increment** of the same counter may have set the counter back, if its
+//!   function was cancelled or killed and its write arrived late. That increment must have begun at
+//!   most [`MAX_IN_FLIGHT`] before the earlier of the two confirmed ones. It counts even if it
+//!   never sent its write.
 //!
 //! # Blind spots
 //!
@@ -31,11 +34,11 @@ use crate::history::{Event, What};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long after a loss a stale holder may still increment. This is a generous bound for one
-/// lease, even if the lock is handed over within its process.
+/// How long a holder may keep incrementing after the store has lost its lock. This is a generous
+/// bound for one lease, even if the lock is handed over within the holder's process.
 const AFTER_LOSS: Duration = Duration::from_secs(2);
-/// How long after it starts an unconfirmed increment may still reach the server. Pausing its
-/// process delays the write, and a pause lasts at most two ttls.
+/// The longest time from the start of an unconfirmed increment until its write reaches the server.
+/// Pausing the client's process delays the write, and a pause lasts at most two ttls.
 const MAX_IN_FLIGHT: Duration = Duration::from_secs(3);
 
 /// One read-modify-write of a counter.
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_excuses_a_lost_update() {
+    fn a_lost_update_is_tolerated_after_the_store_loses_data() {
         assert!(!is_wrong(TWICE, &[(15, 16)]));
         assert!(is_wrong(TWICE, &[(50, 60)]));
         let mut excuses = Excuses::default();
@@ -170,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unconfirmed_increment_may_set_the_counter_back() {
+    fn a_lost_update_is_tolerated_if_an_unconfirmed_write_may_have_reset_the_counter() {
         assert!(!is_wrong(&format!("{TWICE}5 c count n:k\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}5 c count n:j\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}50 c count n:k\n"), &[]));

@@ -1,6 +1,7 @@
-//! Checks that each due time of the job runs, or is reported as skipped.
+//! Checks that each scheduled run of the job either happens or is reported as skipped. A *due time*
+//! is the second for which a run is scheduled.
 //!
-//! Reads the `began`, `history`, `entry` and `lost` lines.
+//! The check reads the journal's `began`, `history`, `entry` and `lost` lines.
 //!
 //! # Rule
 //!
@@ -10,19 +11,21 @@
 //!
 //! # Excuses
 //!
-//! The cause must fall within the *gap*: the time from the earlier run's start to the first read of
-//! the history after the later run's start.
+//! An excuse is a reason to tolerate a missing run. Its cause must fall within the *gap* around the
+//! missing run, which lasts from the start of the previous run to the first read of the job's
+//! history after the start of the next run.
 //!
 //! - **The store may have lost the job's state**, so that the job waits for its next due time. A
 //!   failover or a restart from a snapshot counts only if the earlier run began within the
 //!   replication lag.
-//! - **A replica's clock was wrong**, and the history reports an hour of due times as skipped. Such
+//! - **A client's clock was wrong**, and the history reports an hour of due times as skipped. Such
 //!   an entry only applies to its own gap. Otherwise it would mask every other due time of the run.
 //!
 //! # Blind spots
 //!
 //! The check ignores due times before the first run, and can't tell whether a skip was justified.
-//! After the last fault, `run.rs` waits for a run or a skip, so that no gap stays open.
+//! After the last fault, `run.rs` waits for one more run or skip, so that the last gap is checked
+//! as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,8 +40,8 @@ use crate::timestamp::Timestamp;
 /// What the journal records about the due times, which are in seconds since 1970.
 #[derive(Default)]
 struct DueTimes {
-    /// When each due time first began. A skip after the last run is included too, to close the last
-    /// gap.
+    /// When the first run for each due time began. If a skip follows the last run, that skip is
+    /// included so that the due times before it are checked.
     began: BTreeMap<u64, Timestamp>,
     /// The due times whose start is recorded in the history. A client may be killed after recording
     /// the start but before writing its `began` line.
@@ -128,19 +131,20 @@ impl DueTimes {
     fn is_skipped(&self, due: u64) -> bool {
         self.skips.iter().any(|&(last, count)| {
             let before = last.saturating_sub(count);
-            // A run is added to the history when it ends, so the skips before and after it may
-            // share an entry. That entry's count doesn't include the run.
+            // A run is added to the history when it ends, so the skips before and after that run
+            // may be merged into one entry. That entry's count doesn't include the run.
             let has_run = (before + 1..last).any(|due| self.started.contains(&due));
             (before + u64::from(!has_run)..=last).contains(&due)
         })
     }
 
-    /// Returns the excuse for the gap between runs that began at `from` and `to`.
+    /// Returns the reason, if any, why runs may be missing between the two runs that began at
+    /// `from` and `to`.
     fn excuse(&self, from: Timestamp, to: Timestamp, failed: &Failed) -> Option<&'static str> {
         let next_read = self.reads.iter().find(|(sent, _)| *sent > to);
         let end = next_read.map_or(to, |(_, at)| *at);
-        // A holder may only notice a loss one ttl later, so the earlier run may have begun after
-        // the loss.
+        // A holder may take up to one ttl to notice that the store lost its lock, so the earlier
+        // run may have begun after the loss.
         let since = from.saturating_sub(ttl());
         let mut losses = failed.losses_between(JOB, since, end);
         if losses.any(|loss| loss.forgets_result(from)) {
@@ -159,7 +163,9 @@ mod tests {
     use crate::history::read;
     use crate::loss::{FAILOVER, STEP};
 
-    /// Due times 5000 and 5004 begin at times 10 and 50. The history is read at times 5 and 60.
+    /// Returns whether the check finds a violation when `more` is added to a fixed journal. In that
+    /// journal, the runs for due times 5000 and 5004 begin at times 10 and 50, and the job's
+    /// history is read at times 5 and 60.
     fn is_wrong(more: &str) -> bool {
         let events = read(&format!(
             "5 - history 5 5000\n10 1.j began job:0@5000\n50 2.j began job:0@5004\n\
@@ -170,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_due_time_runs_or_is_reported() {
+    fn a_missing_run_is_a_violation_unless_it_is_reported_as_skipped() {
         assert!(is_wrong(""));
         assert!(!is_wrong("60 - entry skipped 5003 3\n"));
         assert!(is_wrong("60 - entry skipped 5003 2\n"));
@@ -181,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn due_times_before_a_trailing_skip_are_checked() {
+    fn missing_runs_are_detected_between_the_last_run_and_a_later_skip() {
         let is_wrong = |count| {
             is_wrong(&format!(
                 "60 - entry skipped 5003 3\n70 - entry skipped 5009 {count}\n"
@@ -191,14 +197,14 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_entry_does_not_count_as_a_skip() {
+    fn a_run_recorded_as_interrupted_does_not_count_as_skipped() {
         assert!(is_wrong(
             "60 - entry interrupted 5001 1\n60 - entry skipped 5003 2\n"
         ));
     }
 
     #[test]
-    fn skips_around_a_run_may_share_an_entry() {
+    fn one_history_entry_may_cover_the_skips_before_and_after_a_run() {
         assert!(!is_wrong(
             "20 1.j began job:0@5002\n60 - entry succeeded 5002 1\n60 - entry skipped 5003 2\n"
         ));
@@ -213,13 +219,13 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_excuses_only_its_gap() {
+    fn missing_runs_are_tolerated_only_if_a_clock_was_wrong_at_that_time() {
         let is_wrong = |at: u64| is_wrong(&format!("{at} - entry skipped 8600 3601\n"));
         assert_eq!([5, 30, 60, 70].map(is_wrong), [true, false, false, true]);
     }
 
     #[test]
-    fn a_server_fault_excuses_a_gap_only_if_it_loses_the_job_state() {
+    fn missing_runs_are_tolerated_only_if_a_server_fault_may_have_lost_the_job_state() {
         let after =
             |from: u64, why: &str| is_wrong(&format!("{from} - lost {from} 80 80 * {why}\n"));
         assert!(!after(30, "flush") && !after(58, "flush") && after(70, "flush"));

@@ -1,33 +1,37 @@
 //! Checks that at-most-once calls have at most one side effect for each key.
 //!
-//! Reads the `effect`, `paused` and `lost` lines. The calls are *charges*, and the even-numbered
-//! ones use `recover`.
+//! The check reads the journal's `effect`, `paused` and `lost` lines. The calls simulate card
+//! charges, and the even-numbered charges use `recover`.
 //!
 //! # Rule
 //!
-//! No key has two `effect` lines. If a key has more than two, each pair needs an excuse.
+//! No key has two `effect` lines, unless one of the excuses below applies. If a key has more than
+//! two, each pair needs an excuse.
 //!
 //! # Excuses
 //!
-//! Each excuse explains why the first attempt's mark didn't stop the second attempt. A loss must
-//! overlap the time from the start of the first call to the start of the second body.
+//! Before an attempt runs its function, it writes an at-most-once *mark*, which should stop later
+//! attempts. Each excuse is an accepted reason why that mark didn't stop the second attempt. A loss
+//! of data only counts if it overlaps the time from the start of the first call to the start of the
+//! second attempt's function.
 //!
 //! - **The store may have lost the mark or the result** (`Loss::forgets_result`). A success deletes
 //!   its mark, so nothing else remembers a lost result. A failover or a restart from a snapshot
-//!   counts only if the mark was written within the lag. If it has lost only the result, it has
-//!   also lost the mark's deletion, so the key must end up in doubt.
-//! - With `recover`: **the first effect happened within a failover's lag.** The first body may then
-//!   have kept its lock on the old primary, while `settle` passed on the new one.
+//!   counts only if the mark was written within the replication lag. If such a fault has lost only
+//!   the result, it has also lost the mark's deletion, so the key must end up in doubt.
+//! - With `recover`: **the first effect happened within a failover's lag.** The first attempt may
+//!   then have kept its lock on the old primary, while `settle` passed on the new one.
 //! - With `recover`: **a clock step made the mark look older than `settle`**, so that `recover`
-//!   searched too early. The step must have begun before the first effect was visible.
+//!   searched too early. The clock step must have begun before the first effect was visible.
 //! - With `recover`: **the first client was paused right before its effect**, until its lease had
-//!   expired and `settle` had passed. The second body must have started after that time.
+//!   expired and `settle` had passed. The second attempt's function must have started after that
+//!   time.
 //!
 //! The report limits the share of keys that may have an excused repeat.
 //!
 //! # Blind spots
 //!
-//! The check doesn't see a body that runs twice with only one effect, or a call that reports a
+//! The check doesn't see a function that runs twice with only one effect, or a call that reports a
 //! success without any effect.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,16 +48,16 @@ use crate::timestamp::Timestamp;
 pub(crate) struct Effects {
     /// The number of keys that had an effect.
     pub(crate) keys: usize,
-    /// The keys with an excused repeat, grouped by excuse.
+    /// The keys whose side effect was repeated for an accepted reason, grouped by that reason.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
-    /// The number of keys for which the clients had an excused repeat, and the number for which
-    /// they had any effect.
+    /// The number of keys whose side effect the clients repeated for an accepted reason, and the
+    /// number of keys for which the clients caused any side effect.
     ///
     /// The calls at the end of a run aren't counted. They repeat every charge with `recover` that
     /// the store has lost at any point, which is half of all keys after one late `FLUSHALL`.
     pub(crate) repeated: (usize, usize),
-    /// The number of the clients' keys for which a failover would excuse a repeat, whether or not a
-    /// repeat happened.
+    /// The number of the clients' keys whose side effect was allowed to repeat because of a
+    /// failover, whether or not it did repeat.
     pub(crate) within_lag: usize,
 }
 
@@ -70,7 +74,8 @@ impl Effects {
 /// The side effect of one attempt.
 struct Effect<'a> {
     who: &'a str,
-    /// When the call started, and when its body started. The store confirmed the mark in between.
+    /// When the call started, and when its function started. The store confirmed the at-most-once
+    /// mark in between.
     since: Timestamp,
     marked: Timestamp,
     at: Timestamp,
@@ -154,8 +159,8 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     all
 }
 
-/// Returns why the mark of `one` may not have stopped the body of `other`. Times in the message are
-/// in milliseconds since `begin`.
+/// Returns the reason, if any, why the at-most-once mark of attempt `one` may not have stopped
+/// attempt `other`. Times in the message are in milliseconds since `begin`.
 fn excuse(
     key: &str,
     one: &Effect<'_>,
@@ -199,7 +204,7 @@ mod tests {
 
     const MILLI: u64 = 1_000_000;
 
-    /// Returns the journal line for an effect at `at` ms. The body began 10 ms earlier, and the
+    /// Returns the journal line for an effect at `at` ms. The function began 10 ms earlier, and the
     /// call 20 ms earlier.
     fn effect(who: &str, number: u32, at: u64) -> String {
         format!(
@@ -245,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_loss_between_the_two_marks_excuses_a_repeat() {
+    fn a_second_effect_is_tolerated_only_if_data_was_lost_between_the_two_attempts() {
         assert_eq!(is_wrong(&loss("flush", 1_000)), [false, false]);
         assert_eq!(is_wrong(&loss("flush", 70)), [true, true]);
         assert_eq!(is_wrong(&loss("flush", 1_995)), [true, true]);
@@ -254,21 +259,22 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_step_excuses_a_repeat_only_if_recover_cannot_see_the_effect_yet() {
+    fn a_clock_jump_allows_a_second_effect_only_while_recover_cannot_see_the_first() {
         assert_eq!(is_wrong(&loss(STEP, 200)), [true, false]);
         assert_eq!(is_wrong(&loss(STEP, 500)), [true, true]);
     }
 
-    /// Renewals don't rewrite the mark, so a snapshot with the first write contains everything that
-    /// the next holder needs.
+    /// Renewals don't rewrite the at-most-once mark, so a snapshot with the first write contains
+    /// everything that the next holder needs.
     #[test]
-    fn a_restart_that_preserves_the_mark_is_not_an_excuse() {
+    fn a_second_effect_is_a_violation_if_a_restart_preserved_the_at_most_once_mark() {
         assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
     }
 
-    /// The first mark is confirmed at 90 ms, and the failover is over at 1.5 s.
+    /// The first attempt's at-most-once mark is confirmed at 90 ms, and the failover is over at
+    /// 1.5 s.
     #[test]
-    fn a_failover_only_excuses_attempts_within_the_replication_lag() {
+    fn a_failover_allows_a_second_effect_only_if_the_first_was_within_the_replication_lag() {
         let after = |replicated: u64, why: &str| {
             let (from, to) = (replicated * MILLI, 1_500 * MILLI);
             is_wrong(&format!("{from} - lost {from} {to} {to} * {why}\n"))
@@ -296,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_excuses_a_repeat_only_with_recover_and_after_settle() {
+    fn a_client_pause_allows_a_second_effect_only_with_recover_and_after_the_settle_time() {
         let paused = |who: &str, settled: u64| {
             format!(
                 "{} {who} paused {} {}\n",
@@ -311,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn one_loss_does_not_excuse_a_third_effect() {
+    fn a_third_effect_is_a_violation_if_the_store_lost_data_only_once() {
         let events = read(
             &[
                 effect("1.7", 1, 100),

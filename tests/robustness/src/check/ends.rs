@@ -1,24 +1,25 @@
 //! Checks that no call loses its lock without cause. For example, one failed renewal must not end a
 //! lease that is still valid.
 //!
-//! Reads the `call`, `grant`, `believes`, `done` and `lost` lines.
+//! The check reads the journal's `call`, `grant`, `believes`, `done` and `lost` lines.
 //!
 //! # Rule
 //!
-//! A call may fail with `LockError::Lost` at most [`SLACK`] before the last deadline that its body
-//! saw. The rule doesn't apply to a `Bounded` call that fails with `HeldTooLong`, because
-//! `max_hold` is meant to stop it.
+//! A call must not fail with `LockError::Lost` more than [`SLACK`] before the last lease deadline
+//! that its function saw. The rule doesn't apply to a `Bounded` call that fails with `HeldTooLong`,
+//! because `max_hold` is meant to stop it.
 //!
 //! # Excuse
 //!
-//! The store lost the lock and reported that to the client. The reason must be `Gone`, and a loss
-//! must overlap the call. If the lock was requested before the call started, the interval starts at
-//! that request. Any such loss counts, regardless of its cause and its keys.
+//! An earlier failure is tolerated if the store lost the lock and reported that to the client. The
+//! error's reason must be `Gone`, and a loss of data must overlap the call. If the lock was
+//! requested before the call started, the time since that request is included. Any such loss
+//! counts, regardless of its cause and its keys.
 //!
 //! # Blind spots
 //!
-//! A call whose body wrote no `believes` line always passes. So does a lease that expires because
-//! its renewals were never sent. The check doesn't test that `max_hold` had passed.
+//! A call whose function wrote no `believes` line always passes. So does a lease that expires
+//! because its renewals were never sent. The check doesn't test that `max_hold` had passed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +43,7 @@ struct Call<'a> {
     /// When the call started, or when its lock was requested if that was earlier. An earlier call
     /// may have requested the lock and handed it over.
     since: Timestamp,
-    /// The last deadline that its body saw, or zero if it saw none.
+    /// The last lease deadline that the call's function saw, or zero if it saw none.
     until: Timestamp,
 }
 
@@ -138,14 +139,15 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_only_excuses_calls_that_fail_with_gone() {
+    fn after_data_loss_an_early_failure_is_tolerated_only_if_its_reason_is_gone() {
         assert!(!is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Gone"
         ));
         assert!(is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Expired"
         ));
-        // A loss before both the call and its lock's request isn't an excuse.
+        // The early failure is still a violation if the store lost data before the call started and
+        // before its lock was requested.
         let late = "900000000 0.1 call Tried 1\n900000010 0.1 believes t 1695000000\n900000020 0.1 done lost Gone\n";
         let events = read(&format!("5 - lost 5 6 6 * flush\n{late}"));
         assert!(
@@ -156,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn max_hold_may_end_a_bounded_call_early() {
+    fn a_call_with_max_hold_may_fail_before_its_lease_expires() {
         let events = read(
             "10 0.1 call Bounded 1\n20 0.1 believes t 500000000\n400 0.1 done lost HeldTooLong\n",
         );
@@ -168,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handed_over_lock_may_be_lost_before_the_call() {
+    fn a_call_may_fail_early_if_it_was_handed_a_lock_that_the_store_had_already_lost() {
         let events = read(
             "900000010 0.1 call Tried 1\n900000020 0.1 believes t 1500000000\n900000000 - lost 900000000 900000001 900000001 * flush\n900000040 0.1 done lost Gone\n",
         );

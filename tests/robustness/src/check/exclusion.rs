@@ -1,34 +1,35 @@
 //! Checks mutual exclusion: a key has one exclusive holder, or only readers, or at most as many
 //! holders as it has permits.
 //!
-//! Reads the log of holders, and the `call`, `grant`, `believes`, `acquired`, `lost` and `broken`
-//! lines.
+//! The check reads the log of holders, and the journal's `call`, `grant`, `believes`, `acquired`,
+//! `lost` and `broken` lines.
 //!
 //! # Rule
 //!
-//! When a hold starts, it must be compatible with all holds of its key that haven't made their last
-//! step yet. A suspended lock counts as an exclusive hold without renewals, for as long as
+//! A *hold* lasts from the start of a locked function to the last step of work that it logs. When a
+//! hold starts, it must be compatible with all holds of its key that are still in progress. A
+//! suspended lock counts as an exclusive hold without renewals, for as long as
 //! `tickets::suspensions` says that it must last.
 //!
 //! # Excuse
 //!
-//! The store has lost a lock, and its holder hasn't noticed yet. Such a *stale* holder doesn't
-//! count. A holder is stale if one loss of its key meets all these conditions:
+//! An overlap is tolerated if the store has lost a lock, and its holder hasn't noticed yet. We call
+//! such a holder *stale*. A holder is stale if one loss of its key meets all these conditions:
 //!
 //! 1. The holder requested its lock before the loss was over, and the loss began before the other
 //!    holder arrived.
 //! 2. The lock can't be shown to have survived the loss ([`survives`]).
-//! 3. The holder took its last step by [`Loss::ends`]: by its next renewal, or within one ttl if it
-//!    has no renewals or another fault may delay them.
+//! 3. The holder stopped working by [`Loss::ends`]. That is normally the time of its next renewal.
+//!    It is one ttl after the loss if the lock has no renewals, or if another fault may delay them.
 //!
 //! The stale holder is usually the one that started first. It can also start second, if the grant's
 //! reply was delayed, or if its process handed over or re-entered the lost lock.
 //!
 //! # Blind spots
 //!
-//! The check only knows when bodies were running. It misses a lock that was granted twice if the
-//! two bodies didn't overlap, and it ignores interrupted steps. `leases` compares holders with the
-//! store.
+//! The check only knows when the locked functions were running. It misses a lock that was granted
+//! twice if the two functions didn't overlap, and it ignores steps that a process pause
+//! interrupted. The `leases` check compares holders with the store's contents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -53,14 +54,14 @@ struct Holder<'a> {
 /// How long after [`Holder::since`] a confirmed grant stays valid, even if a failover loses all
 /// renewals.
 ///
-/// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. This allows
-/// for a grant whose reply took a third of the ttl, and for a hand-over up to 250 ms after that.
-/// About 280 ms then remain.
+/// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. If the grant's
+/// reply took a third of the ttl, and the lock was handed over 250 ms after that, about 280 ms
+/// remain. This constant stays below that figure.
 const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 
 /// How long after the start of a hold a Redlock lock may exist on only a bare majority of the
-/// servers. The first renewal also sets it on the others. This allows one ttl for that renewal to
-/// be sent, and the command timeout for its reply.
+/// servers. The first renewal also sets it on the other servers. The value allows one ttl for that
+/// renewal to be sent, and the command timeout for its reply.
 const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
 /// Like [`check`], but adds a hold for each suspended lock.
@@ -81,7 +82,7 @@ pub(super) fn check_with_tickets(
 }
 
 /// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
-/// Returns the violations, and the number of excused overlaps.
+/// Returns the violations, and the number of tolerated overlaps.
 fn check(
     holds: &[Hold],
     events: &[Event],
@@ -124,7 +125,7 @@ fn check(
 }
 
 /// Returns when the holder's client last received a grant of the key before the hold began, or
-/// `since` if the journal has no such line. A body that re-enters a lock, or receives it in a
+/// `since` if the journal has no such line. A function that re-enters a lock, or receives it in a
 /// hand-over, starts much later than that.
 fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
     let hold = holder.hold;
@@ -165,7 +166,7 @@ fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
 /// - The new primary had confirmed the grant, and `next` is within [`MIN_GRANT_VALIDITY`] of the
 ///   request.
 /// - A snapshot or a replica contains all writes from before the loss, and `next` is before a
-///   deadline that the body had seen by then. The server still stores the lock with at least that
+///   deadline that the holder had seen by then. The server still stores the lock with at least that
 ///   expiry.
 /// - One Redlock server's clock stepped more than [`REDLOCK_PROPAGATION`] after the hold began. The
 ///   other servers then still form a majority.
@@ -222,7 +223,7 @@ mod tests {
     fn checked_after(why: &str, log: &[(u64, &str)], losses: &[(u64, u64)]) -> (usize, usize) {
         let (log, losses) = (in_nanos(log), losses_of(why, losses));
         let holds = holds(&log);
-        // Each lock was requested 10 ms before its body started.
+        // Each lock was requested 10 ms before its function started.
         let leased = |hold: &Hold| {
             let since = hold.from.saturating_sub(Duration::from_millis(10));
             Leased {
@@ -283,12 +284,12 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_between_two_grants_excuses_their_overlap() {
+    fn two_holders_may_overlap_if_the_store_lost_data_between_their_grants() {
         assert_eq!(checked(&OVERLAP, &[(200, 210)]), (0, 1));
     }
 
     #[test]
-    fn a_confirmed_failover_keeps_grants_but_may_lose_renewals() {
+    fn a_failover_with_replica_acks_may_lose_renewals_but_not_grants() {
         let log = |next| {
             let begins = [(100, "start a x k"), (next, "start b x k")];
             [
@@ -309,13 +310,13 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_can_be_lost_between_its_request_and_its_body() {
+    fn an_overlap_is_tolerated_if_a_lock_was_lost_between_its_request_and_its_first_use() {
         assert_eq!(checked(&OVERLAP, &[(89, 89)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(95, 95)]), (0, 1));
     }
 
     #[test]
-    fn a_redlock_clock_step_excuses_only_a_new_lock() {
+    fn a_clock_jump_on_one_redlock_server_allows_an_overlap_only_if_the_lock_is_new() {
         let log = |begin| {
             [
                 (begin, "start a x k"),
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_before_or_after_both_grants_is_not_an_excuse() {
+    fn an_overlap_is_a_violation_if_data_was_lost_before_or_after_both_grants() {
         assert_eq!(checked(&OVERLAP, &[(50, 60)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(350, 360)]), (1, 0));
     }
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_nested_in_a_lost_lock_is_stale_too() {
+    fn a_nested_call_that_reenters_a_lost_lock_is_treated_as_a_stale_holder() {
         let log = in_nanos(&[
             (100, "start a.1/1 x k"),
             (220, "step a.1/1 x k"),
@@ -384,12 +385,12 @@ mod tests {
         };
         assert_eq!(found(90, losses_of("", &[(200, 210)])), (0, 1));
         assert_eq!(found(90, Vec::new()), (1, 0));
-        // The nested body's lock was requested after the loss, so it isn't stale.
+        // The nested call's lock was requested after the loss, so that holder isn't stale.
         assert_eq!(found(212, losses_of("", &[(200, 210)])), (1, 0));
     }
 
     #[test]
-    fn a_lock_in_a_snapshot_lasts_until_its_saved_deadline() {
+    fn a_lock_restored_from_a_snapshot_excludes_others_until_its_saved_deadline() {
         let log = |next| {
             [
                 (100, "start a x k"),
@@ -404,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_frees_the_permits_that_were_granted_before_it() {
+    fn permits_granted_before_a_data_loss_do_not_count_towards_the_limit() {
         let log = |late| {
             [
                 (100, "start a p2 k"),
@@ -417,14 +418,15 @@ mod tests {
         };
         assert_eq!(checked(&log(110), &[(200, 210)]), (0, 1));
         assert_eq!(checked(&log(110), &[]), (1, 0));
-        // `b` started after the loss, so it counts. But two permits are enough for `b` and `c`.
+        // `b` started after the loss, so it still occupies a permit. However, two permits are
+        // enough for `b` and `c`.
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
     /// Both holders request their locks before the loss. `b` runs for too long to be stale, so `a`
     /// must be the stale one, and `b` must have received its grant after the loss.
     #[test]
-    fn only_a_grant_after_the_loss_excuses_an_overlap() {
+    fn an_overlap_is_tolerated_only_if_the_valid_holder_got_its_lock_after_the_data_loss() {
         let violations = |grants: &[(u64, &str)]| {
             let log = [
                 (220, "start b x k"),
@@ -476,7 +478,7 @@ mod tests {
 
     /// Client `a` acquires the lock again after the loss, so its second holder isn't stale.
     #[test]
-    fn a_loss_does_not_excuse_a_lock_that_is_acquired_afterwards() {
+    fn an_overlap_is_a_violation_if_both_locks_were_acquired_after_the_data_loss() {
         let log = [
             (100, "start a.1/1 x k"),
             (190, "step a.1/1 x k"),
@@ -491,7 +493,7 @@ mod tests {
     /// A renewal is due after a third of the ttl (267 ms), and its reply arrives within the command
     /// timeout (400 ms). Without another fault, a stale holder must stop by then.
     #[test]
-    fn a_loss_is_noticed_by_the_next_renewal() {
+    fn a_stale_holder_must_stop_by_its_next_renewal() {
         let log = [
             (100, "start a x k"),
             (300, "start b x k"),

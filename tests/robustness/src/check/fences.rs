@@ -1,24 +1,26 @@
 //! Checks that a key's fencing tokens increase from one holder to the next.
 //!
-//! Reads the log of holders, and the `grant`, `believes`, `lost` and `ahead` lines.
+//! The check reads the log of holders, and the journal's `grant`, `believes`, `lost` and `ahead`
+//! lines.
 //!
 //! # Rule
 //!
-//! An exclusive holder's fencing token is higher than that of each holder of the key that took its
-//! last step before this one started. Two holders of one worker may have equal tokens, because a
+//! An exclusive holder's fencing token must be higher than the tokens of all holders of the key
+//! that had finished before it started. Two holders of one worker may have equal tokens, because a
 //! nested call reuses the token of its outer call.
 //!
 //! # Excuses
 //!
-//! - **The later holder is stale.** It requested its lock before a loss was over, and the earlier
-//!   holder started after that loss began. For example, its process has handed over a lock that it
-//!   didn't know to be lost. The low token is then correct: it lets a database reject the stale
-//!   holder. The stale holder must start within one ttl and 50 ms of the loss.
+//! - **The later holder is stale.** It requested its lock before a loss of the store's data was
+//!   over, and the earlier holder started after that loss began. For example, its process has
+//!   handed over a lock that it didn't know to be lost. The low token is then correct: it lets a
+//!   database reject the stale holder. The stale holder must start within one ttl and 50 ms of the
+//!   loss.
 //! - **The store lost a token that was ahead of its clock.** The server then derives the next token
-//!   from its clock, which is lower. This excuse requires a clock that was ahead before the earlier
-//!   holder ended, and a loss other than a clock step between the earlier holder's request and the
-//!   later holder's start. The later holder must start before the clock has caught up
-//!   (`Ahead::caught_up`).
+//!   from its clock, which is lower. Three conditions must hold. The clock was ahead before the
+//!   earlier holder ended. A loss other than a clock step happened between the earlier holder's
+//!   request and the later holder's start. Finally, the later holder started before the clock had
+//!   caught up (`Ahead::caught_up`).
 //!
 //! # Blind spots
 //!
@@ -46,11 +48,12 @@ struct FencedHold<'a> {
 /// The results of the check.
 pub(super) struct Compared {
     pub(super) violations: Vec<Violation>,
-    /// The number of holders whose token was too low but excused.
+    /// The number of holders whose token was too low, but was tolerated because of a fault.
     pub(super) late: usize,
     /// The number of holders that started after an earlier holder had finished.
     pub(super) pairs: usize,
-    /// The number of those pairs to which an excuse applied, whether or not the token was too low.
+    /// How many of the holders in `pairs` were allowed to have a lower token, whether or not their
+    /// token was actually lower.
     pub(super) exempt: usize,
 }
 
@@ -103,8 +106,8 @@ fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
         && (before.token > now.token || before.token == now.token && !is_nested)
 }
 
-/// Returns whether one of the module's two excuses allows the token of `now` to be no higher than
-/// the token of `before`.
+/// Returns whether the token of `now` is allowed to be lower than or equal to the token of
+/// `before`. The module docs list the two cases.
 fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
     // A stale holder may start at any time within its lease, so we pass `is_renewed = false` to
@@ -204,14 +207,14 @@ mod tests {
             checked(&journal, log, &[loss("flush", at)])
         };
         assert_eq!(of(1_500_000_000, 900_000_005), (0, 1));
-        // A loss isn't an excuse if it happens after the other holder started, or before the
-        // request.
+        // The lower token is still a violation if the loss happened after the other holder started,
+        // or before the lock was requested.
         assert_eq!(of(1_500_000_000, 900_000_015), (1, 0));
         assert_eq!(of(1_700_000_000, 900_000_005), (1, 0));
     }
 
     #[test]
-    fn tokens_may_decrease_after_a_loss_if_the_clock_was_ahead() {
+    fn tokens_may_decrease_after_data_loss_if_the_server_clock_was_ahead() {
         let log =
             "100 start 0.1/1 x k\n200 step 0.1/1 x k\n300 start 1.2/2 x k\n400 step 1.2/2 x k\n";
         let journal = "100 0.1 grant 0.1/1 7\n300 1.2 grant 1.2/2 6\n";
@@ -225,7 +228,7 @@ mod tests {
     /// Both holders start after the clock step and the flush, and the second holder starts a minute
     /// later.
     #[test]
-    fn an_old_loss_does_not_excuse_a_lower_token() {
+    fn a_lower_token_is_a_violation_if_the_data_loss_happened_long_before() {
         const SECOND: u64 = 1_000_000_000;
         let losses = [loss("step of the clock", SECOND), loss("flush", 2 * SECOND)];
         let at = |second: u64, millis: u64| second * SECOND + millis * 1_000_000;

@@ -1,7 +1,9 @@
-//! Checks that a due time of the job doesn't run again once a run of it has finished.
+//! Checks that a scheduled run of the job isn't repeated once it has finished. Each run is
+//! identified by its *due time*, the second for which it is scheduled.
 //!
-//! Reads the `began`, `finished`, `saved`, `lost`, `broken` and `stall` lines. `exclusion` checks
-//! that runs don't overlap, `takeovers` checks their order, and `due_times` that none is missing.
+//! The check reads the journal's `began`, `finished`, `saved`, `lost`, `broken` and `stall` lines.
+//! `exclusion` checks that runs don't overlap, `takeovers` checks their order, and `due_times`
+//! checks that none is missing.
 //!
 //! # Rule
 //!
@@ -12,16 +14,17 @@
 //! - **The store may have lost the due time's lock or its outcome.** The loss must overlap the time
 //!   from one ttl before the finished run began to the start of the repeat. A loss that began after
 //!   the save counts only if it can destroy a result (`Loss::forgets_result`).
-//! - **A fault stopped the outcome from reaching the store.** No `saved` line lies between the
-//!   finish and the repeat, and a fault hit the finished run's client between the starts of the two
-//!   runs.
-//! - **The machine stalled for longer than the lease could spare** ([`LEASE_MARGIN`]), from one ttl
-//!   before the finish to the repeat. There must be no `saved` line between the finish and the
-//!   repeat.
+//! - **A fault stopped the outcome from reaching the store.** There must be no `saved` line between
+//!   the finish and the repeat, and a fault must have hit the finished run's client between the
+//!   starts of the two runs.
+//! - **The machine stalled for so long that the lease may have expired.** The stalls must add up to
+//!   more than [`LEASE_MARGIN`], counted from one ttl before the finish to the repeat. There must
+//!   be no `saved` line between the finish and the repeat.
 //!
 //! # Blind spots
 //!
-//! On a cluster, a loss on any node counts as an excuse, even if that node doesn't store the job.
+//! On a cluster, a repeat is tolerated after any node has lost data, even if that node doesn't
+//! store the job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,7 +49,7 @@ struct Finished<'a> {
     saved: Option<Timestamp>,
 }
 
-/// Compares each run with the last finished run of its due time.
+/// Compares each run with the last finished run that was scheduled for the same time.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
     let mut began = BTreeMap::<&str, Timestamp>::new();
     let mut finished = BTreeMap::<&str, Finished<'_>>::new();
@@ -92,7 +95,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-/// Returns the excuse, if any, for running the due time of `earlier` again at time `again`.
+/// Returns the reason, if any, why the finished run `earlier` was allowed to repeat at time
+/// `again`.
 fn excuse(
     key: &str,
     earlier: &Finished<'_>,
@@ -101,8 +105,9 @@ fn excuse(
 ) -> Option<&'static str> {
     // Without a confirmed save, any loss up to the repeat may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
-    // A holder may learn of a loss a ttl later, so a run can begin under a lock that is already
-    // lost. A loss before the save lets a second replica acquire the due time's lock.
+    // A holder may take up to one ttl to notice a loss, so a run can begin under a lock that is
+    // already lost. If the lock is lost before the outcome is saved, a second client can acquire it
+    // and repeat the run.
     let mut losses = failed.losses_between(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);
@@ -125,7 +130,9 @@ mod tests {
 
     const SAVED: &str = "30 1 saved job:0@7 t\n";
 
-    /// Client 1 finishes a due time at time 20, and client 2 begins the same due time at time 50.
+    /// Returns whether the check finds a violation when `more` is added to a fixed journal. In that
+    /// journal, client 1 finishes a scheduled run at time 20, and client 2 repeats the run at time
+    /// 50.
     fn is_wrong(more: &str) -> bool {
         let events = read(&format!(
             "10 1.j began job:0@7\n20 1.j finished job:0@7\n50 2.j began job:0@7\n{more}"
@@ -141,12 +148,12 @@ mod tests {
     }
 
     #[test]
-    fn a_finished_due_time_does_not_run_again() {
+    fn repeating_a_finished_run_is_a_violation() {
         assert!(is_wrong("") && is_wrong(SAVED));
     }
 
     #[test]
-    fn an_unfinished_or_different_due_time_may_run() {
+    fn retrying_an_unfinished_run_or_starting_the_next_one_is_allowed() {
         let events = read(
             "10 1.j began job:0@7\n20 2.j began job:0@7\n30 2.j finished job:0@7\n40 3.j began job:0@8\n",
         );
@@ -154,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_fault_only_excuses_that_clients_unsaved_outcome() {
+    fn a_client_fault_allows_a_repeat_only_if_that_client_had_not_saved_its_outcome() {
         assert!(!is_wrong("25 - broken 1 25 26\n"));
         assert!(is_wrong("25 - broken 2 25 26\n"));
         assert!(is_wrong(&format!("{SAVED}25 - broken 1 25 26\n")));
     }
 
     #[test]
-    fn a_stall_excuses_an_unsaved_outcome_only_if_it_uses_up_the_lease() {
+    fn a_stall_allows_a_repeat_only_if_it_is_long_enough_for_the_lease_to_expire() {
         let is_wrong = |millis: u64| {
             let events = read(&format!(
                 "10 1.j began job:0@7\n20 1.j finished job:0@7\n900000000 2.j began job:0@7\n\
@@ -173,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_excuses_a_repeat_only_if_it_destroys_the_lock_or_outcome() {
+    fn data_loss_allows_a_repeat_only_if_it_may_have_destroyed_the_lock_or_the_outcome() {
         let after =
             |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
         assert!(!after(40, "flush") && !after(15, STEP));

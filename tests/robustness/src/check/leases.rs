@@ -1,25 +1,25 @@
-//! Checks that a running body's lock is in the store, and doesn't expire there before the lease's
-//! deadline. This finds an unsafe lease even if no second holder takes the lock.
+//! Checks that the lock of a running function is in the store, and doesn't expire there before the
+//! lease's deadline. This finds an unsafe lease even if no second holder takes the lock.
 //!
-//! Reads the log of holders, and the `call`, `grant`, `believes`, `looked`, `stands`, `lost` and
-//! `broken` lines.
+//! The check reads the log of holders, and the journal's `call`, `grant`, `believes`, `looked`,
+//! `stands`, `lost` and `broken` lines.
 //!
 //! # Rules
 //!
-//! For each snapshot that was requested after a hold began, and answered at least [`ONE_STEP`]
-//! before its last step:
+//! The rules apply to each snapshot of the store that was requested after a holder began its work,
+//! and answered at least [`ONE_STEP`] before the last step of that work:
 //!
 //! 1. The snapshot contains the holder's lock: an entry of the key with the holder's token, or else
 //!    any entry of the key that the holder's client owns.
-//! 2. Each deadline that the body had seen before the snapshot was requested is less than
+//! 2. Each lease deadline that the holder had seen before the snapshot was requested is less than
 //!    [`ROUNDING`] after that entry's expiry.
 //!
 //! # Excuse
 //!
-//! A loss of the key happened between the lock's request and the snapshot, and the holder may not
-//! have noticed it yet. This applies until `Loss::ends`: the next renewal, or one ttl if the lock
-//! isn't renewed or another fault may delay its renewals. Unlike in `exclusion`, a loss counts
-//! regardless of its cause.
+//! A broken rule is tolerated if the store may have lost the key between the lock's request and the
+//! snapshot, and the holder may not have noticed yet. The holder has until `Loss::ends` to notice,
+//! which is normally its next renewal. It has one ttl if the lock isn't renewed, or if another
+//! fault may delay its renewals. Unlike in `exclusion`, a loss counts regardless of its cause.
 //!
 //! # Blind spots
 //!
@@ -40,8 +40,8 @@ use crate::timestamp::Timestamp;
 /// The tolerance for expiry times, which the store and the watcher round to milliseconds.
 const ROUNDING: Duration = Duration::from_millis(5);
 
-/// An upper bound on the time between checking a lease and timestamping the step. A step that takes
-/// longer is treated as interrupted, and doesn't extend its hold.
+/// An upper bound on the time between checking a lease and timestamping the step of work that
+/// follows. A step that takes longer is treated as interrupted, and doesn't extend its hold.
 const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
@@ -162,7 +162,7 @@ fn broken_rule(snapshot: &Snapshot<'_>, hold: &Hold, leased: &Leased) -> Option<
             others.join(", ")
         ));
     };
-    // A deadline that the body saw later may come from a renewal after the snapshot.
+    // A deadline that the holder saw later may come from a renewal after the snapshot.
     let deadline = leased
         .deadlines
         .iter()
@@ -188,8 +188,9 @@ mod tests {
     use super::*;
     use crate::history::{holds, leased, read};
 
-    /// A body of client 7 runs from 10 to 100 ms, with a deadline at 800 ms. `seen` contains the
-    /// entries of a snapshot at 40 ms, and any losses.
+    /// Returns whether the check finds a violation when client 7 holds a lock from 10 to 100 ms,
+    /// with a lease deadline at 800 ms. `seen` contains the entries of a snapshot at 40 ms, and any
+    /// losses.
     fn is_wrong(seen: &str) -> bool {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
@@ -212,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn another_token_of_the_same_client_counts_as_its_lock() {
+    fn an_entry_with_another_token_is_accepted_if_the_same_client_owns_it() {
         assert!(!is_wrong("40000000 - stands k u client-7 800000000\n"));
         assert!(is_wrong("40000000 - stands k u client-7 790000000\n"));
     }
 
     #[test]
-    fn the_share_with_the_holders_token_takes_precedence() {
+    fn the_entry_with_the_holders_token_is_preferred_over_other_entries_of_its_client() {
         let other = "40000000 - stands k u client-7 900000000\n";
         assert!(is_wrong(&format!(
             "{other}40000000 - stands k t client-7 790000000\n"
@@ -235,7 +236,8 @@ mod tests {
         assert!(!is_wrong(
             "20000000 - lost 20000000 21000000 21000000 * flush\n"
         ));
-        // A loss before the request, or after the snapshot, isn't an excuse.
+        // The missing lock is still a violation if the store lost data before the request, or after
+        // the snapshot.
         assert!(is_wrong("2000000 - lost 2000000 3000000 3000000 * flush\n"));
         assert!(is_wrong(
             "50000000 - lost 50000000 51000000 51000000 * flush\n"
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_outside_a_hold_are_ignored() {
+    fn snapshots_taken_before_or_after_the_holders_work_are_ignored() {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let events = read(
             "10 7.1 grant 7.1/1 1\n11 7.1 believes t 800000000\n40 - looked 9\n95000000 - looked 94000000\n",

@@ -1,27 +1,29 @@
 //! Checks that nothing is left behind in the store: each entry expires, and a lock is released soon
 //! after its call, however that call ends.
 //!
-//! Reads the `call`, `done`, `suspended`, `looked`, `listed`, `stands`, `endless`, `slow`, `lost`,
-//! `broken` and `stall` lines. Any line of a client also shows that the client is running.
+//! The check reads the journal's `call`, `done`, `suspended`, `looked`, `listed`, `stands`,
+//! `endless`, `slow`, `lost`, `broken` and `stall` lines. Any line of a client also shows that the
+//! client is running.
 //!
 //! # Rules
 //!
-//! 1. No `endless` line exists.
+//! 1. No entry in the store expires too late or never. The journal records such an entry as an
+//!    `endless` line.
 //! 2. Each lock that the watcher sees belongs to a client of this run.
-//! 3. That client has a call that may need the key, and that is in progress or ended at most
-//!    [`RELEASE_GRACE`] before the watcher's request. The lock of a mark may also stay for
-//!    `RELEASE_GRACE` after the watcher first saw it. A suspended lock may stay that long after
-//!    its duration, but only if its ticket was returned. The time in which the machine has stalled
-//!    doesn't count.
+//! 3. That client has a call that may need the key. The call must be in progress, or have ended at
+//!    most [`RELEASE_GRACE`] before the watcher's request. A lock on an at-most-once mark may also
+//!    stay for `RELEASE_GRACE` after the watcher first saw it. A suspended lock may stay for that
+//!    long after its suspension expires, but only if the caller received its ticket. Time in which
+//!    the machine has stalled doesn't count.
 //!
 //! # Excuses
 //!
-//! Only rule 3 has excuses.
+//! A violation of rule 3 is tolerated in the following cases. The other rules have no exceptions.
 //!
-//! - **A fault** may have blocked the release, or a loss may have undone it. It must overlap the
-//!   time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer. If the lock
-//!   has more than one ttl left, we look back by [`CLOCK_STEP_LOOKBACK`] instead. There is no limit
-//!   on how long an excused lock may stay.
+//! - **A fault** may have blocked the release, or a loss of data may have undone it. The fault must
+//!   overlap the time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer.
+//!   If the lock has more than one ttl left, we look back by [`CLOCK_STEP_LOOKBACK`] instead. There
+//!   is no limit on how long an excused lock may stay.
 //! - **The client is silent**: it has written no line for [`MAX_SILENCE`], so it may not be getting
 //!   any CPU time. This excuse applies for as long as the client stays silent.
 //! - **The release was slow, and so was the watcher**, both within the last `RELEASE_GRACE`. The
@@ -61,7 +63,8 @@ const OVERLOAD_FACTOR: u32 = 3;
 /// before the server's clock stepped back by up to 10 s, so it stays that much longer.
 const CLOCK_STEP_LOOKBACK: Duration = Duration::from_secs(12);
 
-/// The excuse for a slow release. The report limits how often it may be used.
+/// The reason that is recorded when a leftover lock is tolerated because its release was slow. The
+/// report limits how often this may happen.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
 
 /// The results of the check.
@@ -69,7 +72,7 @@ pub(super) struct Left {
     pub(super) violations: Vec<Violation>,
     /// How many locks the watcher saw.
     pub(super) seen: usize,
-    /// How many of those locks stayed too long but were excused by a slow release.
+    /// How many of those locks stayed too long, but were tolerated because their release was slow.
     pub(super) slow: usize,
 }
 
@@ -126,7 +129,8 @@ struct Check<'a> {
     clients: BTreeMap<String, Calls<'a>>,
     /// The violations, by token or by the name of an entry that doesn't expire in time.
     violations: BTreeMap<&'a str, Violation>,
-    /// The keys and tokens that each excuse has covered.
+    /// The keys and tokens of the tolerated leftover locks, grouped by the reason for tolerating
+    /// them.
     by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
     /// For each key and token: the lock's `Leftover::first`, and the timestamp of its first
     /// sighting.
@@ -135,7 +139,7 @@ struct Check<'a> {
     suspended: BTreeMap<&'a str, Timestamp>,
     /// When the watcher sent its latest request.
     requested: Timestamp,
-    /// The `Leftover::first` of each lock that first appears in the reply to that request.
+    /// The value of `Leftover::first` for any lock that is new in the reply to the latest request.
     new_since: Timestamp,
 }
 
@@ -155,7 +159,8 @@ impl<'a> Check<'a> {
             What::Suspended { token, .. } => _ = self.suspended.insert(token, event.at + ttl()),
             What::Snapshot(sent) => (self.new_since, self.requested) = (*sent, *sent),
             // Listing may fail for a while after a fault, so a lock that the fault left behind may
-            // only show up much later. We therefore date a new lock from the previous listing.
+            // only show up much later. We therefore assume that a new lock has existed since the
+            // previous listing.
             What::Listed(sent) => (self.new_since, self.requested) = (self.requested, *sent),
             What::Endless(name) => {
                 let what = format!("on the server stands {name}, which expires too late or never");
@@ -183,8 +188,9 @@ impl<'a> Check<'a> {
         let sighting = self.first.entry((key, token));
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
         let recently = failed.before(self.requested, scaled(RELEASE_GRACE));
-        // Under contention, the coordination stores lock a mark in order to change it. The watchdog
-        // may do that long after the call has ended, so we judge such a lock by its age instead.
+        // The coordination stores lock an at-most-once mark in order to change it under contention.
+        // The watchdog may do that long after the call has ended, so we check the age of such a
+        // lock instead of looking for its call.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
         let calls = self.clients.get(owner);
         let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
@@ -201,7 +207,8 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Records an excuse for a leftover lock, or a violation if there is no excuse.
+    /// Records the reason why a leftover lock is tolerated, or a violation if there is no such
+    /// reason.
     fn judge(&mut self, lock: &Leftover<'a>, events: &[Event], failed: &Failed) {
         let Leftover {
             key, token, owner, ..
@@ -249,7 +256,8 @@ struct Leftover<'a> {
 }
 
 impl Leftover<'_> {
-    /// Returns the first of the module's excuses that applies.
+    /// Returns the reason, if any, why this leftover lock is tolerated. The module docs list the
+    /// possible reasons.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
         let Leftover {
             key,
@@ -298,8 +306,8 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<Timest
 }
 
 /// Returns whether one of the watcher's replies arrived late during `time`. The watcher runs in
-/// another process and never releases locks, so a release that hangs in the client can't trigger
-/// this excuse.
+/// another process and never releases locks, so a release that hangs in the client isn't mistaken
+/// for an overloaded machine.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
     let reply = |event: &Event| match event.what {
         What::Snapshot(_) => Some((event.at, PAUSE)),
@@ -394,8 +402,8 @@ mod tests {
         assert_eq!(["client-7", "client-8", ""].map(seen), [false, true, true]);
     }
 
-    /// A call ends at 50 ms. Its lock appears in a listing that is requested at `sent` ms, and
-    /// answered at 1.9 s.
+    /// Returns whether the check finds a violation if a call ends at 50 ms, and its lock appears in
+    /// a listing that is requested at `sent` ms and answered at 1.9 s.
     fn is_listed_late(sent: u64, more: &str) -> bool {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done ok\n1800000000 7.1 call Tried 3\n1800000001 7.1 done ok\n";
         is_wrong(&format!(
@@ -404,13 +412,13 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_lock_is_judged_by_when_the_listing_was_requested() {
+    fn a_lock_is_not_a_leftover_if_the_listing_was_requested_before_its_call_ended() {
         assert!(is_listed_late(1_890, ""));
         assert!(!is_listed_late(40, ""));
     }
 
     #[test]
-    fn a_fault_does_not_excuse_a_lock_that_was_absent_from_a_later_listing() {
+    fn a_leftover_lock_is_a_violation_if_it_first_appeared_well_after_the_fault() {
         let fault = "45000000 - broken server 40000000 45000000\n";
         assert!(!is_listed_late(
             1_890,
@@ -423,14 +431,14 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_client_is_excused() {
+    fn a_leftover_lock_is_tolerated_while_its_client_logs_nothing() {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n";
         let seen = "600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n";
         assert!(!is_wrong(&format!("{calls}{seen}")));
     }
 
     #[test]
-    fn another_call_of_the_client_may_need_the_lock() {
+    fn a_lock_is_not_a_leftover_if_another_call_of_its_client_may_need_it() {
         assert!(!seen_late("300000000 7.2 call Waited 1\n"));
         assert!(!seen_late(
             "300000000 7.2 call BothTried 2\n400000000 7.2 done ok\n"
@@ -441,13 +449,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fault_of_the_owner_or_the_server_excuses_a_leftover() {
+    fn a_leftover_lock_is_tolerated_only_if_the_fault_hit_its_owner_or_the_server() {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
     }
 
-    /// The lock is 540 ms old, which is 190 ms over the limit.
+    /// The lock is seen 540 ms after its call has ended, which is 190 ms over the limit.
     #[test]
     fn a_stall_extends_the_grace_period_only_by_its_own_length() {
         let stall = |from: u64, to: u64| format!("{to}000000 - stall {from}000000 {to}000000\n");
@@ -467,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_release_only_excuses_the_same_lock_at_the_same_time() {
+    fn a_leftover_lock_is_tolerated_only_if_its_own_release_was_slow_at_that_time() {
         let seen_late = |more| seen_late_with_snapshots(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
@@ -483,14 +491,15 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_release_is_not_an_excuse_if_the_server_is_fast() {
+    fn a_slow_release_is_a_violation_if_the_server_responds_quickly() {
         assert!(seen_late_with_snapshots(
             12,
             "460000000 7 slow t 60000000\n"
         ));
     }
 
-    /// A charge ends at 50 ms, and the watcher sees a lock at these times.
+    /// Returns a journal in which a charge call ends at 50 ms, and the watcher sees a lock on `key`
+    /// at each of the times in `replies`.
     fn charge_seen_at(key: &str, replies: &[u64]) -> String {
         let reply = |at| {
             format!(
@@ -505,13 +514,13 @@ mod tests {
     }
 
     #[test]
-    fn a_charge_lock_gets_only_the_normal_grace_period() {
+    fn the_lock_of_an_at_most_once_call_has_the_normal_grace_period() {
         let is_left = |at| is_wrong(&charge_seen_at("charge:1", &[at]));
         assert!(!is_left(300) && is_left(500));
     }
 
     #[test]
-    fn the_grace_period_of_a_mark_lock_starts_when_it_is_first_seen() {
+    fn the_grace_period_for_a_lock_on_an_at_most_once_mark_starts_when_it_is_first_seen() {
         let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }

@@ -7,23 +7,25 @@
 //! - `fences`: the fencing tokens of a key increase from one holder to the next.
 //! - `registers`: reads and fenced writes are linearizable.
 //! - `counters`: increments that are protected only by the lock never lose an update.
-//! - `leases`: the store holds each running body's lock, at least until the lease's deadline.
+//! - `leases`: the store holds the lock of each running function, at least until the lease's
+//!   deadline.
 //! - `left`: each entry in the store expires, and no lock outlives the calls that need it.
 //! - `ends`: no call reports a lost lock before its lease's deadline.
 //! - `results`: once a result is saved, the function doesn't run again, and all callers get it.
 //! - `effects`: an at-most-once call never has its side effect twice.
 //! - `tickets`: a ticket starts work at most once.
-//! - `jobs`: a due time doesn't run again once it has finished.
-//! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and no due
-//!   time begins after a later one.
-//! - `due_times`: each due time runs, or is reported as skipped.
+//! - `jobs`: a scheduled run isn't repeated once it has finished.
+//! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and scheduled
+//!   runs begin in order.
+//! - `due_times`: each scheduled run happens, or is reported as skipped.
 //!
 //! `run.rs` checks the final state: all locks are free, and nothing is left behind.
 //!
 //! # Deadlines
 //!
-//! This module itself checks that no body takes a step after its lease's deadline. A body writes a
-//! `late` line if it runs more than 5 ms after that deadline, and each such line is a violation.
+//! This module itself checks that no locked function takes a step of work after its lease's
+//! deadline. The function writes a `late` line if it runs more than 5 ms after that deadline, and
+//! each such line is a violation.
 //!
 //! A lease can't stop a process that is paused between checking the lease and acting on it. For
 //! that reason, a step that happens more than 5 ms after its poll started is treated as
@@ -76,7 +78,7 @@ pub(crate) enum Promise {
     Deadlines,
 }
 
-/// A violation of a guarantee, for which no excuse applies.
+/// A violation of a guarantee. Cases that the guarantees allow are counted in [`Excuses`] instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) promise: Promise,
@@ -93,26 +95,27 @@ pub(crate) struct Checked {
     pub(crate) holds: Vec<Hold>,
     pub(crate) excuses: Excuses,
     pub(crate) exempt: Exempt,
-    /// How many writes and reads of registers were checked.
+    /// How many writes and reads of the lock-protected data were checked.
     pub(crate) operations: usize,
     /// The number of comparisons between a hold and a snapshot of the store.
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of those locks outlived their calls, and were excused by a slow release.
+    /// How many of those locks outlived their calls, but were tolerated because their release was
+    /// slow.
     pub(crate) slow: usize,
     /// How many calls ended with `LockError::Lost`.
     pub(crate) lost: usize,
     /// The number of keys with a saved result.
     pub(crate) saved: usize,
     pub(crate) effects: Effects,
-    /// How many due times of the job were checked.
+    /// How many scheduled runs of the job were checked, including skipped ones.
     pub(crate) due_times: usize,
     /// All violations, in chronological order.
     pub(crate) violations: Vec<Violation>,
 }
 
-/// The number of excused cases, keyed by the excuse's description.
+/// How often a broken rule was tolerated, keyed by a description of the reason.
 #[derive(Debug, Default)]
 pub(crate) struct Excuses(pub(crate) BTreeMap<&'static str, usize>);
 
@@ -129,9 +132,11 @@ impl Excuses {
     }
 }
 
-/// The part of a run in which a loss would have excused a violation, whether or not one occurred.
+/// The part of a run in which a violation would have been tolerated because the store may have lost
+/// data, whether or not a violation occurred.
 pub(crate) struct Exempt {
-    /// The share of the time in which two holders could be excused. See [`Failed::share_of_time`].
+    /// The share of the time in which two holders of one lock would have been tolerated. See
+    /// [`Failed::share_of_time`].
     pub(crate) time: f64,
     /// The number of consecutive holder pairs whose fencing tokens were allowed to decrease, and
     /// the total number of pairs.
@@ -222,7 +227,8 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
 /// Returns whether a run has no violation once its `stall` lines are added.
 ///
 /// A stall extends time limits by its own length: the limits for releasing a lock, for saving an
-/// outcome and for noticing a loss. It never excuses two holders of a lock that the store has kept.
+/// outcome and for noticing a loss. Two holders of a lock that the store hasn't lost are a
+/// violation even during a stall.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
     check(&[journal, stalls].concat(), holders).passes()
 }
@@ -234,7 +240,7 @@ impl Checked {
     }
 
     pub(crate) fn has_too_many_slow_releases(&self) -> bool {
-        /// A slow release may excuse at most one in this many locks.
+        /// At most one in this many locks may outlive its call because of a slow release.
         const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
         self.slow * LOCKS_PER_SLOW_RELEASE > self.seen
@@ -273,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_only_excuses_delays_that_overlap_it() {
+    fn a_stall_explains_a_delay_at_the_same_time_but_never_two_holders() {
         let stall = |from: u64| format!("{from} - stall {from} {}\n", from + 250_000_000);
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";
@@ -284,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_after_the_deadline_is_a_violation() {
+    fn working_after_the_lease_deadline_is_a_violation() {
         let checked = check("5 0.1 late x:1 7000000\n", "");
         assert_eq!(
             checked.violations,

@@ -1,11 +1,12 @@
 //! Checks that fencing tokens protect data: reads and fenced writes are linearizable, and no write
 //! with a stale token is accepted.
 //!
-//! Bodies write with `FencingToken::REDIS_SET` to a Redis server that is never hit by faults.
-//! Workers also read without a lock. Each key gets a new register each second (`<key>@<second>`),
-//! which keeps the histories short enough to search. All registers of a key share one last token.
+//! A *register* is a value on a Redis server that is never hit by faults. Lock holders write it
+//! with `FencingToken::REDIS_SET`, and workers also read it without a lock. Each key gets a new
+//! register each second (`<key>@<second>`), which keeps the histories short enough to search. All
+//! registers of a key share the record of the last accepted fencing token.
 //!
-//! Reads the `write`, `wrote`, `read` and `was` lines.
+//! The check reads the journal's `write`, `wrote`, `read` and `was` lines.
 //!
 //! # Rules
 //!
@@ -18,9 +19,10 @@
 //!
 //! # Excuses
 //!
-//! No fault excuses a violation. But the model knows only its own register's tokens, so a rejected
-//! write is always considered correct if a higher token was sent to another register of the key
-//! before the reply ([`Reply::Superseded`]). The report doesn't count these rejections.
+//! A violation is never tolerated, whatever faults were injected. However, the model knows only its
+//! own register's tokens, so a rejected write is always considered correct if a higher token was
+//! sent to another register of the key before the reply ([`Reply::Superseded`]). The report doesn't
+//! count these rejections.
 //!
 //! # Blind spots
 //!
@@ -57,7 +59,7 @@ enum Reply {
     Was(u64),
 }
 
-/// A write or a read. Its times are indexes into the sorted events.
+/// A write or a read. The times of its request and its reply are indexes into the sorted events.
 struct Operation {
     sent: usize,
     asked: Request,
@@ -325,7 +327,7 @@ mod tests {
 
     /// Each second has its own register, but all registers of a key share the last token.
     #[test]
-    fn tokens_are_compared_across_all_registers_of_a_key() {
+    fn fencing_tokens_are_compared_across_all_values_that_one_lock_protects() {
         assert!(is_wrong(
             "1 a write k@1 6 10\n2 a wrote 1\n5 b write k@2 5 11\n6 b wrote 1\n"
         ));

@@ -1,23 +1,23 @@
 //! Checks `idempotent`: once a key's result is saved, the function doesn't run again, no other
 //! result is saved, and all callers get the saved one.
 //!
-//! Reads the log of holders, and the `call`, `grant`, `believes`, `saved`, `settled`, `got` and
-//! `lost` lines. An order's result is the token under which it was computed, so each result
-//! identifies its run.
+//! The check reads the log of holders, and the journal's `call`, `grant`, `believes`, `saved`,
+//! `settled`, `got` and `lost` lines. An order's result is the token under which it was computed,
+//! so each result identifies its run.
 //!
 //! # Rule
 //!
 //! A result is known to be saved after its `saved` line, or once a caller in another process has
-//! received it. From then on, no run with another token begins, is saved, or has its result
-//! returned. Before that, the function may run any number of times.
+//! received it. From then on, no run with another token may begin, and no other result may be saved
+//! or returned. Before that, the function may run any number of times.
 //!
 //! # Excuses
 //!
 //! - **The other run was overtaken**: it had lost its lock before the result was saved. It may
-//!   still begin, or return its result within its own process, but must not save it. Either a loss
-//!   happened between its lock's request and the save, or its lease expired before the save. An
-//!   expired lease only excuses additional calls in the same process that began before its
-//!   `settled` line.
+//!   still begin, or return its result within its own process, but must not save it. A run is
+//!   overtaken if the store lost data between the run's lock request and the save, or if the run's
+//!   lease expired before the save. If the lease expired, the result may only be returned to other
+//!   calls in the same process that began before the run's `settled` line.
 //! - **The store may have lost the result** (`Loss::forgets_result`). The loss must overlap the
 //!   time from the earlier of the two runs' requests to the event in question. Once a run with a
 //!   later request has saved its result, the rule applies to that result. A failover counts only if
@@ -54,11 +54,11 @@ struct RunEvent<'a> {
 /// One run of the function.
 struct Run<'a> {
     worker: &'a str,
-    /// When its lock was requested.
+    /// When the run's lock was requested.
     since: Timestamp,
-    /// The timestamp of its first `believes` line.
+    /// The timestamp of the run's first `believes` line.
     began: Timestamp,
-    /// The latest deadline that its body saw.
+    /// The latest lease deadline that the run saw.
     until: Timestamp,
 }
 
@@ -120,7 +120,8 @@ fn acts<'a>(
                 called.insert(&event.who, event.at);
                 continue;
             }
-            // A release from before the body began doesn't settle the body's result.
+            // Ignore a release that happened before the function began, because it says nothing
+            // about the function's result.
             What::Settled { token }
                 if runs.get(&**token).is_some_and(|run| run.began < event.at) =>
             {
@@ -172,7 +173,8 @@ fn process(worker: &str) -> &str {
     worker.split('.').next().unwrap_or(worker)
 }
 
-/// Returns the first violation among a key's events, and counts the excuses before it.
+/// Returns the first violation among a key's events, and counts the tolerated cases that precede
+/// it.
 fn wrong(
     key: &str,
     acts: &[RunEvent<'_>],
@@ -318,7 +320,7 @@ mod tests {
 
     /// The server's clock was set forward, so the lock expired early and another call acquired it.
     #[test]
-    fn a_run_that_was_overtaken_returns_its_own_result() {
+    fn a_run_whose_lock_was_taken_over_may_return_its_own_result() {
         let (journal, holders) = again(890_000_000);
         let after =
             |loss: &str| is_wrong(&format!("{journal}{loss}960000000 2.5 got k b\n"), &holders);
@@ -330,7 +332,7 @@ mod tests {
 
     /// The store was down for longer than the ttl. The process is still trying to save its result.
     #[test]
-    fn only_the_process_of_an_expired_run_returns_its_result() {
+    fn the_result_of_a_run_whose_lease_expired_may_be_returned_only_in_its_own_process() {
         let after = |until: u64, caller: &str| {
             let run = format!("100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b {until}\n");
             is_wrong(
@@ -344,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_run_may_share_its_result_with_other_calls_until_settled() {
+    fn a_run_whose_lease_expired_may_share_its_result_only_until_the_save_is_rejected() {
         let after = |journal: &str| {
             let run = "90000000 2.5 call pay\n100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b 890000000\n";
             is_wrong(

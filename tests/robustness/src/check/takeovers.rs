@@ -1,11 +1,13 @@
-//! Checks the takeovers and the order of the job's runs.
+//! Checks that the job's runs begin in order, and that a client that takes over the job doesn't
+//! silently drop an unfinished run.
 //!
-//! Reads the `began`, `finished`, `skipped` and `lost` lines.
+//! The check reads the journal's `began`, `finished`, `skipped` and `lost` lines.
 //!
 //! # Rules
 //!
 //! 1. A run that has begun finishes, or is recorded as skipped, before another run begins.
-//! 2. No due time begins after a later one.
+//! 2. No run begins after a run that was scheduled for a later time. That scheduled time is the
+//!    run's *due time*.
 //!
 //! # Excuses
 //!
@@ -69,7 +71,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
             let Some((other, began)) = earlier else {
                 continue;
             };
-            // A holder may only notice a loss one ttl later.
+            // Look back by one ttl, because a holder may take that long to notice that the store
+            // lost its lock.
             let since = began.saturating_sub(ttl());
             let mut losses = failed.losses_between(key, since, *at);
             if losses.any(|loss| !loss.keeps_earlier_writes() || loss.from < began) {
@@ -105,7 +108,8 @@ mod tests {
     use super::*;
     use crate::history::read;
 
-    /// Client 1 begins due time 7 at time 10, and client 2 begins `next` at time 50.
+    /// Returns whether the check finds a violation if client 1 begins the run for second 7 at time
+    /// 10, and client 2 begins the run for `next` at time 50.
     fn is_wrong(next: &str, more: &str) -> bool {
         let events = read(&format!(
             "10 1.j began job:0@7\n50 2.j began job:0@{next}\n{more}"
@@ -124,13 +128,13 @@ mod tests {
     }
 
     #[test]
-    fn due_times_must_run_in_order() {
+    fn scheduled_runs_must_begin_in_chronological_order() {
         assert!(is_wrong("6", FINISHED));
         assert!(!is_wrong("1000000000000", FINISHED));
     }
 
     #[test]
-    fn only_a_large_gap_counts_as_a_wrong_clock() {
+    fn out_of_order_runs_are_blamed_on_a_wrong_clock_only_if_they_are_far_apart() {
         for (later, violations) in [(4_600, 0), (1_060, 1)] {
             let events = read(&format!(
                 "10 1.j began job:0@{later}\n20 1.j finished job:0@{later}\n50 2.j began job:0@1000\n"
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_loss_between_the_runs_is_an_excuse() {
+    fn a_dropped_or_out_of_order_run_is_tolerated_only_if_data_was_lost_between_the_runs() {
         assert!(!is_wrong("6", "30 - lost 30 30 30 * flush\n"));
         assert!(is_wrong("6", "60 - lost 60 60 60 * flush\n"));
         assert!(is_wrong("8", "30 - broken 1 30 31\n"));

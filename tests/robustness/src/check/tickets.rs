@@ -1,7 +1,7 @@
 //! Checks that a ticket starts work at most once, and tells `exclusion` when a lock was suspended.
 //!
-//! Reads the `suspended`, `resumes`, `resumed` and `lost` lines. They name a ticket by the token of
-//! its lock.
+//! The check reads the journal's `suspended`, `resumes`, `resumed` and `lost` lines. These lines
+//! identify a ticket by the token of its lock.
 //!
 //! # Rule
 //!
@@ -9,9 +9,10 @@
 //!
 //! # Excuse
 //!
-//! The store may have lost the previous use (`Loss::forgets_result`). The loss must overlap the time
-//! from the first attempt to use the ticket until its repeated use. A clock step excuses nothing, and
-//! neither does a failover in which `replica_acks` covers all replicas.
+//! A second use is tolerated if the store may have lost its record of the previous use
+//! (`Loss::forgets_result`). The loss must overlap the time from the first attempt to use the
+//! ticket until its repeated use. A clock step doesn't count as such a loss, and neither does a
+//! failover in which `replica_acks` covers all replicas.
 //!
 //! # Blind spots
 //!
@@ -30,7 +31,7 @@ use crate::history::{Event, Hold, Leased, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// How much earlier than its duration a suspended lock may expire, for rounding and clock drift.
+/// How early a suspended lock may expire because of rounding and clock drift.
 const DRIFT: Duration = Duration::from_millis(10);
 
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
@@ -96,7 +97,7 @@ pub(super) fn suspensions(events: &[Event]) -> Vec<(Hold, Leased)> {
     events.iter().filter_map(suspension).collect()
 }
 
-/// Returns the stamp of each ticket's first `resumes` line.
+/// Returns the timestamp of each ticket's first `resumes` line.
 fn first_attempts(events: &[Event]) -> BTreeMap<&str, Timestamp> {
     let mut attempts = BTreeMap::new();
     for event in events {
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lost_write_excuses_a_second_use() {
+    fn a_ticket_may_work_twice_only_if_the_store_lost_the_record_of_its_first_use() {
         let twice =
             "20 1.r resumes t\n30 1.r resumed x:1 t\n60 2.r resumes t\n70 2.r resumed x:1 t\n";
         let after =
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_may_stay_only_for_its_ticket_and_its_duration() {
+    fn a_suspended_lock_is_a_leftover_if_it_has_no_ticket_or_outlives_its_suspension() {
         let seen = |token: &str, millis: u64| {
             let at = millis * 1_000_000;
             let activity = format!("{at} 0.1 call Tried 3\n");

@@ -1,5 +1,6 @@
-//! The body that runs under the locks. It logs its start, works in small steps, and writes to a
-//! register with its fencing token.
+//! Implements the *body*, which is the function that runs while a lock is held. It logs its start,
+//! works in small steps, and uses its fencing token to write to a *register*, a Redis value that
+//! the lock protects.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -33,7 +34,7 @@ pub(super) struct Worker {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
     pub(super) steps: u32,
-    /// Whether the body writes to its key's register.
+    /// Whether the function writes to the data that its lock protects.
     pub(super) writes: bool,
     /// Whether the body checks its lease before each step. This is for bodies that aren't cancelled
     /// when the lock is lost.
@@ -52,7 +53,7 @@ impl Worker {
             .push(what.to_owned());
     }
 
-    /// The body of a call that holds one or more locks. It logs each of its steps.
+    /// Does the work of a call that holds one or more locks, and logs each step of that work.
     pub(super) async fn work(
         &self,
         kind: Kind,
@@ -87,8 +88,8 @@ impl Worker {
             if let Some(fence) = fence.filter(|_| work.writes && step % 8 == 0) {
                 self.write(keys[0], fence).await;
             }
-            // A body that checks its own lease wouldn't be cancelled in the middle of an increment,
-            // so it skips increments.
+            // Skip the increment if the function checks its own lease, because nothing would cancel
+            // it if it lost the lock in the middle of the increment.
             if kind == Kind::Exclusive && work.writes && !work.checks_lease && step % 8 == 4 {
                 self.increment(keys[0]).await;
             }
@@ -96,8 +97,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Journals the lease's deadline if it has moved, and a `late` line if the body has run past
-    /// it. Returns the deadline. `deadline` is the previous result, or zero at first.
+    /// Writes the lease's deadline to the journal if it has moved, and writes a `late` line if the
+    /// function has run past it. Returns the current deadline. Pass the previous return value as
+    /// `deadline`, or zero on the first call.
     fn journal_lease(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
         // Read the clock first, so that a pause here makes the lease look shorter, and never
         // longer.
@@ -175,7 +177,8 @@ impl Worker {
     }
 }
 
-/// Returns the key's current register. It changes each second, which keeps each history short.
+/// Returns the name of the Redis value that the lock on `key` currently protects. The name changes
+/// each second, which keeps the history of each value short.
 fn register_of(key: &str) -> String {
     format!("{key}@{}", Timestamp::now().periods(Duration::from_secs(1)))
 }

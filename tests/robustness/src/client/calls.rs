@@ -1,4 +1,4 @@
-//! The workload: the calls that a client's tasks make.
+//! Defines the workload, which is the mix of calls that a client's tasks make.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -125,8 +125,8 @@ pub(crate) const POSTING: [Call; 1] = [Call::Posted];
 pub(crate) const TICKETED: [Call; 2] = [Call::Suspended, Call::Resumed];
 
 impl Call {
-    /// Whether dropping the call stops its body. The history can't represent a body that outlives
-    /// its call.
+    /// Whether dropping the call stops its locked function. The history can't represent a function
+    /// that outlives its call.
     fn is_cancellable(self) -> bool {
         !matches!(self, Call::Blocking | Call::Posted)
     }
@@ -135,7 +135,8 @@ impl Call {
         !EXCLUSIVE.contains(&self) && !TICKETED.contains(&self)
     }
 
-    /// Whether a long body must be cancelled even without a fault.
+    /// Whether the call has a time limit, so that a long-running function must be cancelled even
+    /// without a fault.
     fn is_bounded(self) -> bool {
         matches!(self, Call::Bounded | Call::Unwatched)
     }
@@ -155,7 +156,8 @@ fn call_mix(task: usize, only_exclusive: bool) -> &'static [Call] {
     }
 }
 
-/// Makes calls until `stopping` is set. Each round makes all calls of the task in a random order.
+/// Makes calls until `stopping` is set. The task makes each of its calls once, in a random order,
+/// and then starts over.
 pub(super) async fn call_on(
     worker: Worker,
     mut random: Rng,
@@ -196,7 +198,8 @@ async fn call_once(worker: &Worker, random: &mut Rng, call: Call, is_long_runnin
     }
 }
 
-/// Runs a call between its `call` and `done` lines. Returns `None` if it has dropped the call.
+/// Runs a call, and writes a `call` line to the journal before it and a `done` line after it.
+/// Returns `None` if the call was cancelled on purpose.
 pub(super) async fn journaled<T>(
     worker: &Worker,
     random: &mut Rng,
@@ -226,8 +229,8 @@ pub(super) async fn journaled<T>(
 }
 
 /// Picks two different keys. The long-running task avoids some keys, so that the other tasks make
-/// progress. Each client prefers one of those keys, so that its tasks contend for the lock and hand
-/// it over.
+/// progress. Each client prefers one of the avoided keys, so that its tasks contend for the lock
+/// and hand it over.
 pub(super) fn keys(
     random: &mut Rng,
     call: Call,
@@ -262,11 +265,12 @@ pub(super) fn keys(
     [key, (key + random.u32(1..KEYS)) % KEYS]
 }
 
-/// Enough steps to exceed the time limit of every bounded call. A step takes at least 3 ms.
+/// Enough steps of work to exceed the time limit of every call that has one. A step takes at least
+/// 3 ms.
 const OVERLONG_STEPS: u32 = 400;
 
-/// Picks how many steps a body takes. Some bodies run for more than one or two ttls, so their
-/// leases must either be renewed or expire.
+/// Picks how many steps of work a locked function does. Some functions run for more than one or two
+/// ttls, so their leases must either be renewed or expire.
 fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
     let is_long = random.u8(..8) == 0;
     match call {
@@ -278,12 +282,12 @@ fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
             }
         }
         Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
-        // Long enough to need renewals, and for a fault to end the lease while the mark still says
-        // that the call is running.
+        // These calls run long enough to need renewals. A fault can then end the lease while the
+        // at-most-once mark still says that the call is running.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // The sibling calls should together take about as long as one body, and two locks should
-        // only be held briefly.
+        // The sibling calls should together take about as long as one ordinary call, and two locks
+        // should only be held briefly.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {
@@ -333,7 +337,8 @@ async fn make(
     }
 }
 
-/// Calls [`finished`], and checks that a completed body's result is returned even after a loss.
+/// Calls [`finished`], and checks that the result of a completed function is returned even if the
+/// lock was lost.
 async fn finish(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let ended = AtomicBool::new(false);
     let outcome = finished(worker, key, work, &ended).await;

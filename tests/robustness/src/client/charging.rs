@@ -1,4 +1,4 @@
-//! At-most-once calls, modeled as customers whose cards are charged by a payment provider.
+//! Makes at-most-once calls, modeled as customers whose cards are charged by a payment provider.
 //! Even-numbered charges use `recover`.
 //!
 //! The provider is a folder that is never hit by faults, with one journal for each key. Each effect
@@ -31,8 +31,8 @@ pub(crate) fn has_recover(number: u32) -> bool {
     number.is_multiple_of(2)
 }
 
-/// Makes one call, whose body may fail in various ways. Errors from the body aren't reported as
-/// lock errors.
+/// Makes one call, whose function may fail in various ways. The function's own errors aren't
+/// reported as lock errors.
 pub(super) async fn charge(
     worker: &Worker,
     number: u32,
@@ -143,11 +143,11 @@ impl From<LockError> for ChargeError {
     }
 }
 
-/// What the body of a call does.
+/// What the locked function of a call does.
 struct Plan<'a> {
     work: Option<(&'a Worker, Work)>,
     /// Whether the effect happens before the work. If it does, a fault or an impatient caller can
-    /// stop the body after the effect.
+    /// stop the function after the effect.
     is_early: bool,
     has_effect: bool,
     error: Option<ChargeError>,

@@ -1,4 +1,4 @@
-//! The calls for exclusive locks. Most use annotated functions, and one uses a guard.
+//! Defines the calls that take exclusive locks. Most use annotated functions, and one uses a guard.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
 use crate::scale::{scaled, scaled_millis};
 
-/// The longest time that a body of [`bounded`] runs.
+/// The longest time that [`bounded`] may hold its lock.
 pub(super) const MAX_HOLD: Duration = Duration::from_millis(900);
 
 #[distributed_lock(
@@ -101,7 +101,8 @@ async fn non_reentrant(worker: &Worker, key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Keeps running after a loss, but takes no more steps. Sets `ended` when the body completes.
+/// Keeps running after its lock is lost, but does no more work. Sets `ended` when the function
+/// completes.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), on_lost = finish, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -124,14 +125,14 @@ pub(super) async fn finished(
         )
         .await;
     if held.is_err() {
-        // If the body were wrongly cancelled, that would happen at this await point.
+        // If the function were wrongly cancelled, that would happen at this await point.
         tokio::time::sleep(scaled_millis(20)).await;
     }
     ended.store(true, Ordering::Relaxed);
     Ok(())
 }
 
-/// Runs a body that `max_hold` cancels, although its lease is renewed.
+/// Works until it finishes or `max_hold` cancels it. The lease is renewed in the meantime.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), max_hold = scaled(MAX_HOLD), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -142,7 +143,7 @@ pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(),
         .await
 }
 
-/// Runs a body without the watchdog, so it must finish within its first lease.
+/// Runs without the watchdog, so the work must finish within its first lease.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), watchdog = false, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -201,7 +202,8 @@ pub(super) async fn on_thread(worker: &Worker, key: u32, work: Work) -> Result<(
         .expect("no call panics")
 }
 
-/// Runs a synchronous body. It can't be cancelled, so it checks its lease before each step.
+/// Does the work synchronously. A synchronous function can't be cancelled, so it checks its lease
+/// before each step.
 #[distributed_lock(
     key = "x:<key>", blocking, ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -221,8 +223,8 @@ fn blocking(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     )))
 }
 
-/// Holds the lock with a guard, and then releases or drops it. A guard doesn't cancel the body, so
-/// the body has to check its lease before each step.
+/// Holds the lock with a guard, and then releases or drops it. A guard doesn't cancel the work, so
+/// the worker has to check its lease before each step.
 pub(super) async fn guarded(
     worker: &Worker,
     key: u32,

@@ -1,4 +1,4 @@
-//! A scheduled job. Every client runs a replica of it.
+//! Runs a scheduled job. Every client runs its own scheduler for the same job.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -10,15 +10,16 @@ use serde_json::Value;
 use super::bodies::{Work, Worker};
 use crate::timestamp::Timestamp;
 
-/// The key of the job's own lock. Each due time uses the lock `<JOB>@<seconds>`, and each trigger
-/// uses `<JOB>@<milliseconds>`.
+/// The key of the job's own lock. Each scheduled run uses the lock `<JOB>@<seconds>`, and each
+/// manually triggered run uses `<JOB>@<milliseconds>`.
 pub(crate) const JOB: &str = "job:0";
 
 /// Runs the job each second, until the lock manager shuts down.
 pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     worker.journal.note(&worker.name, "call Scheduled 0");
     let job = |run| {
-        // Some runs last past the next due time, and longer than their initial lease.
+        // Some runs are still working when the next run is due, and last longer than their initial
+        // lease.
         let steps = if random.u8(..5) == 0 {
             random.u32(300..500)
         } else {

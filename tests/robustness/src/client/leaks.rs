@@ -69,7 +69,7 @@ impl Resources {
 
     fn more_than(&self, before: &Resources) -> Vec<String> {
         let mut more = Vec::new();
-        // The thread that read stdin may still be exiting.
+        // Allow one extra thread, because the thread that read stdin may still be exiting.
         if self.threads > before.threads + 1 {
             more.push(format!(
                 "{} threads, and {} before",

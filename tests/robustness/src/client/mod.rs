@@ -1,5 +1,5 @@
-//! A client process. It runs a few tasks that keep calling annotated functions of every kind until
-//! they are told to stop.
+//! Implements a client process, which runs a few tasks that keep calling annotated functions of
+//! every kind until they are told to stop.
 
 pub(crate) mod calls;
 mod exclusive;
@@ -54,19 +54,20 @@ const TASKS: usize = 5;
 /// makes at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
-/// The suffix that turns a key into the key of its mark.
+/// The suffix that turns a key into the key of its at-most-once mark.
 pub(crate) const MARK: &str = "%distlock.mark";
 
 /// The configuration of a client process, which is passed as command-line arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientConfig {
     pub(crate) locks: String,
-    /// The URL of the fault-free server with the registers.
+    /// The URL of the server that stores the data that the locks protect. No faults are injected
+    /// into it.
     pub(crate) store: String,
     pub(crate) folder: PathBuf,
     pub(crate) number: u64,
     pub(crate) seed: u64,
-    /// How many replicas have to confirm a lock.
+    /// How many Redis replicas have to confirm a lock.
     pub(crate) acks: u32,
     pub(crate) scale: u32,
     /// The number of threads that run the client's tasks.
@@ -139,10 +140,11 @@ pub(crate) fn play(arguments: &[String]) {
     scale::set(config.scale);
     let threads = config.threads;
     let runtime = || runtime(threads);
-    // The first runtime opens file descriptors for signal handling, which stay open until the
-    // process exits.
+    // Create and drop a runtime before counting resources, because the first runtime opens file
+    // descriptors for signal handling, which stay open until the process exits.
     drop(runtime());
-    // The ZooKeeper client's reactor does the same, and also starts a thread.
+    // Start the ZooKeeper client's reactor before counting resources, because it keeps file
+    // descriptors open and starts a thread.
     #[cfg(feature = "zookeeper")]
     if config.locks.starts_with("zookeeper") {
         drop(async_io::Async::<std::os::unix::net::UnixStream>::pair());
@@ -176,8 +178,8 @@ async fn call_all(config: ClientConfig) -> Vec<String> {
     let stopping = Arc::new(AtomicBool::new(false));
     let locks = connect(&config).await;
     let store = redis::Client::open(config.store.as_str()).expect("a URL");
-    // Disable the timeout. No fault hits this server, but pausing this process would still trigger
-    // it.
+    // Disable the timeout. No fault hits this server, but pausing this process could still make a
+    // request time out.
     let patient = AsyncConnectionConfig::new().set_response_timeout(None);
     let store = store
         .get_multiplexed_async_connection_with_config(&patient)

@@ -1,5 +1,5 @@
-//! Idempotent calls, modeled as customers who pay the same order at the same time. The receipt is
-//! the token of the lock under which the order was paid.
+//! Makes idempotent calls, modeled as customers who pay the same order at the same time. The
+//! receipt is the token of the lock under which the order was paid.
 
 use std::time::Duration;
 
@@ -13,8 +13,9 @@ use super::{backoff, ttl, wait};
 /// later.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
-/// Pays an order. A saved result belongs to one function, so the customers of an order either all
-/// wait or all retry.
+/// Pays an order. A saved result can only be replayed by the function that saved it, so all
+/// customers of an order call the same function: either the one that waits, or the one that
+/// retries.
 pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
     if order.is_multiple_of(2) {
         waited(worker, order, work).await
@@ -55,7 +56,7 @@ async fn charge(
     Ok(lease.token().to_owned())
 }
 
-/// Records the receipt that a caller received in the journal.
+/// Writes the receipt that a caller received to the journal.
 pub(super) fn receive(
     worker: &Worker,
     order: u32,

@@ -1,4 +1,4 @@
-//! The calls for read-write locks and semaphores.
+//! Defines the calls that use read-write locks and semaphores.
 
 use distlock::{LockError, distributed_lock};
 use harness::holders::Kind;

@@ -1,5 +1,5 @@
-//! A client's store wrapper, which records requests in the journal. It may contain a planted bug,
-//! which the run must then detect.
+//! Wraps a client's store in order to record its requests in the journal. The wrapper may contain a
+//! deliberately planted bug, which the run must then detect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ const PLANT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Releases that take longer than this are recorded in the journal.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// A planted fault, which tests the checks themselves.
+/// A deliberately planted bug, which shows whether the checks can detect a violation.
 #[derive(Debug)]
 pub(super) struct Planted {
     pub(super) plant: Plant,
@@ -131,8 +131,9 @@ impl ClientStore {
         }
     }
 
-    /// Journals a slow release. A renewal that saves a result counts, too, because it completes a
-    /// release that couldn't save, and the lock stays until then.
+    /// Records a slow release in the journal. A renewal that saves a result is treated as a
+    /// release, because it completes an earlier release that failed to save the result. The lock
+    /// stays in the store until that renewal.
     fn note_if_slow(&self, lock: &Lock<'_>, began: Timestamp) {
         if Timestamp::now() - began > scaled(SLOW) {
             self.journal
@@ -295,7 +296,7 @@ mod tests {
     /// Without these journal lines, the results check would be too lenient, and the exclusion check
     /// too strict.
     #[tokio::test]
-    async fn grants_and_releases_are_journaled() {
+    async fn grants_and_releases_are_recorded_in_the_journal() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (store, journal) = (Arc::new(MemoryStore::new()), Journal::open(file.path()));
         let store = ClientStore {
@@ -353,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_save_counts_as_a_slow_release_and_a_slow_renewal_does_not() {
+    async fn a_slow_renewal_is_recorded_as_a_slow_release_only_if_it_saves_a_result() {
         let (file, slow) = (tempfile::NamedTempFile::new().unwrap(), TestStore::new());
         slow.delay(2 * SLOW);
         let journal = Journal::open(file.path());

@@ -1,4 +1,4 @@
-//! The two tasks that pass exclusive locks from one client to another.
+//! Defines the two tasks that pass exclusive locks from one client to another.
 //!
 //! One task suspends a lock, and publishes its ticket in a list on the fault-free server. The other
 //! task exists in every client, and tries to resume each new ticket, so the clients race for it.
@@ -22,7 +22,7 @@ use crate::timestamp::Timestamp;
 /// The list of published tickets, newest first. Each entry is `<number of the key> <ticket>`.
 const TICKETS: &str = "tickets";
 
-/// How many tickets back a client may go to send an old one again.
+/// When a client reuses an old ticket, it picks from this many recent tickets.
 const EARLIER_TICKETS: u32 = 10;
 
 pub(super) async fn suspend_on(worker: Worker, mut random: Rng, stopping: Arc<AtomicBool>) {
@@ -31,7 +31,8 @@ pub(super) async fn suspend_on(worker: Worker, mut random: Rng, stopping: Arc<At
         let call = Box::pin(suspend(&worker, key, random.fork()));
         let outcome = journaled(&worker, &mut random, Call::Suspended, key, call).await;
 
-        // The lock must stay held until its ticket is used, or until it expires if it is abandoned.
+        // Delay publishing the ticket, to test that the lock stays held until the ticket is used.
+        // Some tickets are never published, and their locks must stay held until they expire.
         sleep(scaled_millis(random.u64(..60))).await;
         if let (Some(Ok(ticket)), 1..) = (outcome, random.u8(..10)) {
             let push = cmd("LPUSH")
@@ -43,7 +44,7 @@ pub(super) async fn suspend_on(worker: Worker, mut random: Rng, stopping: Arc<At
                 .expect("nothing happens to the store");
         }
 
-        // The other calls need these keys too.
+        // Pause, so that the other calls get a chance to lock these keys.
         sleep(scaled_millis(random.u64(..1_500))).await;
     }
 }
@@ -59,7 +60,7 @@ pub(super) async fn resume_on(worker: Worker, mut random: Rng, stopping: Arc<Ato
         }
         latest = newest;
 
-        // A loss could bring back a spent ticket, so some are sent again.
+        // Reuse some tickets, because a loss of data could make a used ticket valid again.
         let again = match random.u8(..4) {
             0 => latest.clone(),
             1 => published(&worker, random.u32(..EARLIER_TICKETS)).await,
@@ -88,8 +89,8 @@ async fn suspend(worker: &Worker, key: u32, mut random: Rng) -> Result<Ticket, L
     let guard = lock.acquire().await?;
     work(worker, &key, &guard, &mut random).await?;
 
-    // A shorter suspension could expire before a lost reply is retried. The call would then report
-    // a lost lock before the deadline of its lease.
+    // Suspend for a full ttl, because a shorter suspension could expire before a lost reply is
+    // retried. The call would then report a lost lock before the deadline of its lease.
     let sent = Timestamp::now();
     let ticket = guard.suspend(ttl()).await?;
 
@@ -113,7 +114,8 @@ async fn resume(worker: &Worker, key: u32, ticket: &str, mut random: Rng) -> Res
     guard.release().await
 }
 
-/// Half of the calls have a fencing token, for which a resume needs a second request.
+/// Builds a lock request. Half of the requests ask for a fencing token, in which case resuming the
+/// lock takes a second request to the store.
 fn request(worker: &Worker, key: &str, random: &mut Rng) -> LockRequest {
     let lock = worker.locks.lock(key).ttl(ttl());
     lock.fencing_token(random.bool())

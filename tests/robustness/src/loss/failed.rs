@@ -68,12 +68,12 @@ impl Failed {
         start
     }
 
-    /// Returns the share of the time in which a loss could excuse two holders, averaged over the
-    /// fixed keys (`x:`, `rw:` and `p:`).
+    /// Returns the share of the time in which two holders would be tolerated because the store may
+    /// have lost a lock, averaged over the fixed keys (`x:`, `rw:` and `p:`).
     ///
     /// A loss counts from [`Loss::from`] to [`Loss::ends`] for a renewed lock, and overlapping
-    /// losses count once. Faults of single clients don't extend it here. The total time runs from
-    /// the first event to the last `fault` line.
+    /// losses count once. This calculation ignores the extra time that a fault of a single client
+    /// can add. The total time runs from the first event to the last `fault` line.
     pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
         let (Some(begin), Some(end)) =
             (events.first(), events.iter().rfind(|event| is_fault(event)))
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_losses_count_once_in_the_exempt_share() {
+    fn overlapping_data_losses_count_once_towards_the_time_exempt_from_checks() {
         let failed = |losses| {
             Failed {
                 losses,
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_affects_only_earlier_requests_for_its_keys() {
+    fn a_data_loss_affects_only_its_own_keys_and_only_locks_requested_before_it_ended() {
         let failed = |keys: &[&str]| {
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             Failed {
@@ -214,7 +214,7 @@ mod tests {
 
     /// The slot numbers come from `CLUSTER KEYSLOT`.
     #[test]
-    fn a_loss_affects_a_charge_only_through_its_key_slot_or_mark_slot() {
+    fn a_node_losing_data_affects_a_charge_only_if_it_stores_the_key_or_at_most_once_mark() {
         let concerns = |slots: &str| {
             let keys = vec!["x:1".to_owned(), slots.to_owned()];
             Loss { keys, ..loss() }.concerns("charge:1")
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_renewal_notices_a_loss_unless_another_fault_delays_it() {
+    fn a_lost_lock_must_be_noticed_by_the_next_renewal_unless_another_fault_delays_it() {
         let ends = |broken: &[Broken]| {
             let failed = Failed {
                 broken: broken.to_vec(),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_extends_loss_detection_but_not_past_the_lease() {
+    fn a_stall_extends_the_time_to_notice_a_lost_lock_but_not_beyond_the_lease() {
         let ends = |millis: u64| {
             let line = format!(
                 "1 - stall {} {}\n",

@@ -1,4 +1,5 @@
-//! Machine stalls, which extend the checks' time limits.
+//! Represents the periods in which the machine stalled. These periods extend the checks' time
+//! limits.
 
 use std::time::Duration;
 
