@@ -1,4 +1,4 @@
-//! Triggers the macros' diagnostics, follows their advice, and checks that the result compiles.
+//! Tests that the advice in the macros' errors and warnings leads to code that compiles.
 
 use crate::compiler::{RUSTC, root};
 
@@ -62,7 +62,8 @@ fn combining_retry_with_wait_triggers_a_warning() {
     assert_eq!(said(&lock(r#"wait = "5s""#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0s", retry = 0"#), ""), "");
 
-    // Without `retry`, these calls would try only once.
+    // There must be no warning for a zero `wait`, because removing `retry` would make these calls
+    // try only once.
     assert_eq!(said(&lock(r#"wait = "0s", retry = 3"#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0ms", retry = n"#), "n: u32"), "");
     for zero in ["ZERO", "from_secs(0)"] {
@@ -148,9 +149,10 @@ fn the_fix_suggested_by_each_error_compiles() {
     }
 }
 
-/// `Etc/GMT+8` is eight hours behind UTC, and the only zone named `San_Juan` is in Argentina.
+/// A guess could easily be wrong. For example, `Etc/GMT+8` is eight hours behind UTC, and the only
+/// zone named `San_Juan` is in Argentina.
 #[test]
-fn an_ambiguous_time_zone_is_rejected_without_a_guess() {
+fn an_ambiguous_time_zone_is_rejected_without_suggesting_a_specific_zone() {
     let job = |tz: &str| {
         let attribute =
             format!(r#"#[distlock::scheduled(key = "k", cron = "@daily", tz = "{tz}")]"#);
@@ -166,7 +168,7 @@ fn an_ambiguous_time_zone_is_rejected_without_a_guess() {
 }
 
 #[test]
-fn a_scheduled_method_is_spawned_through_an_arc() {
+fn spawning_a_scheduled_method_that_borrows_self_suggests_an_arc_receiver() {
     let service = |receiver: &str, start: &str| {
         let code = format!(
             r#"{PRELUDE}
@@ -186,7 +188,8 @@ fn a_scheduled_method_is_spawned_through_an_arc() {
         let file = folder.path().join("main.rs");
         std::fs::write(&file, code).unwrap();
 
-        // The compiler quotes distlock's source, whose path is relative inside this workspace.
+        // Compile from the repository's root, because the error quotes distlock's source, whose
+        // path is relative to this workspace.
         RUSTC.program(root(), &file).rendered()
     };
 

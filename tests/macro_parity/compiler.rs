@@ -25,7 +25,8 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The flags that tell the compiler where to find those crates, as built by the quick tier.
+/// The flags that tell the compiler where to find `CRATES`. They point to the libraries that the
+/// quick test run builds.
 static EXTERNS: LazyLock<Vec<String>> =
     LazyLock::new(|| harness::libraries::flags("--test macro_parity", CRATES));
 
@@ -71,7 +72,7 @@ impl Compiler<'_> {
 
     fn check(self, folder: &Path, file: &Path, crate_type: &str) -> Diagnostics {
         let out = tempfile::tempdir().unwrap();
-        // Use the compiler next to Cargo, because that one built the libraries.
+        // Use the compiler in Cargo's folder, because the libraries were built with that compiler.
         let mut compiler = Command::new(Path::new(env!("CARGO")).with_file_name(self.program));
         compiler
             .current_dir(folder)

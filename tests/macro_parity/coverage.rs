@@ -1,4 +1,5 @@
-//! With `-C instrument-coverage`, an annotated function has the same coverage as the plain one.
+//! Tests that with `-C instrument-coverage`, an annotated function has the same coverage as the
+//! same function without the attribute.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,11 +15,11 @@ use crate::tools;
 const MAIN: &str = include_str!("cases/coverage_main.rs");
 const SHAPES: &str = include_str!("cases/coverage_shapes.rs");
 
-/// The branch in a body that is passed to a macro as `$body:block`. For the plain function, the
-/// compiler doesn't instrument that body.
+/// A line in a function body that is passed to a macro as `$body:block`. The compiler doesn't
+/// instrument such a body unless the function has our attribute.
 const GIVEN_BRANCH: &str = "return Ok(id + 2);";
 
-/// What llvm-cov reports for the shapes.
+/// The coverage that llvm-cov reports for the functions in `SHAPES`.
 struct Report {
     /// Each instrumented line, and whether it ran.
     lines: BTreeSet<String>,
@@ -26,7 +27,7 @@ struct Report {
     uncovered: BTreeSet<String>,
 }
 
-/// This needs no tools, because the compiler lists the regions in its MIR.
+/// This test doesn't need llvm-cov, because the compiler lists the coverage regions in its MIR.
 #[test]
 fn the_same_lines_are_instrumented_as_in_the_plain_function() {
     let [plain, annotated] = [&without_attributes(SHAPES), SHAPES].map(lines_with_counters);
@@ -73,7 +74,7 @@ fn assert_same(expected: &BTreeSet<String>, actual: &BTreeSet<String>) {
     );
 }
 
-/// Removes the lines of the last shape, which contains [`GIVEN_BRANCH`].
+/// Removes the lines that belong to the last function in `SHAPES`, which contains [`GIVEN_BRANCH`].
 fn before_given_body(mut lines: BTreeSet<String>) -> BTreeSet<String> {
     let start = SHAPES
         .lines()
@@ -83,7 +84,8 @@ fn before_given_body(mut lines: BTreeSet<String>) -> BTreeSet<String> {
     lines
 }
 
-/// Compiles the program with these shapes, and returns the folder that contains the `output` file.
+/// Compiles the program with `shapes` as the code of `shapes.rs`, and returns the folder that
+/// contains the `output` file.
 fn compile(shapes: &str, emit: &str) -> TempDir {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("main.rs"), MAIN).unwrap();
@@ -95,7 +97,7 @@ fn compile(shapes: &str, emit: &str) -> TempDir {
     folder
 }
 
-/// Returns the lines on which a region begins.
+/// Returns the lines on which a coverage region begins.
 fn lines_with_counters(shapes: &str) -> BTreeSet<String> {
     let folder = compile(shapes, "mir");
     let mir = fs::read_to_string(folder.path().join("output")).unwrap();
@@ -157,7 +159,7 @@ fn report(folder: &Path, arguments: &[&str]) -> Report {
     }
 }
 
-/// Formats this line of the shapes for a failure message.
+/// Formats the line of `SHAPES` that has this number, for use in a failure message.
 fn source_line(number: &str) -> String {
     let index = number.parse::<usize>().unwrap() - 1;
     format!("{number:>3}: {}", SHAPES.lines().nth(index).unwrap().trim())

@@ -1,7 +1,8 @@
-//! Arguments are dropped in the same order as in the plain function, and before the release is
-//! sent.
+//! Tests that arguments are dropped in the same order as without the attribute, and before the lock
+//! is released.
 
-// The parameters exist only to be dropped, and the functions exist only to have parameters.
+// These lints don't apply, because the functions only exist to show when their parameters are
+// dropped.
 #![allow(
     unused_variables,
     unused_assignments,

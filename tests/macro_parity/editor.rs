@@ -1,5 +1,5 @@
-//! rust-analyzer offers completions inside the attribute, and treats the function like the plain
-//! one.
+//! Tests that rust-analyzer offers completions inside the attribute, and treats an annotated
+//! function like a plain one.
 //!
 //! `§` marks the cursor.
 
@@ -13,7 +13,7 @@ use crate::compiler::without_attributes;
 const ITEMS: &str = include_str!("cases/editor_items.rs");
 const FUNCTIONS: &str = include_str!("cases/editor_functions.rs");
 
-/// The functions that the attributes are typed on. `ATTRIBUTE` marks the position.
+/// The functions that the tests add an attribute to. `ATTRIBUTE` marks where it is inserted.
 const METHOD: &str = "impl Shop { ATTRIBUTE
     async fn pay(&self, order: Order) -> Result<u64, PayError> { Ok(1) } }";
 const OTHER_SHAPES: [&str; 5] = [
@@ -66,14 +66,14 @@ const COMPLETIONS: &[(&str, &str)] = &[
     ("scheduled(manager = self.§)", "locks"),
 ];
 
-/// Returns the server, which the tests share because it is slow to start. It exits when this
-/// program exits and closes its input.
+/// Returns the rust-analyzer server, which the tests share because it is slow to start. The server
+/// exits when its input is closed at the end of the test run.
 fn editor() -> MutexGuard<'static, Editor> {
     static EDITOR: LazyLock<Mutex<Editor>> = LazyLock::new(|| Mutex::new(Editor::start()));
     EDITOR.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes `code` below the items, and returns the offset of its cursor.
+/// Replaces the file's text with `ITEMS` followed by `code`, and returns the cursor's offset.
 fn type_in(editor: &mut Editor, code: &str) -> usize {
     let text = format!("{ITEMS}{code}");
     editor.write(&text.replace('§', ""));
@@ -93,7 +93,7 @@ fn offered(attribute: &str, function: &str) -> Vec<String> {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn incomplete_arguments_are_completed() {
+fn completions_are_offered_for_partially_typed_arguments() {
     let mut missing = COMPLETIONS.to_vec();
     missing.retain(|(attribute, name)| !offered(attribute, METHOD).iter().any(|it| it == name));
     assert!(missing.is_empty(), "not offered: {missing:#?}");
@@ -101,7 +101,7 @@ fn incomplete_arguments_are_completed() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn arguments_are_completed_on_every_function_shape() {
+fn completions_are_offered_on_every_kind_of_function() {
     for function in OTHER_SHAPES {
         for (attribute, name) in [
             ("once(fenc§)", "fencing_token"),

@@ -1,4 +1,5 @@
-//! A mistake in the body causes an error at the same tokens with and without the attribute.
+//! Tests that a mistake in a function's body causes an error at the same tokens with and without
+//! the attribute.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -107,7 +108,8 @@ const SHAPES: &[Shape] = &[
     },
 ];
 
-/// Mistakes that the compiler finds before type checking, and that stop it from continuing.
+/// Mistakes that the compiler finds before type checking. They are compiled separately, because
+/// they stop the compiler from reporting other errors.
 const UNRESOLVED: &[&str] = &[
     "Ok(idd)",
     "Ok(nxt(id).await)",
@@ -196,8 +198,8 @@ fn errors_point_at_the_same_tokens_as_in_the_plain_function() {
     );
 }
 
-/// Replaces the attribute with `#[once]`. Some shapes borrow, and have parameters that can't be
-/// serialized.
+/// Returns the function's code with `#[once]` in place of `#[distributed_lock]`. The extra
+/// arguments are needed because some functions borrow, or have parameters that can't be serialized.
 fn with_once(shape: &Shape) -> String {
     let skip = shape.skip;
     shape.code.replace(

@@ -38,9 +38,10 @@ async fn body_once<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
-/// A locked future stores its body on the heap, so it may be smaller than the plain one.
+/// Only an upper bound is checked. A locked future stores the function's body on the heap, so it
+/// may even be smaller than the plain future.
 #[test]
-fn a_lock_adds_a_bounded_size_to_a_future_of_any_size() {
+fn the_attribute_adds_less_than_1500_bytes_to_small_and_large_futures() {
     let sizes = [
         (
             size_of_val(&plain_body::<100>()),
@@ -139,7 +140,8 @@ fn nested_calls_use_at_most_twice_the_stack_of_plain_calls() {
     );
 }
 
-/// The call is ambiguous for `Send` types, so it only compiles for types that aren't `Send`.
+/// Asserts at compile time that a type isn't `Send`. For a `Send` type, both implementations apply,
+/// so a call to `is_not_send` is ambiguous.
 trait NotSend<A> {
     fn is_not_send(&self) {}
 }

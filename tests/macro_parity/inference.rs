@@ -1,5 +1,5 @@
-//! The declared return type drives inference and coercion in an annotated function just as it does
-//! in a plain one.
+//! Tests that the declared return type drives inference and coercion in an annotated function, just
+//! as it does in a plain one.
 //!
 //! Each function is defined twice. Both versions must compile and return the same value.
 

@@ -1,4 +1,4 @@
-//! The attribute neither hides lints in the user's code nor adds new ones.
+//! Tests that the attribute neither hides lints in the user's code nor triggers new ones.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ fn clippy(edition: &str) -> Compiler<'_> {
 }
 
 #[test]
-fn lints_match_the_plain_function() {
+fn a_function_triggers_the_same_lints_with_and_without_the_attribute() {
     for edition in ["2021", "2024"] {
         let without = clippy(edition).library(&plain(CASES)).findings();
         let with = clippy(edition).library(CASES).findings();
@@ -45,9 +45,9 @@ fn lints_match_the_plain_function() {
     }
 }
 
-/// The exceptions that the attribute's documentation lists. A function that waits for its lock does
-/// need its `async`, patterns move out of the signature, and the body is no longer the function's
-/// tail expression.
+/// The lints that may differ, as listed in the attribute's documentation. They differ because a
+/// function that waits for its lock does need to be `async`, because patterns move out of the
+/// signature, and because the body is no longer the function's tail expression.
 const LIMITS: &[&str] = &[
     "clippy::unused_async",
     "clippy::toplevel_ref_arg",

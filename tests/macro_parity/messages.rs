@@ -1,5 +1,5 @@
-//! Each program in `tests/ui/fail` has one mistake, and the `.stderr` file beside it has the
-//! compiler's message.
+//! Tests the compiler's error messages. Each program in `tests/ui/fail` has one mistake, and the
+//! `.stderr` file next to it contains the expected message.
 //!
 //! With `OVERWRITE=true`, the test rewrites those files.
 
@@ -10,12 +10,13 @@ use crate::compiler::{Compiler, RUSTC, check_each, programs, root};
 
 #[test]
 fn every_mistake_produces_the_expected_compiler_error() {
-    // Without `--verbose`, long type names go to a file with a random name.
+    // Use `--verbose`, because the compiler otherwise writes long type names to a file with a
+    // random name, and mentions that file in its message.
     let compiler = Compiler {
         flags: "-A dead_code --verbose --remap-path-prefix=tests/ui/=",
         ..RUSTC
     };
-    // The compiler finds distlock's sources only from the repository's root.
+    // Compile from the repository's root, or the compiler won't find distlock's source files.
     let differences = check_each(&programs(root(), "tests/ui/fail"), |file| {
         let found = normalized(&compiler.program(root(), file).rendered());
         assert!(
@@ -39,8 +40,8 @@ fn every_mistake_produces_the_expected_compiler_error() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Removes the details that depend on the machine or on distlock's code: its paths, its line
-/// numbers, and the margin width that follows from them.
+/// Removes the details that depend on the machine or on distlock's own code: paths, line numbers,
+/// and the width of the margin, which depends on the line numbers.
 fn normalized(rendered: &str) -> String {
     let mut text = String::new();
     let mut is_own_file = true;
@@ -65,7 +66,8 @@ fn normalized(rendered: &str) -> String {
         } else if line.starts_with(' ') {
             writeln!(text, "     {rest}")
         } else {
-            // The suggestions that follow a heading refer to the test program.
+            // A heading such as `help:` is followed by suggestions for the test program, not for
+            // distlock's code.
             is_own_file |= line != "...";
             writeln!(text, "{line}")
         }

@@ -1,5 +1,5 @@
-//! Programs that were written for a released commit still compile. They come from the repository's
-//! history.
+//! Tests that programs written for earlier releases still compile. The programs are taken from the
+//! repository's history.
 //!
 //! `cargo-semver-checks` doesn't see the attributes' arguments, the names that `distlock`
 //! re-exports, or the features.
@@ -38,7 +38,7 @@ const REFUSED_SINCE: &[&str] = &[
 #[case("2411fc7", "tests/macro_parity/accepted")]
 #[case("b5014a9", "tests/macro_parity/accepted")]
 #[case("6471892", "tests/macro_parity/accepted")]
-fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
+fn programs_written_for_earlier_releases_still_compile(#[case] commit: &str, #[case] shapes: &str) {
     let copy = tempfile::tempdir().unwrap();
     let folder = copy.path();
     let archive = folder.join("released.tar");
@@ -80,9 +80,10 @@ fn old_programs_compile(#[case] commit: &str, #[case] shapes: &str) {
     assert!(errors.is_empty(), "{errors}");
 }
 
-/// The attribute's newer warnings must not break a program that used to compile without warnings.
+/// A warning that was added to the attribute must not break a program that used to compile under
+/// `#![deny(warnings)]`.
 #[test]
-fn wrong_result_warnings_are_not_errors_under_deny_warnings() {
+fn warnings_about_replaying_a_wrong_result_do_not_fail_a_deny_warnings_build() {
     let code = r#"
         #![deny(warnings)]
         #[distlock::distributed_lock(key = "order:<id>", idempotent = "24h")]
@@ -122,8 +123,8 @@ fn imports_of_reexports(library: &Path) -> String {
             .0
             .split_once("::")
             .unwrap();
-        // Renamed items are hidden, and only the macros use them. This build doesn't enable the
-        // `postgres` feature.
+        // Skip renamed items, which are hidden and only used by the macros. Also skip the
+        // `postgres` module, because this build doesn't enable its feature.
         if !names.contains(" as ") && names != "postgres" {
             imports.push(format!("use distlock::{names};\n"));
         }

@@ -1,4 +1,4 @@
-//! `#[instrument]` below our attribute records the same fields as on the plain function.
+//! Tests that `#[instrument]` records the same fields below our attribute as on a plain function.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
@@ -78,7 +78,7 @@ impl<S: Subscriber> Layer<S> for Fields {
 }
 
 #[test]
-fn a_span_records_only_the_names_that_patterns_bind() {
+fn a_span_records_only_the_variables_that_the_parameter_patterns_bind() {
     let spans = Arc::default();
     let _default = tracing::subscriber::set_default(
         tracing_subscriber::registry().with(Fields(Arc::clone(&spans))),

@@ -1,4 +1,4 @@
-//! The compiler's suggested fixes never overwrite a key template.
+//! Tests that the compiler's suggested fixes never overwrite a key template.
 
 use crate::compiler::RUSTC;
 

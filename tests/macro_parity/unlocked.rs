@@ -1,4 +1,5 @@
-//! The expansion for rust-analyzer doesn't acquire a lock, so a real compiler must reject it.
+//! Tests that a real build fails if the macro mistakes the compiler for rust-analyzer. This matters
+//! because the code that is generated for rust-analyzer doesn't acquire a lock.
 
 use std::fs;
 use std::path::Path;
@@ -6,12 +7,12 @@ use std::path::Path;
 use crate::compiler::{Compiler, RUSTC};
 
 #[test]
-fn a_compiler_named_like_rust_analyzer_fails_to_build() {
+fn the_build_fails_if_the_macro_mistakes_the_compiler_for_rust_analyzer() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let rustc = Path::new(env!("CARGO")).with_file_name("rustc");
     let copy = folder.path().join("bin/rust-analyzer-proc-macro-srv");
 
-    // The compiler looks for its libraries beside its own folder.
+    // The compiler looks for its libraries in `../lib`, so the copy needs the same folder layout.
     fs::create_dir(folder.path().join("bin")).unwrap();
     fs::copy(&rustc, &copy).unwrap();
     let libraries = rustc.parent().unwrap().with_file_name("lib");
@@ -20,7 +21,8 @@ fn a_compiler_named_like_rust_analyzer_fails_to_build() {
     let program = copy.to_str().unwrap();
     for code in [
         "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}",
-        // The constant is evaluated even in a generic function that nothing calls.
+        // The error comes from evaluating a constant, which must happen even in a generic function
+        // that is never called.
         "#[distlock::distributed_lock(key = id)] async fn pay<T>(id: u64, _: T) {}",
     ] {
         let errors = Compiler { program, ..RUSTC }.library(code).rendered();

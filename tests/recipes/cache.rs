@@ -57,7 +57,7 @@ mod database {
     }
 }
 
-/// Returns how long 600 concurrent calls take on two replicas.
+/// Returns how long 600 concurrent calls take when spread over two instances of the service.
 async fn stampede(call: impl AsyncFn(u64) -> anyhow::Result<u64>) -> Duration {
     let (store, locks) = start().await;
     let replicas = [locks, replica(&store).await];
@@ -71,7 +71,8 @@ async fn stampede(call: impl AsyncFn(u64) -> anyhow::Result<u64>) -> Duration {
     begun.elapsed()
 }
 
-/// Runs `change` during a refill, and returns the price once the refill's result has expired.
+/// Runs `change` while another call is refilling the cache. Returns the price that is served after
+/// that call's saved result has expired.
 async fn price_after(change: impl Future<Output = ()>) -> u64 {
     let (_, locks) = start().await;
     let change = async {
@@ -86,11 +87,11 @@ async fn price_after(change: impl Future<Output = ()>) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_calls_resume_together() {
+async fn all_waiting_calls_return_as_soon_as_the_cache_is_refilled() {
     assert!(stampede(price).await < Duration::from_millis(1_500));
 }
 
-/// The page's alternative for a value that can't be saved.
+/// The alternative that the manual suggests for a value that can't be saved as a result.
 #[distributed_lock(key = "price:<product>", wait = "5s", max_hold = "1m", on_drop = finish)]
 async fn read_again(product: u64) -> anyhow::Result<u64> {
     if let Some(cents) = cache::get(product).await? {
@@ -107,7 +108,7 @@ async fn without_a_saved_result_calls_run_one_at_a_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_running_refill_does_not_restore_the_old_price() {
+async fn a_concurrent_cache_refill_does_not_undo_a_price_change() {
     record_log();
     let change = async { change_price(7, 200).await.unwrap() };
     assert_eq!(price_after(change).await, 200);
@@ -115,13 +116,13 @@ async fn a_running_refill_does_not_restore_the_old_price() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disconnect_while_waiting_changes_nothing() {
+async fn a_price_change_cancelled_while_waiting_for_the_lock_has_no_effect() {
     let change = drop_at(sleep(Duration::from_millis(100)), change_price(7, 200));
     assert_eq!((price_after(change).await, STORED.get()), (100, 100));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disconnect_after_the_write_still_deletes_the_entry() {
+async fn a_price_change_cancelled_after_its_write_still_deletes_the_cache_entry() {
     let change = drop_at(until("write"), change_price(7, 200));
     assert_eq!(price_after(change).await, 200);
 }

@@ -12,7 +12,7 @@ sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
 sample!("send-an-email-once-3");
 
-/// More sign-ups than the rate limit allows within its `wait`.
+/// The size of a burst. It is too large for the rate limit to serve every call within its `wait`.
 const SIGN_UPS: u64 = 400;
 const REFUSED: u64 = 1_000;
 const UNANSWERED: u64 = 1_001;
@@ -73,8 +73,8 @@ async fn deliver(user: u64) -> Vec<String> {
     answers
 }
 
-/// Handles all sign-ups concurrently on two replicas, and asserts that each user receives one
-/// email.
+/// Handles all sign-ups concurrently on two instances of the service, and asserts that each user
+/// receives exactly one email.
 async fn burst<F>(handle: impl Fn(u64) -> F) -> Vec<F::Output>
 where
     F: Future<Output: Send> + Send + 'static,
@@ -111,7 +111,7 @@ async fn each_voucher_in_a_burst_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_duplicate_is_acknowledged() {
+async fn a_duplicate_message_is_acknowledged_without_sending_a_second_email() {
     let (_, locks) = start().await;
     for _ in 0..2 {
         assert_eq!(locks.scope(deliver(7)).await, ["ack"]);
@@ -120,7 +120,7 @@ async fn a_duplicate_is_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duplicates_do_not_delay_a_new_voucher() {
+async fn duplicate_vouchers_do_not_use_up_the_rate_limit() {
     let (_, locks) = start().await;
     locks.scope(send_voucher(7)).await.unwrap();
 
@@ -149,7 +149,7 @@ async fn retry_after(interrupt: impl AsyncFnOnce(&TestStore, &LockManager)) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_without_a_permit_does_not_leave_the_key_in_doubt() {
+async fn failing_to_get_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| {
         let refused = locks.scope(send_voucher(7)).await;
         assert!(matches!(refused, Err(MailError::Lock(error)) if error.is_busy()));
@@ -158,7 +158,7 @@ async fn a_call_without_a_permit_does_not_leave_the_key_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_drop_while_waiting_does_not_leave_the_key_in_doubt() {
+async fn cancelling_a_call_that_waits_for_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| drop_at(seconds(5), locks.scope(send_voucher(7))).await).await;
 }
 

@@ -1,4 +1,5 @@
-//! Lock managers that use the paused clock, and a log of what the fakes have done.
+//! Provides lock managers that use Tokio's paused clock, and a log of *effects*, which records what
+//! the fakes have done.
 
 use std::cell::RefCell;
 use std::time::{Duration, SystemTime};
@@ -8,7 +9,8 @@ use distlock::test_util::{TestStore, follow_tokio_clock};
 use tracing_subscriber::util::SubscriberInitExt;
 
 thread_local! {
-    /// Each test has its own thread, which also runs its tasks.
+    /// A thread-local is enough, because each test and all of its tasks run on the test's own
+    /// thread.
     static EFFECTS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -19,7 +21,8 @@ pub(crate) async fn start() -> (TestStore, LockManager) {
     (store, locks)
 }
 
-/// Builds a lock manager with the complete service's `ttl`. Every recipe must work with that value.
+/// Builds a lock manager with the same `ttl` as `examples/service`. Every recipe must work with
+/// that value.
 pub(crate) async fn replica(store: &TestStore) -> LockManager {
     let builder = LockManager::builder().store(store.clone()).owner("web-1");
     builder.ttl(Duration::from_secs(10)).build().await.unwrap()
@@ -40,7 +43,7 @@ pub(crate) fn effects(prefix: &str) -> Vec<String> {
     effects
 }
 
-/// Waits for an effect, and panics after two hours on the paused clock.
+/// Waits for an effect that starts with `prefix`. Panics after two hours on the paused clock.
 pub(crate) async fn until(prefix: &str) {
     for _ in 0..14_400 {
         if !effects(prefix).is_empty() {
@@ -70,7 +73,8 @@ pub(crate) async fn crash_at(moment: impl Future, store: &TestStore, key: &str, 
     };
     drop_at(moment, store.crash(|_| call)).await;
 
-    // `TestStore::crash` frees the lock immediately, which a real crash doesn't.
+    // `TestStore::crash` frees the lock immediately, unlike a real crash. Acquire it again for the
+    // rest of its `ttl`.
     let lock = locks.lock(key).ttl(remaining).watchdog(false);
     std::mem::forget(lock.acquire().await.unwrap());
 }

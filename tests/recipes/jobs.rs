@@ -77,7 +77,7 @@ mod per_tenant {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_replica_never_works_on_deleted_data() {
+    async fn a_tenants_data_is_deleted_only_after_its_job_finishes_on_another_instance() {
         let (store, locks) = start().await;
         add(&replica(&store).await, 7);
         until("data read").await;
@@ -127,7 +127,8 @@ mod following_a_table {
         tokio::spawn(async move { follow_table(&locks).await.unwrap() });
     }
 
-    /// Replaces the table, and returns the keys of the jobs a few rounds later.
+    /// Replaces the table of tenants, waits for it to be polled a few times, and returns the keys
+    /// of the jobs.
     async fn jobs_with(locks: &LockManager, tenants: &[u64]) -> Vec<String> {
         database::TABLE.set(tenants.iter().map(|&tenant| (tenant, PERIOD)).collect());
         seconds(5).await;
@@ -136,7 +137,7 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_running_job_delays_only_its_own_removal() {
+    async fn a_running_job_is_removed_once_it_finishes_and_does_not_delay_other_jobs() {
         let (store, locks) = start().await;
         follow(locks.clone());
         follow(replica(&store).await);
@@ -158,7 +159,7 @@ mod following_a_table {
         follow(locks.clone());
         assert!(jobs_with(&locks, &[]).await.is_empty());
 
-        // Only a second listing could find this job, and the job would then be removed.
+        // This job has no tenant, so it would be removed if the jobs were listed a second time.
         store.fire("report:9", report(9, PERIOD)).await.unwrap();
         assert_eq!(jobs_with(&locks, &[1]).await, ["report:1", "report:9"]);
     }

@@ -1,4 +1,4 @@
-//! The recipes for semaphores and rate limits.
+//! Tests the recipes for semaphores and rate limits.
 
 mod semaphore {
     use crate::fixture::*;
@@ -16,7 +16,7 @@ mod semaphore {
     }
 }
 
-/// The advice in `shared-locks.md` for a limit that depends on the tenant.
+/// Tests the advice in `shared-locks.md` for a limit that depends on the tenant.
 mod plans {
     use distlock::{LockError, distributed_lock};
 
@@ -49,7 +49,7 @@ mod plans {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_raised_limit_waits_for_the_old_permit() {
+    async fn a_raised_limit_takes_effect_only_after_the_old_permit_expires() {
         let (_, locks) = start().await;
         let hour = std::time::Duration::from_secs(3_600);
         let old = locks.lock("exports:2").permits(1).min_hold(hour);
@@ -68,7 +68,7 @@ mod streams {
     sample!("limit-concurrency-2");
 
     #[tokio::test(start_paused = true)]
-    async fn a_response_body_holds_its_permit() {
+    async fn a_permit_is_held_for_as_long_as_the_response_body_exists() {
         let (_, locks) = start().await;
         let _first = export(&locks).await.unwrap();
         let _second = export(&locks).await.unwrap();
@@ -99,7 +99,7 @@ mod rate {
     }
 }
 
-/// The advice in `shared-locks.md` for a function with several attributes.
+/// Tests the advice in `shared-locks.md` for a function with several attributes.
 mod stacked {
     use distlock::{LockError, distributed_lock};
     use futures_util::future::try_join_all;

@@ -45,7 +45,7 @@ mod wait_forever {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_call_runs_after_a_long_wait() {
+    async fn the_call_waits_an_hour_for_the_lock_and_then_runs() {
         let (_, locks) = start().await;
         let other = locks.lock("import:7").acquire().await.unwrap();
         let release = async {
@@ -58,7 +58,7 @@ mod wait_forever {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_inner_lock_does_not_repeat_the_work() {
+    async fn the_work_is_not_repeated_when_a_nested_lock_is_busy() {
         let (_, locks) = start().await;
         let _other = locks.lock("index:7").acquire().await.unwrap();
         assert!(locks.scope(import(7)).await.unwrap_err().is_busy());
@@ -88,7 +88,7 @@ mod guard {
     sample!("lock-and-unlock-manually-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_lock_is_released() {
+    async fn shipping_an_order_releases_its_lock_afterwards() {
         let (_, locks) = start().await;
         ship(&locks, 42).await.unwrap();
         assert!(locks.status("order:42").await.unwrap().holders.is_empty());
@@ -101,7 +101,7 @@ mod run {
     sample!("lock-and-unlock-manually-2");
 
     #[tokio::test(start_paused = true)]
-    async fn the_result_is_returned() {
+    async fn run_returns_the_result_of_the_locked_work() {
         let (_, locks) = start().await;
         assert_eq!(ship(&locks, 42).await.unwrap(), "order 42 is shipped");
     }
@@ -113,7 +113,7 @@ mod force_unlock {
     sample!("lock-and-unlock-manually-3");
 
     #[tokio::test(start_paused = true)]
-    async fn the_holder_loses_its_lock() {
+    async fn force_unlock_revokes_the_lock_from_its_holder() {
         let (_, locks) = start().await;
         let stuck = locks.lock("order:42").acquire().await.unwrap();
         force_unlock(&locks, 42).await.unwrap();

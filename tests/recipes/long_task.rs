@@ -1,4 +1,4 @@
-//! The recipe for a long task, on two replicas that share a database.
+//! Tests the recipe for a long task, on two instances of the service that share a database.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ sample!("run-a-long-task-in-the-background-1");
 sample!("report-progress-1");
 sample!("cancel-the-task-1");
 
-/// This shop's source fails after the first batch.
+/// The ID of a shop whose data source fails after the first batch.
 const BROKEN: u64 = 13;
 
 #[derive(Debug, thiserror::Error)]
@@ -104,7 +104,7 @@ async fn report(locks: &LockManager, shop: u64) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_replica_reports_progress() {
+async fn another_instance_can_report_the_progress_of_an_import() {
     let (store, locks) = start().await;
     let other = replica(&store).await;
     assert_eq!(report(&other, 7).await, "not started 0");
@@ -145,7 +145,7 @@ async fn an_import_survives_a_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_replica_cancels_an_import() {
+async fn another_instance_can_cancel_an_import() {
     let (store, locks) = start().await;
     let other = replica(&store).await;
     assert_eq!(send(&other, "DELETE", 7).await.status(), 404);

@@ -1,8 +1,9 @@
 //! Runs the code of the manual's recipes with in-memory locks. The recipes that use SQL run in
 //! `faults/`.
 //!
-//! A page shows only what its reader should copy. A module here includes that code with `sample!`,
-//! and adds the fakes and the assertions. It imports nothing that the sample should import itself.
+//! The manual shows only the code that its reader should copy. Each module here includes that code
+//! with `sample!`, and adds the fakes and the assertions. A module must not import anything that
+//! the sample should import itself.
 #![allow(
     clippy::useless_conversion,
     reason = "a sample also fits a function with its own error type"

@@ -10,10 +10,12 @@ const SERVICE_PAGE: &str = include_str!("../../docs/start/service.md");
 const MAIN: &str = include_str!("../../examples/service/src/main.rs");
 const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
 
-/// `tests/services/existing_service` compares these recipes with their example.
+/// These recipes are skipped here, because `tests/services/existing_service` compares them with the
+/// example that they come from.
 const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-types"];
 
-/// Pairs of a string and the crate or feature that a sample needs if it contains that string.
+/// If a sample contains the first string of a pair, it needs the crate or feature that the second
+/// string names.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
     ("axum::", "axum"),
@@ -116,7 +118,7 @@ fn recipes_do_not_show_test_scaffolding() {
 }
 
 #[test]
-fn each_page_names_its_crates_and_features() {
+fn each_page_lists_the_crates_and_features_that_its_code_needs() {
     let mut missing = Vec::new();
     for (name, page) in recipes() {
         let code = blocks(&page, "rust").concat();
@@ -130,7 +132,7 @@ fn each_page_names_its_crates_and_features() {
 }
 
 #[test]
-fn the_service_page_shows_only_excerpts() {
+fn all_code_on_the_service_page_is_copied_from_the_example() {
     let service = unindented(&[MAIN, SHOP].concat());
     for code in blocks(SERVICE_PAGE, "rust") {
         assert!(

@@ -1,4 +1,4 @@
-//! The recipe for OAuth tokens, with a provider that accepts each refresh token only once.
+//! Tests the recipe for OAuth tokens, with a provider that accepts each refresh token only once.
 
 use std::cell::Cell;
 
@@ -73,7 +73,7 @@ async fn second_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_replicas_share_one_refresh() {
+async fn concurrent_requests_on_two_instances_refresh_the_token_only_once() {
     let (store, locks) = start().await;
     let other = replica(&store).await;
 
@@ -133,7 +133,7 @@ async fn no_refresh_starts_after_the_lock_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_caller_survives_a_crashed_holder() {
+async fn a_request_succeeds_after_the_previous_lock_holder_crashed() {
     let (store, locks) = start().await;
     crash_at(second_read(), &store, KEY, access_token(7)).await;
     assert_eq!(request(&locks).await.unwrap(), "access-1");

@@ -1,6 +1,7 @@
-//! Tests the recipes for saved results that aren't part of the complete service.
+//! Tests the recipes for saved results, except for those that are part of `examples/service`.
 
-/// The payment recipe and its job, for a provider that has a search but no idempotency keys.
+/// Tests the payment recipe and its reconciliation job, for a provider that can search for charges
+/// but has no idempotency keys.
 mod searchable_payments {
     use distlock::{LockError, LockManager};
 
@@ -9,7 +10,7 @@ mod searchable_payments {
     sample!("if-your-provider-has-no-idempotency-keys-1");
     sample!("reconcile-interrupted-payments-1");
 
-    /// Once the provider has charged this order, its search for the order fails.
+    /// An order for which the provider's search fails once the order has been charged.
     const UNSEARCHABLE: u64 = 1;
 
     #[derive(Debug, thiserror::Error)]
@@ -101,7 +102,8 @@ mod searchable_payments {
         record_log();
         store.crash(|_| refund(4)).await;
 
-        // After a day, a lookup that finds nothing would clear this key.
+        // Wait a day, after which the job would clear this key if it looked it up and found no
+        // charge.
         seconds(86_400).await;
         let job = reconcile(locks.clone());
         store.fire("reconcile", job).await.unwrap();
@@ -122,7 +124,7 @@ mod replays {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replay_and_its_expiry_are_reported() {
+    async fn a_caller_can_tell_whether_a_result_was_replayed_and_when_it_expires() {
         let (_, locks) = start().await;
         for expected in ["ticket 1, replayed: false", "ticket 1, replayed: true"] {
             assert_eq!(locks.scope(describe(7)).await.unwrap(), expected);
@@ -131,7 +133,7 @@ mod replays {
     }
 }
 
-/// The advice in `basic-locking.md` for a list of keys whose order can change.
+/// Tests the advice in `basic-locking.md` for a list of keys whose order can change.
 mod list_of_keys {
     use distlock::{LockError, distributed_lock};
 
@@ -145,7 +147,7 @@ mod list_of_keys {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_upper_attribute_identifies_the_work() {
+    async fn a_retry_with_reordered_keys_replays_the_result_saved_by_the_outer_attribute() {
         let (_, locks) = start().await;
         for keys in [["stock:1", "stock:2"], ["stock:2", "stock:1"]] {
             locks.scope(reserve(7, keys)).await.unwrap();

@@ -1,4 +1,4 @@
-//! The recipes that are excerpts of `examples/service`.
+//! Tests the recipes whose code is taken from `examples/service`.
 #![allow(dead_code, reason = "`tests/services` runs `main`, as real processes")]
 
 sample!("service");
@@ -21,7 +21,7 @@ mod tests {
         locks.scope(response).await.unwrap()
     }
 
-    /// Pays with an empty card token, like `send`, whose requests have an empty body.
+    /// Pays with an empty card token, to match the requests from `send`, which have an empty body.
     async fn pay_order(order: u64) -> Result<String, PayError> {
         pay(format!("order:{order}"), 1200, String::new()).await
     }
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn concurrent_payments_send_one_request() {
+    async fn concurrent_payments_for_one_order_send_only_one_request_to_the_provider() {
         let (store, locks) = start().await;
         let other = replica(&store).await;
         let receipts = tokio::try_join!(locks.scope(pay_order(42)), other.scope(pay_order(42)));
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_handler_responds_during_an_outage() {
+    async fn the_handler_returns_503_with_retry_after_during_an_outage() {
         let (store, locks) = start().await;
         store.fail(u32::MAX);
         let request = send(&locks, Request::post("/orders/42/pay"));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn another_card_pays_after_a_decline() {
+    async fn an_order_can_be_paid_with_another_card_after_a_decline() {
         let (_, locks) = start().await;
         let declined = locks.scope(pay("order:42".into(), 1200, "declined".into()));
         let response = declined.await.into_response();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_layer_replays_a_response() {
+    async fn the_idempotency_layer_replays_the_response_to_a_retried_payment() {
         let (_, locks) = start().await;
         for is_retry in [false, true] {
             let request = Request::post("/orders/42/pay").header("Idempotency-Key", "8e03978e");
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_replica_stays_ready_during_an_outage() {
+    async fn the_service_passes_its_readiness_probe_during_a_store_outage() {
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let locks = LockManager::builder()
             .url(format!("redis://{}", silent.local_addr().unwrap()))
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_accepted_request_acquires_its_lock_after_sigterm() {
+    async fn a_request_accepted_before_sigterm_can_still_acquire_its_lock() {
         let locks = LockManager::in_memory();
         let sigterm = Arc::new(Notify::new());
         let handler = async |State((locks, sigterm)): State<(LockManager, Arc<Notify>)>| {

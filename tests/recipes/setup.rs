@@ -31,7 +31,7 @@ mod connection_pool {
     sample!("reusing-a-connection-pool-1");
 
     #[tokio::test]
-    async fn connecting_works_for_a_store_without_tables() {
+    async fn connecting_works_for_a_store_that_needs_no_migration() {
         connect("memory://").await.unwrap().ping().await.unwrap();
     }
 }
@@ -103,7 +103,7 @@ mod without_a_global {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_layer_finishes_a_call_that_borrows() {
+    async fn finish_layer_lets_a_method_that_borrows_self_complete_after_a_disconnect() {
         let (_, locks) = start().await;
         let handler = async |State(app): State<Arc<App>>| app.send_invoice(42).await;
         let router = axum::Router::new()
@@ -120,14 +120,14 @@ mod without_a_global {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_report_succeeds() {
+    async fn a_scheduled_method_runs_with_an_injected_lock_manager() {
         let (store, locks) = start().await;
         let status = store.fire("report", app(locks).report()).await.unwrap();
         assert_eq!(status.last_error, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn lock_managers_exclude_each_other() {
+    async fn two_lock_managers_on_the_same_store_exclude_each_other() {
         let (store, locks) = start().await;
         let _guard = locks.lock("order:42").acquire().await.unwrap();
         let refused = replica(&store).await.lock("order:42").acquire().await;

@@ -1,5 +1,4 @@
-//! A replacement for the complete service's `shop` module, with an in-memory database and
-//! providers.
+//! Replaces the `shop` module of `examples/service` with an in-memory database and fake providers.
 
 #[allow(dead_code, reason = "its files are replaced")]
 #[path = "../../examples/service/src/shop.rs"]
@@ -16,8 +15,8 @@ use crate::fixture::{effects, record, seconds};
 pub(crate) const UNANSWERED: &str = "unanswered";
 
 thread_local! {
-    /// The reference, amount and card of each attempt. An attempt's ID is its index, and its
-    /// outcome is recorded as an effect.
+    /// The reference, amount and card of each payment attempt. An attempt's ID is its index in this
+    /// list, and its outcome is stored in the fixture's log of effects.
     static ATTEMPTS: RefCell<Vec<(String, i64, String)>> = const { RefCell::new(Vec::new()) };
 }
 

@@ -1,4 +1,5 @@
-//! Each example pays once, and doesn't write anything after its lock is lost.
+//! Tests that the Diesel, `SeaORM` and sqlx examples each pay only once, and write nothing after
+//! their lock is lost.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
             "receipt for order 1"
         );
     }
-    // The inner call reenters a lock that is gone, but only the database knows that.
+    // Delete the lock from the database. The inner call still reenters it, because the lock manager
+    // doesn't know that it is gone, so the database has to reject the write.
     let late = locks.lock("order:2").run(async {
         database.run("DELETE FROM distlock_locks").await;
         pay(&url, 2).await

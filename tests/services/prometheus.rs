@@ -1,5 +1,4 @@
-//! A real Prometheus scrapes a running service, and the test runs the dashboard's queries against
-//! it.
+//! Tests the dashboard's queries against a real Prometheus server that scrapes a running service.
 
 #![allow(
     clippy::unwrap_used,
@@ -44,8 +43,8 @@ struct Service {
 }
 
 impl Service {
-    /// A charge takes longer than the lease, which causes renewals. The wait for a lock is short,
-    /// so some calls find it busy.
+    /// Starts the processes. A charge takes longer than the lock's `ttl`, which causes renewals.
+    /// The wait for a lock is short, so some calls fail because the lock is busy.
     async fn start(folder: &Path) -> Service {
         let redis = Server::start().await;
         let (provider, provider_address) = start_example(&[
@@ -133,7 +132,7 @@ impl Service {
         };
         let (status, ()) = tokio::join!(payment, outage);
         assert_eq!(status, 503, "the lock is lost");
-        // Acquiring a new lock fails too.
+        // While Redis is frozen, a new payment can't acquire its lock either.
         assert_eq!(self.pay(&self.create_order().await).await, 503);
         self.redis.thaw();
     }
@@ -252,7 +251,8 @@ async fn each_query_of_the_dashboard_works_on_a_real_prometheus() {
     let folder = tempfile::tempdir().unwrap();
     let service = Service::start(folder.path()).await;
     let prometheus = Prometheus::start(folder.path(), &service.address).await;
-    // A rate needs a counter that already exists and then increases.
+    // Pay once before the first scrape, because `rate` only returns data for a counter that already
+    // exists and then increases.
     service.pay_twice().await;
     eventually("the first payment is scraped", async || {
         prometheus
@@ -309,7 +309,8 @@ fn the_alert_rules_pass_their_tests() {
     }
 }
 
-/// A managed platform adds a label such as `namespace` to each alert and each recorded series.
+/// A managed Prometheus service adds a label such as `namespace` to each alert and each recorded
+/// series, and the rules must still work.
 #[test]
 fn the_alert_rules_pass_their_tests_with_an_added_label() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Each test triggers a message, follows its advice, and checks that the problem is gone and that
-//! no data was lost.
+//! Tests that the command's advice works. Each test triggers a message, follows its advice, and
+//! checks that the problem is gone and that no data was lost.
 
 use harness::daemon::{Daemon, words};
 use harness::folder::Folder;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::*;
 
-/// Returns the findings of one check, as lines of `severity: found; fix`.
+/// Runs `doctor`, and returns the findings of one check as lines of `severity: found; fix`.
 async fn report(url: &str, options: &str, check: &str) -> String {
     let ended = output(&mut distlock(url, &format!("doctor --json{options}"))).await;
     let report: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
@@ -96,7 +96,7 @@ async fn redis_keeps_its_data_when_persistence_is_turned_on() {
 }
 
 #[tokio::test]
-async fn redis_replica_advice_leads_to_acknowledged_locks() {
+async fn setting_replica_acks_as_advised_clears_the_redis_replica_warning() {
     let servers = harness::sentinel::followed(1, Server::options()).await;
     let url = servers[0].url();
     says(&url, "replicas", "while a replica is down").await;
@@ -107,7 +107,8 @@ async fn redis_replica_advice_leads_to_acknowledged_locks() {
     let advice = with_acks("persistence").await;
     assert!(!advice.contains("`replica_acks`") && !advice.contains("skip_check"));
 
-    // On a slow machine, another request can time out first.
+    // Retry until `doctor` blames the frozen replica, because on a slow machine another request can
+    // time out first.
     servers[1].freeze();
     eventually("the replica to be blamed", async || {
         let report = report(&url, " --replica-acks 1 --timeout 1s", "replicas").await;
@@ -147,7 +148,7 @@ async fn sentinel_warnings_clear_once_all_sentinels_are_listed_and_running() {
 }
 
 #[tokio::test]
-async fn postgres_advice_makes_standbys_synchronous() {
+async fn following_the_advice_makes_postgres_standbys_synchronous() {
     let server = Postgres::start().await;
     server
         .run("CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app")
@@ -190,8 +191,9 @@ async fn postgres_advice_makes_standbys_synchronous() {
 }
 
 #[tokio::test]
-async fn a_backup_tool_is_not_a_standby() {
-    // The standby's base backup would otherwise remove log segments that the tools still need.
+async fn doctor_does_not_mistake_a_backup_tool_for_a_standby() {
+    // Keep old WAL segments, because the standby's base backup would otherwise remove segments that
+    // the backup tools still need.
     let options = Postgres::options().setting("wal_keep_size", "256MB");
     let server = options.start().await;
     server
@@ -200,8 +202,8 @@ async fn a_backup_tool_is_not_a_standby() {
     let url = format!("postgres://app@{}/postgres", server.address());
     migrate(&url).await;
 
-    // `app` can see only the names of the tools. An administrator can also see that they don't
-    // replay the log.
+    // The `app` role can recognize backup tools only by their names. An administrator can also see
+    // that they don't replay the WAL, and so recognizes the renamed tool.
     let _receivewal = server.archiver("pg_receivewal").await;
     let _barman = server.archiver("barman_receive_wal").await;
     says(&url, "replicas", "ok: no replicas").await;
@@ -211,7 +213,8 @@ async fn a_backup_tool_is_not_a_standby() {
     let _standby = server.standby(false).await;
     says(&server.url(), "replicas", "own writes then hang").await;
 
-    // A synchronous tool confirms commits, but it doesn't make a failover to the standby safe.
+    // A synchronous backup tool confirms commits, but that doesn't make it safe to fail over to the
+    // asynchronous standby.
     server
         .run("ALTER SYSTEM SET synchronous_standby_names = 'barman_receive_wal'")
         .await;

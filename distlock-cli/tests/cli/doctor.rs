@@ -1,4 +1,4 @@
-//! Runs `doctor` against deliberately wrong settings, each on an otherwise healthy server.
+//! Tests that `doctor` detects deliberately wrong settings on otherwise healthy servers.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// Asserts that `doctor` reports the expected problems, written as `severity check`, and that it
-/// suggests a fix for each.
+/// Asserts that `doctor` reports exactly the expected problems, and suggests a fix for each. A
+/// problem is written as its severity and the name of its check, such as `error eviction`.
 async fn finds(url: &str, options: &str, expected: &[&str]) {
     let Ended { code, stdout, .. } =
         output(&mut distlock(url, &format!("doctor --json{options}"))).await;
@@ -37,11 +37,13 @@ async fn finds(url: &str, options: &str, expected: &[&str]) {
     );
 }
 
+/// Checks that `doctor` reports the in-memory store as an error.
 #[tokio::test]
 async fn memory() {
     finds("memory://", "", &["error store"]).await;
 }
 
+/// Checks that `doctor` reports each unsafe setting and missing permission on Redis.
 #[tokio::test]
 async fn redis() {
     let server = Server::options()
@@ -124,6 +126,7 @@ async fn redis() {
     finds(&url, "", &["error connection"]).await;
 }
 
+/// Checks that `doctor` warns about a server that responds slowly.
 #[tokio::test]
 async fn latency() {
     let server = Server::options()
@@ -135,7 +138,7 @@ async fn latency() {
         .link()
         .unwrap()
         .delay(Way::Replies, Duration::from_millis(130));
-    // On a slow machine, connecting can take longer than the timeout.
+    // Retry, because on a slow machine connecting can take longer than the timeout.
     eventually("a warning of latency", async || {
         let text = output(&mut distlock(
             &server.url_at(&server.announced()),
@@ -149,6 +152,7 @@ async fn latency() {
     .await;
 }
 
+/// Checks that `doctor` reports missing tables and unsafe settings on PostgreSQL.
 #[tokio::test]
 async fn postgres() {
     let server = Postgres::options()
@@ -195,7 +199,7 @@ async fn postgres() {
 }
 
 #[tokio::test]
-async fn postgres_with_hidden_catalogs_and_policies() {
+async fn postgres_permissions_are_checked_despite_hidden_catalogs_or_row_policies() {
     const REFUSES: &str = "ALTER TABLE distlock_results ENABLE ROW LEVEL SECURITY;
         CREATE POLICY everything ON distlock_results USING (true);
         CREATE POLICY nothing ON distlock_results AS RESTRICTIVE FOR INSERT WITH CHECK (false)";
@@ -239,9 +243,10 @@ async fn postgres_with_hidden_catalogs_and_policies() {
     assert_eq!(server.query(left).await.len(), 0);
 }
 
-/// The server reports version 10, and fails on `starts_with`, which that version doesn't have.
+/// Imitates PostgreSQL 10. The server reports that version, and fails any query that uses
+/// `starts_with`, because version 10 doesn't have that function.
 #[tokio::test]
-async fn old_postgres() {
+async fn an_unsupported_postgres_version_is_reported() {
     const AS_VERSION_10: &str = "
         CREATE FUNCTION public.current_setting(name text) RETURNS text LANGUAGE sql
             AS $$ SELECT CASE name WHEN 'server_version_num' THEN '100023' ELSE pg_catalog.current_setting(name) END $$;
@@ -253,7 +258,7 @@ async fn old_postgres() {
 }
 
 #[tokio::test]
-async fn tls_without_host_name_verification_is_a_warning() {
+async fn tls_without_host_name_verification_triggers_a_warning() {
     let files = harness::certificates::Certificates::new();
     let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| files.path(name));
     let postgres = Postgres::options().tls(&files.pem("cert.pem"), &files.pem("key.pem"));
@@ -286,6 +291,7 @@ async fn tls_without_host_name_verification_is_a_warning() {
     }
 }
 
+/// Checks that `doctor` warns about a single etcd member and an uncompacted history.
 #[tokio::test]
 async fn etcd() {
     let server = etcd::Options::single("").start().await;
@@ -306,7 +312,7 @@ async fn etcd() {
 }
 
 #[tokio::test]
-async fn sentinel_setup_is_advised_to_set_min_replicas_to_write() {
+async fn doctor_recommends_min_replicas_to_write_for_sentinel() {
     let guarded = harness::sentinel::Guarded::start(1).await;
     let recommends_it = async |line| {
         let stdout = output(&mut distlock(&guarded.url(), line)).await.stdout;

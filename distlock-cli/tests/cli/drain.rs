@@ -1,4 +1,4 @@
-//! With `--drain`, the first SIGTERM lets a run finish.
+//! Tests that with `--drain`, the first SIGTERM lets the running command finish.
 //!
 //! A script that calls `cat` runs until `ended` closes its standard input.
 
@@ -82,7 +82,7 @@ async fn ctrl_c_is_forwarded_and_a_later_sigterm_does_not_drain() {
 }
 
 #[tokio::test]
-async fn an_interrupted_drain_leaves_the_run_to_the_next_machine() {
+async fn a_run_interrupted_while_draining_is_repeated_by_the_next_machine() {
     for cause in ["a second signal", "KillMode=control-group"] {
         let server = Server::start().await;
         let (mut child, due) = scheduled(&server, "--ttl 1h", "exec sleep 600").await;
@@ -144,7 +144,7 @@ async fn sigterm_cancels_the_wait_for_the_lock_immediately() {
 }
 
 #[tokio::test]
-async fn sigterm_cancels_the_wait_for_a_due_time_immediately() {
+async fn sigterm_immediately_stops_a_scheduler_that_is_waiting_for_the_next_run() {
     let mut child = distlock(MEMORY, "schedule job --drain --cron @yearly true")
         .spawn()
         .unwrap();
@@ -156,10 +156,11 @@ async fn sigterm_cancels_the_wait_for_a_due_time_immediately() {
 }
 
 #[tokio::test]
-async fn sigterm_while_the_start_is_being_recorded_skips_the_run() {
+async fn a_run_is_skipped_if_sigterm_arrives_while_its_start_is_being_recorded() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
-    // A delayed reply can't be released early, so the test must send its signal within this delay.
+    // The proxy can't release a delayed reply early, so the delay has to be long enough for the
+    // test to send its signal.
     proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let child = distlock(&proxy.url(), &format!("{SCHEDULE} --ttl 1h echo ran"))
         .spawn()
@@ -190,7 +191,8 @@ async fn drain(child: &mut Child) {
 }
 
 async fn signal_again(child: &Child, second: Signal) {
-    // If the second SIGTERM came sooner, it would be treated as a duplicate of the first.
+    // Wait briefly, because `distlock` treats a SIGTERM that immediately follows the first one as a
+    // duplicate.
     tokio::time::sleep(Duration::from_millis(100)).await;
     signal(child, second);
 }

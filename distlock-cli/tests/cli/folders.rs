@@ -24,8 +24,8 @@ impl Machine {
             Folder(std::env::temp_dir().join(format!("distlock-{name}-{}", std::process::id())));
         fs::create_dir(&folder.0).unwrap();
         fs::set_permissions(&folder.0, Permissions::from_mode(0o755)).unwrap();
-        // Copy in a subprocess, so that none of our children inherits a writable descriptor for the
-        // copy.
+        // Copy the binary in a subprocess. Otherwise one of our children could inherit a writable
+        // descriptor for the copy, which would prevent it from being executed.
         assert!(
             std::process::Command::new("install")
                 .arg(BINARY)
@@ -63,7 +63,7 @@ impl Machine {
     }
 }
 
-/// Gives the outsider and Anna full access to a folder and to everything created in it.
+/// Gives the users `OUTSIDER` and `ANNA` full access to a folder and to everything created in it.
 fn set_acl(folder: &std::path::Path) {
     let entries = [
         (1_u16, 7_u16, u32::MAX),

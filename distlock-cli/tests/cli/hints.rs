@@ -1,4 +1,4 @@
-//! Triggers the command's warnings and hints, and follows their advice.
+//! Tests that the command prints its warnings and hints, and that following their advice helps.
 
 use super::*;
 
@@ -10,7 +10,7 @@ async fn notes(server: &Server, line: &str, code: i32) -> String {
 }
 
 #[tokio::test]
-async fn a_small_idempotent_duration_without_a_unit_is_a_warning() {
+async fn a_small_idempotent_duration_without_a_unit_triggers_a_warning() {
     let server = Server::start().await;
     for (time, warns) in [
         ("24", true),
@@ -29,7 +29,7 @@ async fn a_small_idempotent_duration_without_a_unit_is_a_warning() {
 }
 
 #[tokio::test]
-async fn in_doubt_hint_suggests_forget_and_definite() {
+async fn the_hint_for_an_in_doubt_key_suggests_forget_and_the_definite_option() {
     let server = Server::start().await;
     let once = "run k --idempotent 1h --at-most-once";
     notes(&server, &format!("{once} false"), 1).await;
@@ -51,7 +51,7 @@ async fn in_doubt_hint_suggests_forget_and_definite() {
 }
 
 #[tokio::test]
-async fn only_run_suggests_the_wait_option() {
+async fn only_the_run_subcommand_suggests_the_wait_option() {
     let server = Server::start().await;
     notes(&server, "run k --idempotent 1h --at-most-once false", 1).await;
     let locks = connect(&server).await;

@@ -1,4 +1,5 @@
-//! Tests environment variables and arguments that come from files, scripts and other tools.
+//! Tests how the command handles untidy environment variables and arguments, such as values that
+//! were copied from files, scripts and other tools.
 
 use super::*;
 
@@ -122,7 +123,7 @@ async fn a_key_or_prefix_with_stray_characters_is_rejected() {
 }
 
 #[tokio::test]
-async fn an_empty_key_is_rejected_and_an_empty_prefix_is_a_warning() {
+async fn an_empty_key_is_rejected_and_an_empty_prefix_triggers_a_warning() {
     for (line, expected) in [("run", 2), ("run k --store-prefix", 0)] {
         let Ended { code, stderr, .. } =
             output(distlock("memory://", line).args(["", "--", "true"])).await;
@@ -149,7 +150,7 @@ async fn capital_m_is_rejected_as_a_duration_unit() {
 }
 
 #[tokio::test]
-async fn paste_artifacts_are_rejected_unless_percent_encoded() {
+async fn unexpanded_variables_and_stray_characters_are_rejected_unless_percent_encoded() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     for (url, variable, encoded) in [
@@ -183,7 +184,7 @@ async fn paste_artifacts_are_rejected_unless_percent_encoded() {
 }
 
 #[tokio::test]
-async fn a_suspicious_name_warns_and_shares_results_with_its_encoded_form() {
+async fn a_suspicious_path_or_prefix_warns_but_uses_the_same_data_as_its_encoded_form() {
     let folder = Folder::new();
     let path = format!("file://{}", folder.0.display());
     let pay = async |url: &str, variable: &str, flag: &[&str]| {
@@ -229,7 +230,7 @@ async fn a_suspicious_name_warns_and_shares_results_with_its_encoded_form() {
 }
 
 #[tokio::test]
-async fn a_setting_after_a_wrong_separator_is_rejected_and_its_data_stays_reachable() {
+async fn a_url_with_a_wrong_separator_is_rejected_but_the_suggested_url_finds_its_data() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     let pay = "run k --quiet --idempotent 1h echo paid";
@@ -264,7 +265,7 @@ async fn a_misplaced_password_is_not_shown() {
 }
 
 #[tokio::test]
-async fn a_lookalike_variable_does_not_warn_if_the_setting_is_provided() {
+async fn a_misspelled_variable_triggers_no_warning_if_the_setting_is_passed_another_way() {
     let folder = Folder::new();
     let url = format!("file://{}/locks", folder.0.display());
     for (variable, options) in [

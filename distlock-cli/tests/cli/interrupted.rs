@@ -1,5 +1,5 @@
-//! An interrupted run is always logged, and is never saved as a success, even if its script exits
-//! with 0.
+//! Tests that an interrupted run is always logged, and is never saved as a success, even if its
+//! script exits with 0.
 
 use std::time::Duration;
 
@@ -9,11 +9,12 @@ use harness::proxy::{Proxy, Trip, Way};
 
 use super::*;
 
-/// A signal kills the running step, but the trap lets the script continue and exit with 0.
+/// A script that exits with 0 when it is interrupted. The signal kills its `sleep`, but the trap
+/// lets the script itself continue.
 pub(super) const TIDY: &str =
     "ulimit -c 0; trap : EXIT HUP INT QUIT TERM; sh -c 'echo; exec sleep 600'; true";
 
-/// Any of the signals kills this script.
+/// A script that is killed by any signal in `INTERRUPTIONS`.
 const SLEEPER: &str = "ulimit -c 0; echo; exec sleep 600";
 
 const INTERRUPTIONS: [(Signal, &str); 4] = [
@@ -66,7 +67,8 @@ async fn a_signal_interrupts_the_run_even_before_distlock_handles_it() {
         panic!("the supervisor has a witness and a command");
     };
 
-    // The paused witness can't report the signal before the script has exited.
+    // The witness is the helper process that reports signals to the supervisor. Pause it, so that
+    // it can't report this signal before the script has exited.
     kill_process(witness, Signal::STOP).unwrap();
     until_state(&witness.to_string(), 'T').await;
     for id in [witness, shell, children(shell)[0]] {
@@ -77,9 +79,10 @@ async fn a_signal_interrupts_the_run_even_before_distlock_handles_it() {
     assert!(!is_done(&server, "k").await);
 }
 
-/// `pkill -f` misses the supervisor and the witness, and the script may exit before they learn of
-/// the signal. Only `distlock` can notice that signal, and it may miss one that another of its
-/// threads is still handling. The test therefore only requires that most runs aren't saved.
+/// `pkill -f` signals `distlock` and the script, but not the supervisor or the witness (the helper
+/// process that detects signals). The script may then exit before those two learn of the signal, so
+/// only `distlock` can notice it. `distlock` may still miss a signal that another of its threads is
+/// handling, so the test only requires that most runs aren't saved as successes.
 #[tokio::test]
 async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
     let server = Server::start().await;
@@ -105,7 +108,7 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
 }
 
 #[tokio::test]
-async fn an_interrupted_exit_code_is_not_definite() {
+async fn an_interrupted_run_stays_in_doubt_even_if_it_exits_with_a_definite_code() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once --definite 1");
     let failing = "trap : TERM; sh -c 'echo; exec sleep 600' || exit 1";
@@ -183,7 +186,8 @@ async fn each_interruption_is_logged_once() {
     join_all(checks).await;
 }
 
-/// The container runtime may send SIGKILL next, which would leave no process to write the log.
+/// The interruption must be logged immediately, because the container runtime may send SIGKILL
+/// next, which would leave no process to write the log.
 #[tokio::test]
 async fn an_interruption_is_logged_before_the_command_exits() {
     let (mut child, _) = script(MEMORY, "k --ttl 1h --drain", "trap '' QUIT; echo; cat").await;
@@ -318,12 +322,14 @@ async fn an_interrupted_scheduled_run_is_repeated_by_the_next_machine() {
     }
 }
 
-/// The signal arrives while the store is recording the start, so the command never receives it.
+/// The signal arrives while the store is recording the start of the run. The command hasn't started
+/// yet, so it never receives the signal.
 #[tokio::test]
 async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
-    // A delayed reply can't be released early, so the test must send its signal within this delay.
+    // The proxy can't release a delayed reply early, so the delay has to be long enough for the
+    // test to send its signal.
     proxy.arm(r#""running""#, 0, Trip::LateReply(Duration::from_secs(5)));
     let mut command = distlock(&proxy.url(), SCHEDULE);
     let child = command.arg("echo ran").spawn().unwrap();
@@ -336,7 +342,7 @@ async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
 }
 
-/// Returns whether another run with this key skips its command.
+/// Returns whether the key has a saved success, which makes another run skip its command.
 pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     let line = format!("run {key} {IDEMPOTENT} echo ran");
     let again = output(&mut distlock(&server.url(), &line)).await;
@@ -344,8 +350,8 @@ pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     again.stdout.is_empty()
 }
 
-/// Returns the job's outcomes, oldest first. A slow start may skip due times before the first run,
-/// and those are left out.
+/// Returns the outcomes of the job's runs, oldest first. Skipped runs at the beginning are left
+/// out, because a slow startup can cause them.
 pub(super) async fn outcomes(server: &Server) -> Vec<JobOutcome> {
     let locks = connect(server).await;
     let job = locks.job_status("job").await.unwrap().unwrap();

@@ -1,4 +1,4 @@
-//! How `status` points out locks that are held for a long time, or that have many waiters.
+//! Tests how `status` reports locks that have been held for a long time or have many waiters.
 
 use std::future::pending;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -29,15 +29,15 @@ fn backdate(server: &Server, key: &str, age: Duration) {
     let () = redis.set_ex(key, value, HOUR.as_secs()).unwrap();
 }
 
-/// Adds a waiter from each of `count` lock managers, which stand in for processes.
+/// Adds `count` waiters for a key. Each has its own lock manager, to simulate a separate process.
 async fn add_waiters(server: &Server, key: &str, count: usize) {
     for _ in 0..count {
         tokio::spawn(connect(server).await.lock(key).wait(HOUR).acquire());
     }
 }
 
-/// Runs `status` until its output satisfies `check`. A waiter takes a moment to join the queue, and
-/// can briefly lose its place on a slow machine.
+/// Runs `status` until its output satisfies `check`. Retrying is necessary because a waiter takes a
+/// moment to join the queue, and can briefly lose its place on a slow machine.
 async fn status_when(server: &Server, line: &str, check: impl Fn(&str) -> bool) -> Ended {
     let found = async {
         loop {
@@ -59,7 +59,7 @@ fn keys_under<'a>(screen: &'a str, title: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test]
-async fn a_leader_with_a_standby_gets_only_a_note() {
+async fn status_does_not_report_a_long_running_leader_with_a_standby_as_a_problem() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for replica in [&locks, &connect(&server).await] {
@@ -71,12 +71,12 @@ async fn a_leader_with_a_standby_gets_only_a_note() {
     .await;
     backdate(&server, "outbox", HOUR);
 
-    // On Redis, a standby doesn't join the queue.
+    // On Redis, an instance that is waiting to become the leader doesn't join the lock's queue.
     let Ended { code, stdout, .. } = run(&server, "status").await;
     assert!(code == Some(0) && !stdout.contains("Note"), "{stdout}");
     assert!(stdout.contains("no job has a problem. To check locks too"));
 
-    // On etcd, it does.
+    // On etcd, such an instance does join the queue, so simulate that by adding a waiter.
     add_waiters(&server, "outbox", 1).await;
     let has_note = |screen: &str| screen.contains("Note: 1 lock with waiters");
     let Ended { code, stdout, .. } = status_when(&server, "status", has_note).await;
@@ -88,7 +88,7 @@ async fn a_leader_with_a_standby_gets_only_a_note() {
 }
 
 #[tokio::test]
-async fn held_over_counts_the_locks_that_are_not_shown() {
+async fn held_over_counts_all_old_locks_even_if_only_some_are_listed() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let old: Vec<_> = (1..=7).map(|hours| format!("old:{hours}")).collect();
@@ -118,7 +118,7 @@ async fn held_over_counts_the_locks_that_are_not_shown() {
 }
 
 #[tokio::test]
-async fn suspended_locks_neither_count_nor_hide_a_stuck_lock() {
+async fn held_over_ignores_suspended_locks_but_still_reports_a_stuck_lock() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for seat in 0..5 {
@@ -147,7 +147,7 @@ async fn suspended_locks_neither_count_nor_hide_a_stuck_lock() {
 }
 
 #[tokio::test]
-async fn held_over_reports_a_lock_that_it_cannot_check() {
+async fn held_over_mentions_a_lock_that_has_no_acquisition_time() {
     let server = Server::start().await;
     let value = "0f8fad5b-d9cb-469f-a165-70867728950e/web-1/";
     let () = redis(&server).set_ex("lock:{k}", value, 3_600).unwrap();
@@ -158,7 +158,7 @@ async fn held_over_reports_a_lock_that_it_cannot_check() {
 }
 
 #[tokio::test]
-async fn held_over_needs_a_duration_and_no_key() {
+async fn held_over_rejects_an_invalid_duration_and_cannot_be_combined_with_a_key() {
     for line in ["status --held-over soon", "status k --held-over 1m"] {
         let Ended { code, stderr, .. } = output(&mut distlock(MEMORY, line)).await;
         assert_eq!(code, Some(2), "{line}");
@@ -174,7 +174,7 @@ async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
         yearly_job(&server, &format!("job:{number}"), Ok(())).await;
     }
 
-    // These fill the table of the longest holds.
+    // These five locks fill the table of the longest-held locks.
     let old = ["a", "b", "c", "d", "e"];
     let _old = locks.lock_all(old).acquire().await.unwrap();
     for key in old {
@@ -195,9 +195,9 @@ async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
     assert!(code == Some(0) && stdout.lines().count() <= 30, "{stdout}");
 }
 
-/// Follows the troubleshooting page, with the listener from the monitoring page.
+/// Follows the steps on the troubleshooting page, using the listener from the monitoring page.
 #[tokio::test]
-async fn a_listener_reports_the_waits_that_status_shows_as_one() {
+async fn a_listener_reports_each_waiting_call_while_status_shows_only_the_process() {
     let server = Server::start().await;
     let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let report_long_wait = move |event: &LockEvent| {
@@ -223,7 +223,7 @@ async fn a_listener_reports_the_waits_that_status_shows_as_one() {
     let screen = status_when(&server, "status", is_listed).await.stdout;
     assert!(screen.contains("  web-2\n"), "{screen}");
 
-    // This makes the waits long enough for the listener to report them.
+    // Sleep, so that the calls wait long enough for the listener to report them.
     tokio::time::sleep(Duration::from_secs(1)).await;
     drop(held);
     for _ in 0..3 {

@@ -86,7 +86,7 @@ async fn output(command: &mut Command) -> Ended {
     ended(command.spawn().unwrap()).await
 }
 
-/// Waits for the child to exit, and for all processes that share its output.
+/// Waits until the child has exited, along with every process that shares its output.
 async fn ended(child: Child) -> Ended {
     let output = soon("the end of the command", child.wait_with_output())
         .await
@@ -112,7 +112,7 @@ async fn script(url: &str, options: &str, script: &str) -> (Child, String) {
 }
 
 async fn next_line(child: &mut Child) -> String {
-    // A larger buffer would swallow the next line.
+    // Read one byte at a time, because a larger buffer would also consume part of the next line.
     let mut lines = BufReader::with_capacity(1, child.stdout.as_mut().unwrap()).lines();
     soon("a line", lines.next_line())
         .await
@@ -150,8 +150,8 @@ fn children(parent: Pid) -> Vec<Pid> {
 /// Waits until the supervisor has left the process group of `distlock`, and returns its PID.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
-    // In a container, the previous session ID may be 0, which makes `rustix::process::getsid`
-    // panic.
+    // Read the session ID from `/proc`. In a container it may be 0 at first, which would make
+    // `rustix::process::getsid` panic.
     let name = id.to_string();
     eventually("the supervisor's session", async || {
         stat(&name).get(3) == Some(&name)

@@ -34,7 +34,8 @@ pub(super) async fn yearly_job(
     locks
 }
 
-/// Starts a yearly job that catches up on its last due time, and waits until that run has failed.
+/// Starts a yearly job that immediately makes up for a missed run, and waits until that run has
+/// failed.
 async fn failed_job(server: &Server, key: &str) -> LockManager {
     let earlier = connect(server).await;
     let save = earlier.lock(format!("{key}@status")).idempotent(YEAR);
@@ -74,7 +75,7 @@ async fn trigger_with_wait_reports_the_outcome_in_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_trigger_is_withdrawn_if_no_replica_is_running() {
+async fn a_trigger_is_withdrawn_if_no_process_is_running_the_job() {
     let server = Server::start().await;
     yearly_job(&server, "job", Ok(()))
         .await
@@ -123,7 +124,7 @@ async fn a_paused_job_is_shown_as_paused_until_resumed() {
 }
 
 #[tokio::test]
-async fn empty_results_name_the_store_and_the_prefix() {
+async fn the_output_names_the_store_and_the_prefix_when_nothing_is_found() {
     let server = Server::start().await;
     let address = server.url().replace("redis://", "").replace('/', "");
     for line in [
@@ -160,7 +161,7 @@ async fn empty_results_name_the_store_and_the_prefix() {
 }
 
 #[tokio::test]
-async fn status_exits_with_1_for_each_problem() {
+async fn status_reports_each_kind_of_problem_and_exits_with_1() {
     let server = Server::start().await;
     let locks = yearly_job(&server, "triggered", Err("no paper")).await;
     let _held = locks.lock("tenant:acme").acquire().await.unwrap();
@@ -211,7 +212,7 @@ async fn status_exits_with_1_for_each_problem() {
         "{stdout}"
     );
 
-    // Following the advice clears the alert for the job that has no replica.
+    // Following the advice clears the alert for the job that no process is running anymore.
     assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
     let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
     assert!(
@@ -240,7 +241,7 @@ async fn forgetting_a_jobs_list_entry_removes_it_from_the_list() {
 }
 
 #[tokio::test]
-async fn a_cron_jobs_due_time_key_is_rejected_unless_already_in_use() {
+async fn a_key_reserved_for_a_cron_run_is_rejected_unless_it_is_already_in_use() {
     let server = Server::start().await;
     let expect = async |line, code| {
         let ended = run(&server, line).await;
@@ -351,7 +352,7 @@ async fn status_tells_similar_keys_apart_on_a_narrow_screen() {
 }
 
 #[tokio::test]
-async fn trigger_reruns_a_past_due_time() {
+async fn trigger_can_repeat_a_run_that_was_scheduled_in_the_past() {
     let server = Server::start().await;
     let _job = yearly_job(&server, "report", Ok(())).await;
     // The job is due every 365 days since 1970.

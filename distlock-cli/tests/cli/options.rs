@@ -1,4 +1,4 @@
-//! The options of `run` and `revoke`.
+//! Tests the options of the `run` and `revoke` subcommands.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use distlock::LockManager;
 use super::*;
 
 #[tokio::test]
-async fn the_separator_is_optional_and_later_options_go_to_the_command() {
+async fn the_double_dash_is_optional_and_options_after_the_program_are_passed_to_it() {
     for (line, printed) in [
         ("run k echo --ttl -v --help", "--ttl -v --help\n"),
         ("run k --ttl PT1M echo -- a b", "-- a b\n"),
@@ -21,7 +21,7 @@ async fn the_separator_is_optional_and_later_options_go_to_the_command() {
 }
 
 #[tokio::test]
-async fn a_usage_error_does_not_run_the_command() {
+async fn the_command_is_not_run_after_a_usage_error() {
     for (line, said) in [
         ("run -- env echo", "the key is missing"),
         ("schedule --every 1s -- env echo", "the key is missing"),
@@ -74,7 +74,7 @@ async fn quiet_and_conflict_exit_code_apply_to_a_skipped_command() {
 }
 
 #[tokio::test]
-async fn the_name_option_shares_a_result_with_a_function() {
+async fn the_name_option_lets_a_command_share_a_saved_result_with_rust_code() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let server = Server::start().await;
     let locks = LockManager::builder()
@@ -109,7 +109,7 @@ async fn the_name_option_shares_a_result_with_a_function() {
 #[tokio::test]
 async fn max_hold_sends_sigterm_and_holds_the_lock_until_the_command_exits() {
     let server = Server::start().await;
-    // Only `sleep` exits on SIGTERM.
+    // The script inherits an ignored SIGTERM, so only its `sleep` exits on that signal.
     let text = "echo; env --default-signal=TERM sleep 600; echo asked; cat";
     let mut command = Command::new("env");
     command.args([
@@ -182,7 +182,7 @@ async fn max_hold_reports_when_it_leaves_a_key_in_doubt() {
 }
 
 #[tokio::test]
-async fn a_lost_lock_warns_that_the_key_may_be_in_doubt() {
+async fn losing_the_lock_prints_a_warning_that_the_key_may_be_in_doubt() {
     let server = Server::start().await;
     let options = "k --idempotent 1h --at-most-once";
     let (child, _) = script(&server.url(), options, "echo; sleep 600").await;

@@ -65,7 +65,7 @@ async fn messages_never_show_the_password() {
 }
 
 #[tokio::test]
-async fn watch_continues_after_an_outage() {
+async fn watch_mode_continues_after_an_outage() {
     let server = Server::start().await;
     let mut watch = distlock(&server.url(), "list --watch --json")
         .spawn()
@@ -105,7 +105,7 @@ async fn completions_work_without_a_store() {
 }
 
 #[tokio::test]
-async fn every_view_supports_watch() {
+async fn list_show_and_status_all_support_watch_mode() {
     for (line, expected) in [
         ("list --jobs --watch", "no jobs"),
         ("list --in-doubt --watch", "no keys"),

@@ -1,4 +1,5 @@
-//! A key that the command prints can be pasted into a shell, and still refers to exactly that key.
+//! Tests that a key printed by the command can be pasted into a shell, and still refers to exactly
+//! the same key.
 
 use serde_json::Value;
 
@@ -44,7 +45,7 @@ async fn a_key_pasted_from_list_refers_to_the_same_lock() {
 }
 
 #[tokio::test]
-async fn a_job_from_a_table_can_be_paused_and_resumed() {
+async fn a_job_key_pasted_from_the_output_can_be_used_to_pause_and_resume_the_job() {
     const KEY: &str = "-o'clock report ";
     let server = Server::start().await;
     let locks = yearly_job(&server, KEY, Ok(())).await;
@@ -92,7 +93,7 @@ async fn keys_in_advice_are_shell_quoted() {
 }
 
 #[tokio::test]
-async fn a_key_truncated_by_status_is_a_shell_syntax_error() {
+async fn pasting_a_key_that_status_truncated_causes_a_shell_syntax_error() {
     const FITTING: &str = "order:0f8fad5b-d9cb-469f-a165-70867728950e";
     let server = Server::start().await;
     let locks = connect(&server).await;
@@ -126,13 +127,14 @@ async fn a_key_truncated_by_status_is_a_shell_syntax_error() {
     }
 }
 
-/// Returns the start of each row that contains `next_cell`, up to that cell.
+/// Finds the table rows that contain `next_cell`, and returns the text before that cell in each.
 fn first_column<'a>(table: &'a str, next_cell: &str) -> Vec<&'a str> {
     let rows = table.lines().filter_map(|row| row.split_once(next_cell));
     rows.map(|(cell, _)| cell.trim_end()).collect()
 }
 
-/// Runs `line` in an empty folder, and checks that no part of a key has created a file there.
+/// Runs `line` in an empty folder. Asserts that the folder stays empty, because a new file would
+/// mean that the shell executed part of a key.
 async fn paste(server: &Server, shell: &str, line: &str) -> Ended {
     let folder = Folder::new();
     let script = format!("distlock() {{ \"$BINARY\" \"$@\"; }}\n{line}");

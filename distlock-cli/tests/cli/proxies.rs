@@ -1,4 +1,5 @@
-//! Tests the command behind real proxies, and its effect on a server's statistics.
+//! Tests the command behind real proxies, and checks that it doesn't show up in a server's
+//! statistics as an abandoned session.
 
 use harness::daemon::{Daemon, words};
 use harness::postgres::{Postgres, query_at};

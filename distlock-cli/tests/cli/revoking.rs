@@ -1,4 +1,4 @@
-//! `revoke --token`, and revoking a suspended lock.
+//! Tests `revoke --token`, and tests revoking a suspended lock.
 
 use std::future::pending;
 use std::time::Duration;
@@ -26,7 +26,7 @@ async fn revoked_tokens(locks: &LockManager, key: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_token_revokes_and_waits_for_only_its_holder() {
+async fn revoking_by_token_affects_and_waits_for_only_that_holder() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let stuck = locks.lock("k").permits(3).acquire().await.unwrap();
@@ -40,7 +40,7 @@ async fn a_token_revokes_and_waits_for_only_its_holder() {
     assert!(said.contains("Only the holder below"), "{said}");
     assert_eq!(revoked_tokens(&locks, "k").await, [token]);
 
-    // Running another command gives `revoke` time to exit too early.
+    // Run another command first, so that `revoke` would have time to exit if it didn't wait.
     assert_eq!(shown_tokens(&server, "k").await.len(), 2);
     assert!(child.try_wait().unwrap().is_none());
 
@@ -83,7 +83,7 @@ async fn a_token_can_be_copied_from_json_with_its_quotes() {
 }
 
 #[tokio::test]
-async fn a_token_revokes_a_running_job() {
+async fn a_running_job_can_be_revoked_by_its_token() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let never_ends = |_| pending::<Result<(), LockError>>();
@@ -102,7 +102,7 @@ async fn a_token_revokes_a_running_job() {
 }
 
 #[tokio::test]
-async fn a_revoked_suspended_lock_is_free() {
+async fn revoking_a_suspended_lock_frees_it_immediately() {
     let server = Server::start().await;
     let locks = connect(&server).await;
 

@@ -8,11 +8,12 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-/// Prints the PID of a process that has detached from its session and parent, and ignores SIGTERM.
+/// A script that starts a daemon and prints its PID. The daemon detaches from its session and its
+/// parent, and ignores SIGTERM.
 const DAEMON: &str = r#"(setsid sh -c 'trap "" TERM; echo $$; exec sleep 600' &); sleep 600"#;
 
 #[tokio::test]
-async fn arguments_streams_and_status_pass_through() {
+async fn arguments_standard_streams_and_the_exit_code_are_passed_through() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "run k -- sh -c");
     let mut child = command
@@ -39,7 +40,7 @@ async fn arguments_streams_and_status_pass_through() {
 }
 
 #[tokio::test]
-async fn empty_binary_and_long_arguments_pass_through() {
+async fn empty_non_utf8_and_long_arguments_reach_the_command_unchanged() {
     // Together, these arguments are larger than a socket buffer.
     let long = vec![b'x'; 100_000];
     let arguments: [&[u8]; 7] = [b"", b"\xff\n", &long, &long, &long, &long, b""];
@@ -58,8 +59,8 @@ async fn empty_binary_and_long_arguments_pass_through() {
     );
 }
 
-/// Otherwise `pkill -9 -f backup.sh` would also kill the supervisor, and nothing would kill the
-/// script's children.
+/// If the supervisor's arguments included the command, `pkill -9 -f backup.sh` would also kill the
+/// supervisor, and nothing would be left to kill the script's children.
 #[tokio::test]
 async fn the_supervisors_arguments_do_not_include_the_command() {
     let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
@@ -170,7 +171,7 @@ async fn the_lock_is_held_until_background_processes_exit() {
 }
 
 #[tokio::test]
-async fn background_processes_are_awaited_and_killed_after_a_listing_error() {
+async fn background_processes_are_still_awaited_and_killed_after_listing_them_fails() {
     let (mut child, background) =
         script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
     let supervisor = Some(supervisor(&child).await);
@@ -217,16 +218,17 @@ async fn a_daemon_outlives_the_command_without_holding_the_lock() {
     }
 }
 
-/// `timeout` exits with 124 after signaling its own process group, which the work has already left.
+/// Imitates `timeout`, which signals its own process group and then exits with 124. The background
+/// process has already left that group, so it survives the signal.
 #[tokio::test]
-async fn work_that_survives_a_timeout_is_stopped() {
+async fn a_background_process_that_escapes_the_timeout_command_is_stopped() {
     let text = "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
     let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
     assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
 }
 
 #[tokio::test]
-async fn interrupted_background_work_is_not_a_success() {
+async fn a_run_fails_if_its_background_process_is_interrupted() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "sleep 600 & echo $$").await;
     eventually("the shell to be reaped", async || {
         !std::fs::exists(format!("/proc/{shell}")).unwrap()
@@ -239,7 +241,7 @@ async fn interrupted_background_work_is_not_a_success() {
 /// Like `su -c`, the shell starts the work in a new session. The signal terminates the shell, but
 /// not the work.
 #[tokio::test]
-async fn work_in_another_session_keeps_the_lock_after_a_signal() {
+async fn after_a_signal_the_lock_is_held_until_a_process_in_another_session_exits() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
     for (end, is_for_distlock) in [
         ("wait", true),
@@ -255,7 +257,8 @@ async fn work_in_another_session_keeps_the_lock_after_a_signal() {
         )
         .unwrap();
         assert_eq!(next_line(&mut child).await, "TERM");
-        // The supervisor looks for descendants four times a second.
+        // Give `distlock` time to exit too early. Its supervisor checks for remaining descendants
+        // four times a second.
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         assert!(
             child.try_wait().unwrap().is_none(),
@@ -273,14 +276,15 @@ async fn work_in_another_session_keeps_the_lock_after_a_signal() {
 }
 
 #[tokio::test]
-async fn work_in_another_session_is_awaited_while_it_shares_the_output() {
+async fn distlock_waits_for_a_process_in_another_session_that_shares_its_output() {
     let (mut child, work) = script(
         MEMORY,
         "k --ttl 1h",
         "exec 3<&0; setsid sh -c 'cat <&3 & echo $!'",
     )
     .await;
-    // The supervisor looks for descendants four times a second.
+    // Give `distlock` time to exit too early. Its supervisor checks for remaining descendants four
+    // times a second.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert!(
         child.try_wait().unwrap().is_none(),
@@ -318,8 +322,8 @@ async fn a_daemon_is_killed_when_the_command_is_killed() {
     );
 }
 
-/// Each process starts the next one and exits. They all hold the output open, and they stop on
-/// their own if the test fails.
+/// Each of the script's processes starts the next one and exits. They all keep the output open, so
+/// `ended` waits for them. If the test fails, they stop on their own.
 #[tokio::test]
 async fn a_command_that_keeps_forking_is_still_killed() {
     let text = "exec 3<&0; next() { read -t 0 <&3 || next & }; next; next; echo; sleep 600";
@@ -336,7 +340,7 @@ async fn a_command_that_keeps_forking_is_still_killed() {
 #[tokio::test]
 async fn the_command_is_killed_even_if_the_supervisor_is_killed() {
     let (child, shell) = script(MEMORY, "k --ttl 1h", "echo $$; exec sleep 600").await;
-    // Pause `distlock`, so that it can't take over from the supervisor.
+    // Pause `distlock`, so that it can't kill the command itself when the supervisor dies.
     signal(&child, Signal::STOP);
     kill_process(supervisor(&child).await, Signal::KILL).unwrap();
     signal(&child, Signal::KILL);
@@ -344,7 +348,7 @@ async fn the_command_is_killed_even_if_the_supervisor_is_killed() {
 }
 
 #[tokio::test]
-async fn distlock_cleans_up_for_a_killed_supervisor_but_spares_older_children() {
+async fn if_the_supervisor_dies_distlock_kills_the_command_but_not_unrelated_children() {
     let mut wrapper = Command::new("sh");
     wrapper.args([
         "-c",
@@ -381,7 +385,7 @@ async fn a_paused_supervisor_is_resumed() {
 }
 
 #[tokio::test]
-async fn a_long_suspension_kills_the_command_and_is_reported() {
+async fn suspending_distlock_for_too_long_kills_the_command_and_prints_the_reason() {
     let (child, daemon) = script(MEMORY, "k --ttl 8s", DAEMON).await;
     supervisor(&child).await;
     kill_process_group(pid(&child), Signal::STOP).unwrap();
@@ -432,7 +436,7 @@ async fn losing_the_lock_cuts_the_grace_period_short() {
 }
 
 #[tokio::test]
-async fn a_success_is_saved_after_an_outage() {
+async fn a_run_that_succeeds_during_an_outage_is_saved_once_the_store_is_back() {
     let server = Server::start().await;
     let (mut child, _) = script(
         &server.url(),
@@ -442,7 +446,8 @@ async fn a_success_is_saved_after_an_outage() {
     .await;
     server.shut_down().await;
     drop(child.stdin.take());
-    // The outage must last longer than a plain release would wait.
+    // The outage must last longer than `distlock` waits to release a lock that has no result to
+    // save.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));
@@ -455,7 +460,7 @@ async fn a_success_is_saved_after_an_outage() {
 }
 
 #[tokio::test]
-async fn an_outage_kills_a_daemon_that_ignores_sigterm() {
+async fn a_daemon_that_ignores_sigterm_is_killed_during_an_outage() {
     let server = Server::start().await;
     let (child, daemon) = script(&server.url(), "k --ttl 8s", DAEMON).await;
     server.freeze();
@@ -463,7 +468,7 @@ async fn an_outage_kills_a_daemon_that_ignores_sigterm() {
 }
 
 #[tokio::test]
-async fn an_outage_sends_sigterm_before_sigkill() {
+async fn during_an_outage_the_command_receives_sigterm_before_sigkill() {
     let server = Server::start().await;
     let (mut child, _) = script(
         &server.url(),

@@ -8,10 +8,10 @@ use harness::proxy::{Proxy, Way};
 use super::*;
 
 #[tokio::test]
-async fn a_function_takes_over_from_an_interrupted_command() {
+async fn a_rust_job_with_the_same_key_repeats_the_run_of_an_interrupted_command() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "schedule job --every 1s --ttl 60 -- sh -c");
-    // The signal will terminate this command.
+    // The SIGTERM that we send below will terminate this script.
     let mut child = command
         .arg("echo $DISTLOCK_DUE; sleep 600")
         .spawn()
@@ -46,7 +46,7 @@ async fn a_function_takes_over_from_an_interrupted_command() {
 }
 
 #[tokio::test]
-async fn only_a_different_program_with_the_same_key_triggers_a_warning() {
+async fn reusing_a_job_key_triggers_a_warning_only_if_the_program_is_different() {
     let server = Server::start().await;
 
     let mut logs = Vec::new();
@@ -112,7 +112,8 @@ async fn an_outage_at_startup_or_during_a_run_is_not_a_failed_attempt() {
         .contains("the run will be repeated")
     {}
     proxy.pass();
-    // On a slow machine, the command is killed before it can print `stopped`.
+    // The `stopped` line is optional, because on a slow machine the command is killed before it can
+    // print that line.
     let mut line = next_line(&mut child).await;
     if line == "stopped" {
         line = next_line(&mut child).await;
@@ -141,7 +142,8 @@ async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
 async fn a_command_that_signals_its_own_group_does_not_stop_the_schedule() {
     for kill in ["kill 0", "kill -- -$$"] {
         let mut command = distlock(MEMORY, "schedule job --every 1s bash -c");
-        // A child of bash misses any signal that arrives before its `exec`.
+        // Wait until the child has become `sleep`, because a child of bash misses any signal that
+        // arrives before its `exec`.
         let started = r#"until [ "$(</proc/$!/comm)" = sleep ]; do :; done"#;
         let mut child = command
             .arg(format!(

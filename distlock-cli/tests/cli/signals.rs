@@ -4,7 +4,7 @@ use harness::proxy::{Proxy, Way};
 
 use super::*;
 
-/// Prints the name of each signal that it receives.
+/// A script that prints the name of each signal that it receives.
 const LISTENER: &str = "trap 'echo TERM' TERM; trap 'echo WINCH' WINCH; echo; while [ -e /proc/$PPID ]; do sleep 0.1; done 2>&-";
 
 #[tokio::test]
@@ -28,8 +28,8 @@ async fn the_command_receives_a_signal_once_however_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);
-        // A signal sent during startup may be delivered twice. Startup is over once a signal has
-        // been forwarded.
+        // Wait for startup to finish, because a signal sent during startup may be delivered twice.
+        // Startup is over once this SIGWINCH has been forwarded.
         signal(&child, Signal::WINCH);
         assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
         let (processes, groups) = match sender {
@@ -43,8 +43,8 @@ async fn the_command_receives_a_signal_once_however_it_is_sent() {
             "pkill -P" => (vec![supervisor], None),
             _ => (vec![supervisor, distlock], None),
         };
-        // Pausing these two processes simulates a sender that isn't delayed between its `kill`
-        // calls.
+        // Pause `distlock` and the supervisor while sending, so that they see the signals arrive
+        // together even if this test is delayed between its `kill` calls.
         let relays = [distlock, supervisor];
         let sent = [(&relays[..], Signal::STOP), (&processes, Signal::TERM)];
         for (id, signal) in sent
@@ -60,7 +60,7 @@ async fn the_command_receives_a_signal_once_however_it_is_sent() {
             kill_process(id, Signal::CONT).unwrap();
         }
         assert_eq!(next_line(&mut child).await, "TERM", "{sender}");
-        // Signals are forwarded in order, so a second SIGTERM would come before this one.
+        // Signals are forwarded in order, so a duplicate SIGTERM would arrive before this SIGWINCH.
         signal(&child, Signal::WINCH);
         assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
     }
@@ -147,7 +147,7 @@ async fn ctrl_c_during_the_release_terminates_distlock_with_sigint() {
 }
 
 #[tokio::test]
-async fn distlock_releases_then_reraises_the_commands_signal_without_a_core_dump() {
+async fn distlock_releases_the_lock_and_dies_of_the_commands_signal_without_a_core_dump() {
     let (server, folder) = (Server::start().await, Folder::new());
     for signal in [Signal::SEGV, Signal::KILL, Signal::PIPE] {
         let mut command = Command::new("sh");

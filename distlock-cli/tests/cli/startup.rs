@@ -9,7 +9,7 @@ use super::*;
 const SCHEDULE: &str = "schedule job --every 1s echo ran";
 
 #[tokio::test]
-async fn a_signal_cancels_a_slow_connect() {
+async fn a_signal_cancels_a_slow_connection_attempt() {
     for sent in [Signal::TERM, Signal::INT] {
         for (line, expected) in [
             ("run k echo ran", (None, Some(sent))),
@@ -27,7 +27,7 @@ async fn a_signal_cancels_a_slow_connect() {
 }
 
 #[tokio::test]
-async fn a_signal_cancels_a_slow_connect_as_pid_1() {
+async fn a_signal_cancels_a_slow_connection_attempt_when_distlock_is_pid_1() {
     if !has_namespaces().await {
         return;
     }
@@ -53,7 +53,7 @@ async fn a_signal_cancels_a_slow_connect_as_pid_1() {
 }
 
 #[tokio::test]
-async fn sigterm_cancels_waiting_as_pid_1() {
+async fn sigterm_stops_a_waiting_distlock_that_runs_as_pid_1() {
     if !has_namespaces().await {
         return;
     }
@@ -79,7 +79,7 @@ async fn sigterm_cancels_waiting_as_pid_1() {
 }
 
 #[tokio::test]
-async fn pid_1_still_drains_a_run() {
+async fn draining_works_when_distlock_is_pid_1() {
     if !has_namespaces().await {
         return;
     }
@@ -98,7 +98,7 @@ async fn pid_1_still_drains_a_run() {
 }
 
 #[tokio::test]
-async fn an_ignored_signal_does_not_cancel_a_slow_connect() {
+async fn an_ignored_signal_does_not_cancel_a_slow_connection_attempt() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     proxy.hold(Way::Requests);

@@ -76,11 +76,11 @@ async fn the_command_warns_and_runs_without_a_subreaper() {
     );
 }
 
-/// A seccomp filter simulates each file system.
+/// Uses a seccomp filter to simulate each file system that doesn't support a system call.
 #[tokio::test]
-async fn work_does_not_start_if_the_file_system_lacks_a_required_call() {
+async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_syscall() {
     for (call, error) in [
-        // On Docker Desktop's bind mounts, every `flock` can succeed.
+        // On Docker Desktop's bind mounts, `flock` can succeed even if the file is already locked.
         (libc::SYS_flock, 0),
         (libc::SYS_flock, libc::ENOLCK),
         (libc::SYS_linkat, libc::EPERM),
@@ -116,7 +116,7 @@ async fn the_system_time_zone_and_a_missing_user_name_are_reported() {
     let script = r#"mount -t tmpfs none /etc &&
         ln -s /usr/share/zoneinfo/Europe/Berlin /etc/localtime && exec "$@""#;
     let mut command = Command::new("unshare");
-    // Without `/etc/passwd`, no user has a name.
+    // The script hides `/etc/passwd`, so the current user has no name.
     command
         .args(["-rm", "sh", "-c", script, "sh", BINARY])
         .args(["schedule", "report", "--cron", "@daily", "true"])
@@ -141,7 +141,7 @@ async fn the_system_time_zone_and_a_missing_user_name_are_reported() {
 fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result<()> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ;
-    // Offsets in `seccomp_data`.
+    // These are the offsets of two fields in `seccomp_data`.
     const NUMBER: u32 = 0;
     const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") {
         16
@@ -202,7 +202,8 @@ async fn a_failure_to_start_a_thread_is_reported() {
     let folder = Folder::new();
     for url in [MEMORY, &format!("file://{}/locks", folder.0.display())] {
         let mut command = distlock(url, "run k echo ran");
-        // A stack of this size doesn't fit in any address space.
+        // Starting a thread will fail, because a stack of this size doesn't fit in any address
+        // space.
         command.env("RUST_MIN_STACK", (1_u64 << 60).to_string());
         let Ended {
             code,

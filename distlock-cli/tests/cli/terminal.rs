@@ -1,5 +1,6 @@
-//! Types the same command lines into bash under `flock` and under `distlock run`, and compares the
-//! output. The pseudo-terminal comes from util-linux's `script`.
+//! Tests that `distlock run` behaves like `flock` on a terminal. The tests type the same command
+//! lines into bash with each of the two, and compare the output. The pseudo-terminal comes from
+//! util-linux's `script`.
 
 use std::path::Path;
 
@@ -67,7 +68,7 @@ async fn the_command_can_prompt_for_input() {
 }
 
 #[tokio::test]
-async fn ctrl_c_after_a_prompt_terminates_the_caller() {
+async fn ctrl_c_after_a_prompt_also_terminates_the_calling_script() {
     let keys = [("name? ", "Ada\n"), ("working\n", CTRL_C)];
     for line in [
         "$LOCK sh ask-and-work",
@@ -82,7 +83,7 @@ async fn ctrl_c_after_a_prompt_terminates_the_caller() {
 }
 
 #[tokio::test]
-async fn ctrl_z_and_fg_work() {
+async fn ctrl_z_suspends_the_command_and_fg_resumes_it() {
     let keys = [
         ("working\n", CTRL_Z),
         (PROMPT, "touch go; fg\n"),
@@ -98,7 +99,7 @@ async fn ctrl_z_and_fg_work() {
     .await;
 }
 
-/// This is the situation under `ssh -t` or `docker run -it`.
+/// A command has no job control when it runs under `ssh -t` or `docker run -it`.
 #[tokio::test]
 async fn ctrl_z_does_nothing_without_job_control() {
     let keys = [("name? ", "\u{1a}Ada\n")];
@@ -150,7 +151,7 @@ async fn file_descriptors_and_signal_state_are_inherited() {
 }
 
 #[tokio::test]
-async fn a_wait_is_announced_only_on_a_terminal() {
+async fn the_waiting_message_is_printed_only_on_a_terminal() {
     let server = Server::start().await;
     let (holder, _) = script(&server.url(), "k --owner web-1", "echo; cat").await;
     let piped = output(&mut distlock(&server.url(), "run k --wait 3s true"))
@@ -173,7 +174,7 @@ async fn forget_prints_a_command_that_restores_the_result() {
     let server = Server::start().await;
     let mut terminal = Terminal::open("", &server.url()).await;
 
-    // The name is part of the saved record.
+    // The `--name` is part of the saved record, so the printed command must quote it correctly.
     let hostile = r#"--name "$(printf 'it\047s $HOME! 5%%\134 \302\233 \342\200\256x')""#;
     for (key, name, force) in [
         ("plain", "", ""),
@@ -246,8 +247,9 @@ fn restoring_command(screen: &str) -> &str {
     screen.lines().find(is_command).expect(screen)
 }
 
-/// Types the line, then types each step's keys once that step's text appears. Asserts that both
-/// screens are equal and contain `expected`.
+/// Runs `line` once with `flock` and once with `distlock run`. Each of the `steps` is a text to
+/// wait for and the keys to type when it appears. Asserts that both screens are equal and contain
+/// `expected`.
 async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {
     let server = Server::start().await;
     let screen = async |lock| {

@@ -1,4 +1,5 @@
-//! Compares the outcomes of a release with those of a later version of the command.
+//! Compares the outcomes of a release with those of a later version of the command. A *row* is one
+//! tested setup, and a *step* is one command line that runs on it. The rules are:
 //!
 //! 1. A step that worked must have the same outcome in the later version.
 //! 2. A step that failed may have any outcome later. If the outcome differs, the store's data
@@ -20,7 +21,7 @@ pub(crate) struct Difference {
     new: Option<Step>,
 }
 
-/// Returns the steps in which `new` breaks a rule.
+/// Returns the steps whose outcome in `new` breaks one of the rules at the top of this file.
 pub(crate) fn differences(release: &str, old: &[Step], new: &[Step]) -> Vec<Difference> {
     let difference = |step: &Step, old: Option<&Step>, new: Option<&Step>| Difference {
         row: step.row.clone(),
@@ -57,7 +58,7 @@ pub(crate) fn differences(release: &str, old: &[Step], new: &[Step]) -> Vec<Diff
 }
 
 impl Difference {
-    /// Returns whether both sides have the step.
+    /// Returns whether both versions have an outcome for the step.
     pub(crate) fn is_recorded(&self) -> bool {
         self.old.is_some() && self.new.is_some()
     }
@@ -102,7 +103,7 @@ fn line(command: &str, step: Option<&Step>) -> String {
 mod tests {
     use super::*;
 
-    /// Takes the steps of one row, and returns the names of those that differ.
+    /// Compares the old and new steps of a single row, and returns the names of those that differ.
     fn differing(old: &[&str], new: &[&str]) -> Vec<String> {
         let parse = |lines: &[&str]| -> Vec<Step> {
             let step = |line| Step::parse(&format!("row | {line}"));
@@ -113,35 +114,35 @@ mod tests {
     }
 
     #[test]
-    fn a_new_failure_or_exit_code_is_a_difference() {
+    fn a_new_failure_or_a_changed_exit_code_is_reported() {
         let old = ["a | works | 0", "b | works | 75", "c | works | 0"];
         let new = ["a | fails | 125", "b | works | 1", "c | works | 0"];
         assert_eq!(differing(&old, &new), ["a", "b"]);
     }
 
     #[test]
-    fn once_a_failure_is_fixed_later_steps_only_have_to_work() {
+    fn after_a_fixed_failure_later_commands_may_change_their_outcome_but_not_fail() {
         let old = ["a | fails | 2", "b | works | 1", "c | works | 0"];
         let new = ["a | works | 0", "b | works | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["c"]);
     }
 
     #[test]
-    fn an_unchanged_failure_does_not_excuse_later_differences() {
+    fn differences_after_an_unchanged_failure_are_still_reported() {
         let old = ["a | fails | 2", "b | works | 1"];
         let new = ["a | fails | 2", "b | works | 0"];
         assert_eq!(differing(&old, &new), ["b"]);
     }
 
     #[test]
-    fn repeated_work_is_always_a_difference_but_rejecting_it_is_not() {
+    fn repeated_work_is_always_reported_but_an_error_that_replaces_it_is_not() {
         let old = ["a | fails | 125", "b | repeats | 0", "c | repeats | 0"];
         let new = ["a | repeats | 0", "b | repeats | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["a", "b"]);
     }
 
     #[test]
-    fn added_and_dropped_steps_are_differences() {
+    fn added_and_removed_command_lines_are_reported() {
         let differing = differing(&["a | fails | 2"], &["b | works | 0"]);
         assert_eq!(differing, ["b", "a"]);
     }

@@ -1,7 +1,7 @@
-//! Intentional differences from a release.
+//! Lists the cases in which the current command intentionally behaves differently from a release.
 //!
-//! A step belongs here only if the release's outcome was unsafe, or if an input silently had no
-//! effect. A changelog entry isn't enough.
+//! Add an exception only if the release's behavior was unsafe, or if the release silently ignored
+//! an input. Mentioning the change in the changelog isn't enough to justify one.
 
 use crate::compare::Difference;
 
@@ -14,8 +14,9 @@ pub(crate) struct Exception {
     pub(crate) reason: &'static str,
 }
 
-/// Removes the differences that an exception covers. Returns a line for each listed step that no
-/// longer differs. Exceptions never cover repeated work or a missing recording.
+/// Removes the differences that an exception covers. Returns a message for each exception that is
+/// stale, because a command line that it lists no longer differs. Exceptions never cover repeated
+/// work or a missing recording.
 pub(crate) fn apply<'a>(
     exceptions: impl IntoIterator<Item = &'a Exception>,
     differences: &mut Vec<Difference>,
@@ -42,7 +43,7 @@ mod tests {
     use crate::recordings::Step;
 
     #[test]
-    fn an_exception_covers_only_its_steps_and_never_repeated_work() {
+    fn an_exception_covers_only_the_listed_commands_and_never_allows_repeated_work() {
         let steps = |lines: [&str; 4]| lines.map(|line| Step::parse(&format!("row | {line}")));
         let old = steps([
             "a | works | 0",

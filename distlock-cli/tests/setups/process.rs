@@ -15,18 +15,18 @@ pub(crate) const JOB: &str = "sh -c 'echo RAN; exit ${1:-0}' job";
 pub(crate) const HOLD: &str = "sh -c 'echo RAN; exec cat'";
 const RAN: &str = "RAN\n";
 
-/// The exit codes for invalid arguments, a lost lock and a store error.
+/// The exit codes that indicate a failure: invalid arguments, a lost lock and a store error.
 const FAILURES: [i32; 3] = [2, 76, 125];
 
 pub(crate) struct Running {
-    /// The step's command line.
+    /// The command line, before its placeholders are expanded.
     pub(crate) line: String,
     child: Child,
     stdout: Vec<u8>,
 }
 
 pub(crate) struct Ended {
-    /// `None` if a signal terminated the command, or if it hangs.
+    /// The exit code, or `None` if the command hung or was terminated by a signal.
     pub(crate) code: Option<i32>,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -47,8 +47,8 @@ impl Running {
         }
     }
 
-    /// Waits until the program starts or the command exits. If neither happens, the step's outcome
-    /// will show it.
+    /// Waits until the wrapped program starts or `distlock` exits. A timeout is ignored here,
+    /// because it will show up in the recorded outcome.
     pub(crate) async fn until_program_runs(&mut self) {
         let stdout = self.child.stdout.as_mut().unwrap();
         let _ = timeout(SOON, stdout.read_buf(&mut self.stdout)).await;

@@ -1,5 +1,7 @@
-//! The recorded outcomes of all releases, with one line per step. If releases differ on a step,
-//! there is one line per outcome, and each line ends with the releases that had that outcome.
+//! Reads and writes `recorded.txt`, which stores how each release behaved. The file has one line
+//! for each *step*, which is a command line that runs on one tested setup (a *row*). If the
+//! releases differ on a step, there is one line per outcome, and each line ends with the releases
+//! that had that outcome.
 //!
 //! ```text
 //! # Releases: 2e3d392 33a606b 82ecc60
@@ -138,7 +140,7 @@ fn read_all() -> Recordings {
 }
 
 fn to_text(recordings: &Recordings) -> String {
-    // For each step, the releases grouped by outcome. The steps of a row stay in order.
+    // For each step, group the releases by their outcome. The steps of a row stay in order.
     let mut merged: Vec<(&Step, BTreeMap<String, Vec<&str>>)> = Vec::new();
     for (release, steps) in recordings {
         for step in steps {
@@ -171,7 +173,7 @@ mod tests {
     use crate::compare::{differences, report};
     use crate::exceptions::EXCEPTIONS;
 
-    /// Rows that worked in 33a606b and broke in 2e3d392.
+    /// The setups that worked in commit 33a606b and broke in commit 2e3d392.
     const REGRESSIONS: &[&str] = &[
         "file: a folder named MSSQL$PROD",
         "flags: --quiet beside variables of the application",
@@ -185,9 +187,9 @@ mod tests {
         "zookeeper: a root with the rights crw",
     ];
 
-    /// Proves that the comparison can fail. Use `--nocapture` to print the differences.
+    /// Proves that the comparison can detect real regressions. Use `--nocapture` to print them.
     #[test]
-    fn the_regressions_of_2e3d392_are_found() {
+    fn the_comparison_detects_the_known_regressions_in_commit_2e3d392() {
         let found = differences("33a606b", &read("33a606b"), &read("2e3d392"));
         println!("{}", report(&found, "2e3d392"));
         for row in REGRESSIONS {
@@ -201,9 +203,9 @@ mod tests {
         assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 
-    /// An exception with an unknown table name would otherwise go unnoticed.
+    /// Without this test, an exception with a misspelled table name would go unnoticed.
     #[test]
-    fn each_exception_names_a_recorded_row_and_a_reason() {
+    fn each_exception_refers_to_a_recorded_setup_and_gives_a_reason() {
         let steps: Vec<_> = releases().iter().flat_map(|it| read(it)).collect();
         for exception in EXCEPTIONS {
             let is_recorded = steps.iter().any(|step| step.row == exception.row);

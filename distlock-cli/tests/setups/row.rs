@@ -1,4 +1,5 @@
-//! Runs the steps of one row.
+//! Runs commands on one setup, and records their outcomes. A setup is called a *row*, and each
+//! command is one of its *steps*.
 //!
 //! A step is a shell command line without the word `distlock`. It may begin with environment
 //! variables. These placeholders stand for values that vary between runs or are too long to read:
@@ -14,8 +15,8 @@ use crate::process::{Ended, HOLD, JOB, Running};
 use crate::recordings::{Step, Verdict};
 use crate::table::Table;
 
-/// All rows run concurrently. This limit keeps their commands from starving the servers and the
-/// lock holders.
+/// Limits how many commands run concurrently. All rows run in parallel, and without a limit their
+/// commands would starve the servers and the lock holders of CPU time.
 static TURNS: Semaphore = Semaphore::const_new(6);
 
 pub(crate) struct Row<'a> {
@@ -115,7 +116,7 @@ impl<'a> Row<'a> {
         running
     }
 
-    /// Lets `HOLD` exit, and records the outcome like [`Self::run`].
+    /// Tells a running `HOLD` program to exit, and records the outcome like [`Self::run`].
     pub(crate) async fn end(&self, running: Running) {
         let line = running.line.clone();
         let ended = running.end().await;

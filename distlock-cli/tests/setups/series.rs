@@ -1,4 +1,4 @@
-//! Step sequences that are shared by the rows of all stores.
+//! Defines the sequences of commands that are shared by the setups of all stores.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use harness::dns::MovingName;
 
 use crate::row::Row;
 
-/// The interval between two DNS lookups, plus the holder's `ttl`, plus a margin.
+/// How long to wait after a host name has moved to another server. This is the interval between two
+/// DNS lookups, plus the holder's `ttl`, plus a margin.
 const AFTER_A_MOVE: Duration = Duration::from_secs(5 + 9 + 3);
 
 const PAY: &str = "run paid --idempotent 1h JOB";
@@ -75,7 +76,7 @@ impl Row<'_> {
         }
         let holder = self.start("run moved --ttl 9s HOLD").await;
         name.move_to_second();
-        // There is no event to wait for when a holder keeps its lock, so sleep.
+        // Sleep, because we expect the holder to keep its lock, so there is no event to wait for.
         tokio::time::sleep(AFTER_A_MOVE).await;
         self.end(holder).await;
     }

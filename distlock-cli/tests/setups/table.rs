@@ -1,4 +1,5 @@
-//! Collects the outcomes of one test's rows, and compares or records them.
+//! Collects the outcomes of the setups (*rows*) in one test, and either compares them with those of
+//! the releases or records them.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -52,8 +53,8 @@ impl Table {
     }
 
     fn record(&self, release: &str, steps: Vec<Step>) {
-        // A mistake in the setup also looks like a rejection, so show the reasons to the row's
-        // author.
+        // Print the error messages, because a mistake in a test's setup looks just like a rejection
+        // by the release, and the test's author needs to tell them apart.
         for step in steps.iter().filter(|step| step.verdict != Verdict::Works) {
             let _ = writeln!(std::io::stderr(), "{step}\n    {}", step.message);
         }

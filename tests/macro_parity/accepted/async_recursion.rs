@@ -1,4 +1,5 @@
-//! `#[async_recursion]` boxes the function's future, either before or after the lock is added.
+//! Tests that `#[async_recursion]` works both above and below our attribute. It boxes the
+//! function's future either before or after the lock is added.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! `#[async_trait]` is expanded first, so the method already returns a boxed future.
+//! Tests our attribute inside `#[async_trait]`. That macro is expanded first, so ours sees a method
+//! that already returns a boxed future.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -72,7 +72,8 @@ fn boxed(key: u64, call: u64) -> ::std::pin::Pin<::std::boxed::Box<dyn ::core::f
     })
 }
 
-/// A name in a pattern can also resolve to one of these items.
+/// Defines items with names that the macro's generated variables might use. If the macro used one
+/// of these names in a pattern, it would resolve to the item.
 #[allow(non_upper_case_globals, non_camel_case_types)]
 mod items {
     use ::distlock::{LockError, distributed_lock};

@@ -1,4 +1,5 @@
-//! A non-`Result` return type that can't be named.
+//! Tests that `idempotent` works with an `impl Trait` return type, which isn't a `Result` and can't
+//! be named.
 
 use distlock::distributed_lock;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! `#[instrument]` below `#[scheduled]`, with each kind of receiver.
+//! Tests that `#[instrument]` compiles below `#[scheduled]`, with each kind of receiver.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Keys whose operators, parentheses and ranges must keep their meaning.
+//! Tests that operators, parentheses and ranges keep their meaning in a key expression.
 
 use std::future::Future;
 use std::pin::Pin;

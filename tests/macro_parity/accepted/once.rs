@@ -1,4 +1,4 @@
-//! `#[once]` on each shape of function.
+//! Tests that `#[once]` compiles on each kind of function.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

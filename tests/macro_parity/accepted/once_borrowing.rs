@@ -1,4 +1,5 @@
-//! `#[once]` on functions that borrow, without any changes to their signatures.
+//! Tests that `#[once]` compiles on functions that borrow their arguments, without any changes to
+//! their signatures.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Functions that deliberately use one lock for all arguments, or one per object.
+//! Tests that a function can deliberately use one lock for all arguments, or one lock per object.
 
 use distlock::{LockError, distributed_lock};
 

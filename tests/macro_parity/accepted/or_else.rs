@@ -1,4 +1,4 @@
-//! The value of `or_else` is coerced and inferred like the function's own return value.
+//! Tests that the value of `or_else` is coerced and inferred like the function's own return value.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

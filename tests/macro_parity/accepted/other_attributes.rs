@@ -1,4 +1,5 @@
-//! Other attributes: one that is above ours is expanded first, so it runs inside the lock.
+//! Tests our attribute together with other attributes. An attribute above ours is expanded first,
+//! so its code runs inside the lock.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 
@@ -96,7 +97,7 @@ fn parameters_on_condition(
     async move { Ok(id) }
 }
 
-/// The bounds that web frameworks require of a handler.
+/// Compiles only if the argument satisfies the bounds that web frameworks require of a handler.
 fn handler<F: Fn(A) -> R + Clone + Send + Sync + 'static, A, R: Future<Output = O> + Send + 'static, O>(_: F) {}
 
 mod tests {

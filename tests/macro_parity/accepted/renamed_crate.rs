@@ -1,4 +1,5 @@
-//! distlock under another name, and re-exported by another crate.
+//! Tests that the attributes work when distlock has been renamed or is re-exported by another
+//! crate.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Functions that are not async, but return a future.
+//! Tests the attribute on functions that aren't `async` but return a future.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

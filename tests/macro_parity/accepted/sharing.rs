@@ -1,4 +1,4 @@
-//! Readers, writers and permits, in every shape.
+//! Tests that read locks, write locks and permits compile on each kind of function.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 
@@ -21,7 +21,7 @@ pub async fn import(shop: u64) -> Result<FencingToken> {
     Ok(token)
 }
 
-// An option's keyword isn't confused with a parameter of the same name.
+// The value in `mode = exclusive` must not be confused with the parameter of the same name.
 #[distributed_lock(key = "prices:<exclusive>", mode = exclusive, fencing_token = token)]
 pub async fn drop_all(exclusive: u64) -> Result<u64> {
     Ok(token.get() + exclusive)

@@ -38,7 +38,8 @@ async fn moved_in_the_body(order: Order) -> Result<Vec<u8>, LockError> {
     Ok(order.lines)
 }
 
-/// If Clippy linted these expressions, its fixes would overwrite the template.
+/// Clippy must not lint the expressions in this template, because its suggested fixes would
+/// overwrite the template.
 #[distributed_lock(
     key = "{id as u64}/{(id)}/{id.clone()}/{*&id}/{id + 0}/{list.len() == 0}/{flag == true}/{if flag { true } else { false }}"
 )]
@@ -53,7 +54,7 @@ async fn calls(name: String, order: Order) -> Result<(), LockError> {
     Ok(())
 }
 
-/// The method's name is a keyword in the macro crate's edition.
+/// This template calls a method named `gen`, which is a keyword in the macro crate's edition.
 #[distributed_lock(key = "{order.gen()}/{order.lines.iter().map(|line| line.clone()).collect::<Vec<_>>().len() as u64 as u64}")]
 async fn closures(order: &Order) -> Result<(), LockError> {
     Ok(())

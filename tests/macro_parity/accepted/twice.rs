@@ -1,4 +1,5 @@
-//! Two locks on one function. The upper one is the outer lock, and each binds its own variables.
+//! Tests two lock attributes on one function. The upper attribute is the outer lock, and each
+//! attribute binds its own variables.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

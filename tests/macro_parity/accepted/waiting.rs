@@ -1,4 +1,4 @@
-//! Waiting, several keys, fencing tokens, in every shape.
+//! Tests that `wait`, `keys` and `fencing_token` compile on each kind of function.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

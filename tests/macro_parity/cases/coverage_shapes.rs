@@ -1,4 +1,4 @@
-// Each function has a branch that runs only with `large`. `coverage_main.rs` calls them.
+// Each function has a branch that runs only if `large` is true. `coverage_main.rs` calls them.
 
 use std::hint::black_box;
 use std::pin::Pin;

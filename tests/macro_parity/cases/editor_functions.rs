@@ -1,4 +1,4 @@
-// Valid functions, whose hovers are compared with those of the plain ones.
+// The editor tests check that these functions have the same hovers without their attributes.
 
 #[distributed_lock(key = "order:<order.number>", wait = CONSTANT_WAIT, on_lost = finish,)]
 async fn locked(order: Order, mut fee: u64) -> Result<u64, PayError> {

@@ -151,7 +151,8 @@ impl Editor {
     }
 }
 
-/// Creates the crate with our versions of the dependencies. Its builds are kept for the next run.
+/// Creates a crate that uses the same dependency versions as this workspace. Its build output is
+/// kept for the next test run.
 fn create_crate() -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("editor");
     let manifest = format!(

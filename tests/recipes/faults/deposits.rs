@@ -1,4 +1,4 @@
-//! A webhook or a top-up credits the account exactly once.
+//! Tests that a webhook or a top-up credits the account exactly once.
 
 use axum::http::{Request, request::Parts};
 use axum::routing::{MethodRouter, post};

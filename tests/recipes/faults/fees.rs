@@ -1,6 +1,7 @@
-//! A job bills each day exactly once, and a repeated run succeeds.
+//! Tests that a job bills each day exactly once, and that a repeated run succeeds.
 //!
-//! The scenarios call the job's body under a plain lock, so that they control when a run repeats.
+//! The scenarios call the job's function under a plain lock instead of using the scheduler, so that
+//! they control when a run is repeated.
 
 use harness::eventually::{SOON, eventually};
 use harness::postgres::Database;
@@ -37,7 +38,7 @@ const fn job(run: Call) -> Scenario {
     }
 }
 
-/// Like the scheduler, repeats the body unless its outcome has been saved.
+/// Imitates the scheduler by running `body` unless an earlier run has saved its outcome.
 async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     locks()
         .lock("fees")
@@ -48,7 +49,7 @@ async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> anyhow::Resul
 }
 
 #[tokio::test]
-async fn the_scheduler_runs_the_body() {
+async fn the_scheduled_job_charges_the_fee_when_it_is_triggered() {
     let (store, database) = (Store::redis().await, Database::create().await);
     database.run(&SETUP.join(";")).await;
     let _replica = Replica::connect(&store.url("first"), &database.url(), "holder").await;

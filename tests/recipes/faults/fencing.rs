@@ -1,4 +1,4 @@
-//! Every withdrawal that the database accepts is reflected in the balance.
+//! Tests that every withdrawal that the database accepts is reflected in the balance.
 
 use distlock::distributed_lock;
 use harness::postgres::Database;
@@ -91,7 +91,7 @@ mod in_redis {
     sample!("fenced_writes");
 
     #[tokio::test]
-    async fn a_late_write_after_the_next_read_is_rejected() {
+    async fn a_former_holders_write_is_rejected_once_the_next_holder_has_read_the_balance() {
         let server = harness::server::Server::start().await;
         deposit_twice(&server.url()).await.unwrap();
         assert_eq!(server.get(BALANCE).await.unwrap(), "20");

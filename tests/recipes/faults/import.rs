@@ -1,4 +1,5 @@
-//! Once a newer import has written anything, the older one writes nothing, not even to other rows.
+//! Tests that once a newer import has written anything, an older import can't write to any database
+//! row, not even to one that the newer import hasn't touched.
 #![allow(dead_code, reason = "`long_task.rs` tests the handler")]
 
 use crate::replica::{pool, run};
@@ -61,7 +62,8 @@ mod source {
         Ok((rows == 0).then(|| vec![(sku(), 10)]))
     }
 
-    /// Each replica imports a different product.
+    /// Returns a product ID that is unique to this process, so each process imports a different
+    /// product.
     pub(super) fn sku() -> String {
         std::process::id().to_string()
     }

@@ -1,4 +1,4 @@
-//! An order that is paid in the browser is charged exactly once, whichever tab pays it.
+//! Tests that an order paid in the browser is charged exactly once, whichever tab pays for it.
 
 use distlock::distributed_lock;
 
@@ -47,7 +47,7 @@ async fn new_intent() -> anyhow::Result<String> {
 }
 
 #[tokio::test]
-async fn a_declined_tab_cannot_pay_a_second_time() {
+async fn a_tab_whose_card_was_declined_cannot_pay_after_another_tab_has_paid() {
     with_tables(SETUP, async {
         let first_tab = intent_for(42, 1200).await.unwrap();
         confirm(&first_tab, "declined").await.unwrap();

@@ -1,5 +1,5 @@
-//! Checks that `#[once]` protects a payment as well as the page claims when the provider has no
-//! idempotency keys.
+//! Tests that `#[once]` gives a payment the protection that the manual promises when the provider
+//! has no idempotency keys.
 
 use std::time::UNIX_EPOCH;
 
@@ -12,7 +12,7 @@ use crate::scenario::Scenario;
 sample!("if-your-provider-has-no-idempotency-keys-1");
 sample!("reconcile-interrupted-payments-1");
 
-/// The page's error type, with the variant that this recipe adds.
+/// The manual's error type, with the extra variant that this recipe adds.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PayError {
     #[error(transparent)]
@@ -68,11 +68,12 @@ mod claim {
 
 const CLAIMS: &[&str] = &[TABLES, tables!("if-you-cant-query-the-provider")];
 
-/// Makes charges appear only after `settle` has passed, instead of after the default 50 s.
+/// Delays the provider's search, so that a charge only appears in it after the recipe's `settle`
+/// time has passed. The default delay is 50 s.
 const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
 
 scenarios! {
-    // The page names the faults that these two recipes don't survive.
+    // The manual lists the faults that these two recipes don't survive.
     with_search: Scenario {
         retry: Some(call!(pay_days_later())),
         ..payment(&[TABLES], call!(checkout(42, "good")))
@@ -92,20 +93,22 @@ async fn checkout(order: u64, card: &str) -> Result<String, PayError> {
     pay(order, 1200, card.to_owned()).await
 }
 
-/// Retries after the saved result is gone.
+/// Retries the payment two days later, when its saved result is gone.
 async fn pay_days_later() -> anyhow::Result<String> {
     run("UPDATE clock SET now = now + 2 * 86400").await?;
     locks().forget("order:42").await?;
     Ok(checkout(42, "good").await?)
 }
 
-/// An error is a valid response here, so only the number of charges is checked.
+/// Pays and ignores any error. This recipe may leave a payment for an operator to resolve, so only
+/// the number of charges is checked.
 async fn pay_or_leave_to_an_operator() -> anyhow::Result<()> {
     _ = claim::checkout("good").await;
     Ok(())
 }
 
-/// Panics if there is a second charge. Even a crash may at worst leave the order unpaid.
+/// Panics if there is a second charge. A crash may leave the order unpaid, but must never cause it
+/// to be charged twice.
 async fn assert_at_most_one_charge() -> anyhow::Result<()> {
     assert!(count("charges").await <= 1);
     Ok(())
@@ -132,7 +135,8 @@ async fn only_a_failure_after_sending_leaves_the_order_in_doubt() {
         checkout(1, "declined").await.unwrap_err();
         checkout(2, "server error").await.unwrap_err();
 
-        // The second lookup fails in `recover`, where it proves nothing about the earlier call.
+        // For order 2, the lookup fails inside `recover`. That says nothing about the earlier call,
+        // so the order must stay in doubt.
         run("UPDATE provider SET is_search_down = true")
             .await
             .unwrap();
@@ -167,7 +171,7 @@ async fn the_job_recovers_payments_and_skips_other_keys() {
 }
 
 #[tokio::test]
-async fn a_decline_releases_the_claim() {
+async fn an_order_can_be_claimed_and_paid_again_after_a_declined_card() {
     with_tables(CLAIMS, async {
         claim::checkout("declined").await.unwrap_err();
         assert_eq!(claim::checkout("good").await.unwrap(), "paid 1200 #1");

@@ -1,6 +1,8 @@
-//! No price change is lost between leaders, and a former leader doesn't restore an old price.
+//! Tests that no price change is lost when the leader changes, and that a former leader doesn't
+//! restore an old price.
 //!
-//! The scenarios run the leader's task under a plain lock, because `lead` first waits for a second.
+//! The scenarios run the leader's task under a plain lock, because `lead` waits for one second
+//! before it starts the task.
 
 use harness::eventually::{SOON, eventually, soon};
 use harness::postgres::Database;
@@ -72,7 +74,7 @@ async fn unfenced() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a replica, and runs `sql` after the usual setup.
+/// Starts an instance of the service, and runs `sql` after the usual setup.
 async fn start(sql: &str) -> (Store, Database, Replica) {
     let (store, database) = (Store::redis().await, Database::create().await);
     database.run(&SETUP.join(";")).await;
@@ -81,7 +83,7 @@ async fn start(sql: &str) -> (Store, Database, Replica) {
     (store, database, replica)
 }
 
-/// Leads until the price is 20 and then shuts down. Panics if the leader exits earlier.
+/// Runs the leader until the price is 20, and then shuts down. Panics if the leader exits earlier.
 async fn lead_until_the_last_change(database: &Database) {
     let is_applied = async || {
         let rows = database.query("SELECT 1 FROM prices WHERE cents = 20");
@@ -128,7 +130,7 @@ async fn a_database_error_is_retried() {
 }
 
 #[tokio::test]
-async fn a_fencing_rejection_stops_the_leader() {
+async fn the_leader_stops_when_the_database_rejects_its_fencing_token() {
     let later_leader = format!("INSERT INTO fences VALUES ('prices', {})", i64::MAX);
     let (_store, database, _replica) = start(&later_leader).await;
 

@@ -1,5 +1,6 @@
-//! Checks that the code in the manual preserves the user's own invariant, such as a total balance,
-//! when a fault hits any of its statements or requests. `scenario.rs` describes the schedule.
+//! Tests that the code in the manual preserves the user's own invariant, such as a total balance,
+//! when a fault happens during any of its statements or requests. `scenario.rs` describes how the
+//! faults are injected.
 //!
 //! Each module runs a page's code and tables, along with flawed variants that the same checks must
 //! catch. Run it with `--show-output` to see what each fault does to them.
@@ -18,7 +19,7 @@ macro_rules! sample {
     };
 }
 
-/// Returns the SQL blocks of a recipe or page. Names work as in `sample!`.
+/// Returns the SQL blocks of a recipe or page, which is named in the same way as for `sample!`.
 macro_rules! tables {
     ($name:literal) => {
         include_str!(concat!(std::env!("OUT_DIR"), "/", $name, ".sql"))
@@ -36,7 +37,7 @@ macro_rules! call {
 /// faults that break its invariant.
 macro_rules! scenarios {
     ($($name:ident: $scenario:expr, on $($store:ident)and+, broken by $faults:tt;)+) => {
-        /// Lets the holder's process find a scenario by the name of its test module.
+        /// Lets the child process look up a scenario by the name of its test module.
         pub(crate) const ALL: &[(&str, crate::scenario::Scenario)] =
             &[$((concat!(module_path!(), "::", stringify!($name)), $scenario)),+];
 
@@ -76,7 +77,7 @@ mod prices;
 #[cfg(feature = "recipe-rates")]
 mod rates;
 
-// The other recipes call `begin` and `begin_fenced`.
+// These two samples define `begin` and `begin_fenced`, which the other recipes call.
 sample!("protect-your-data-1");
 sample!("fencing-tokens-2");
 

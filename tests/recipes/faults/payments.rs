@@ -1,4 +1,5 @@
-//! Checks that the saved-attempt recipe charges an order exactly once.
+//! Tests that the payment recipe, which saves each attempt before sending it, charges an order
+//! exactly once.
 
 use std::sync::Arc;
 
@@ -56,8 +57,8 @@ scenarios! {
     without_the_lock: Scenario { finishes_on_drop: false, ..payment(SLOW, call!(pay_without_lock())) }, on redis,
         broken by [];
 
-    // After the other faults, the holder still saves its receipt, which overrides the incorrect
-    // refusal.
+    // Only a crash breaks this variant. After any other fault, the first caller still saves its
+    // receipt, which overrides the refusal that was wrongly recorded.
     flawed_key_in_use_as_refusal: payment(SLOW, call!(refuse_after_any_error())), on redis, broken by [Crash];
     flawed_order_as_key: second_card(call!(pay_with_fixed_key("unknown")), call!(pay_with_fixed_key("good"))), on redis,
         broken by [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores];
@@ -117,7 +118,8 @@ async fn lose_answer(reference: &str, card: &str) -> Attempt {
     attempt
 }
 
-/// Runs the job, and runs `work` while the job's request for `DELAYED` is in flight.
+/// Runs the `finish_payments` job, and runs `work` while the job's request for the `DELAYED` order
+/// is in flight.
 async fn while_sending(work: impl Future<Output = ()>) {
     let barrier = DELAY.with(Arc::clone);
     let job = run_job("finish-payments", finish_payments());
@@ -129,7 +131,7 @@ async fn while_sending(work: impl Future<Output = ()>) {
 }
 
 #[tokio::test]
-async fn the_lock_keeps_concurrent_retries_from_sending_a_key_in_use() {
+async fn the_lock_stops_concurrent_retries_from_using_one_idempotency_key_at_once() {
     with_tables(SLOW, async {
         let outcomes = join_all([(); 3].map(|()| checkout(1200, "good"))).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -144,14 +146,15 @@ async fn the_lock_keeps_concurrent_retries_from_sending_a_key_in_use() {
 }
 
 #[tokio::test]
-async fn other_work_on_the_order_shares_the_payments_lock() {
+async fn an_order_cannot_be_cancelled_while_its_payment_holds_the_lock() {
     #[distributed_lock(key = "order:<order>")]
     async fn cancel(order: u64) -> Result<(), LockError> {
         Ok(())
     }
 
     with_tables(SETUP, async {
-        // The pool has one connection, so the payment can't get past its first statement.
+        // Take the pool's only connection, so that the payment holds its lock but can't run its
+        // first statement.
         let connection = pool().acquire().await.unwrap();
         let cancellation = async {
             let is_busy = async || matches!(cancel(42).await, Err(LockError::Busy { .. }));
@@ -165,7 +168,7 @@ async fn other_work_on_the_order_shares_the_payments_lock() {
 }
 
 #[tokio::test]
-async fn a_caller_is_not_told_that_another_card_was_declined() {
+async fn a_caller_is_asked_to_retry_if_an_earlier_attempt_with_another_card_was_declined() {
     with_tables(SETUP, async {
         lose_answer(ORDER, "declined").await;
         let outcome = checkout(1200, "good").await;
@@ -193,7 +196,7 @@ async fn a_stuck_attempt_stays_open_until_it_is_marked_refused() {
 }
 
 #[tokio::test]
-async fn a_receipt_wins_over_a_refusal_in_either_order() {
+async fn a_receipt_overrides_a_refusal_regardless_of_which_is_saved_first() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         shop::mark_refused(&attempt.id).await.unwrap();
@@ -219,7 +222,8 @@ async fn an_attempt_is_not_resent_after_the_provider_forgets_its_key() {
         run_job("finish-payments", finish_payments()).await;
         assert_eq!(count("charges").await, 1);
 
-        // A process that was paused after reading the attempt does charge again, as the page says.
+        // As the manual warns, a process that was paused after reading the attempt does charge the
+        // order again.
         send(&attempt).await.unwrap();
         assert_eq!(count("charges").await, 2);
     })
@@ -272,7 +276,7 @@ async fn an_operator_cannot_lock_a_payment_while_the_job_sends_it() {
 }
 
 #[tokio::test]
-async fn a_card_that_needs_3d_secure_blocks_the_order_unless_its_charge_fails() {
+async fn a_3d_secure_card_blocks_the_order_unless_the_provider_is_set_to_decline_it() {
     with_tables(SETUP, async {
         let outcome = checkout(1200, "3-D Secure").await;
         assert!(matches!(outcome, Err(PayError::Declined)), "{outcome:?}");

@@ -1,4 +1,4 @@
-//! A reader sees either the old prices or the new ones, but never a mixture.
+//! Tests that a reader sees either the old prices or the new ones, but never a mixture.
 
 use harness::postgres::Database;
 
@@ -52,7 +52,7 @@ async fn change_one_by_one() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn a_reader_excludes_only_writers() {
+async fn a_read_lock_blocks_writers_but_not_other_readers() {
     let database = Database::create().await;
     database.run(&SETUP.join(";")).await;
     let replica = Replica::connect("memory://", &database.url(), "holder").await;

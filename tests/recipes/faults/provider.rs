@@ -39,7 +39,7 @@ pub(crate) const fn payment(setup: &'static [&'static str], pay: Call) -> Scenar
     }
 }
 
-/// Sends a charge, and interprets the response as the manual describes.
+/// Sends a charge, and interprets the response in the way that the manual describes.
 pub(crate) async fn charge(
     reference: &str,
     cents: i64,

@@ -18,7 +18,8 @@ use tokio::time::sleep;
 
 pub(crate) const ROLE: &str = "geocoder";
 
-/// Calls start in bursts at whole seconds, so the measurement begins between two of them.
+/// Calls start in a burst at each whole second, so this delay makes the measurement begin halfway
+/// between two bursts.
 const WARM_UP: Duration = Duration::from_millis(2_500);
 const MEASURED_SECONDS: u32 = 10;
 
@@ -33,14 +34,14 @@ mod recipe {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask full rates`"]
-async fn a_crash_does_not_block_finished_permits() {
+async fn permits_of_finished_calls_are_freed_before_their_ttl_even_after_a_crash() {
     measure_crashes("Redis", &Server::start().await.url()).await;
     measure_crashes("PostgreSQL", &Postgres::start().await.url()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "run by `cargo xtask full rates`"]
-async fn a_backlog_stays_within_the_limit() {
+async fn the_rate_limit_is_not_exceeded_under_a_backlog_of_calls() {
     // Each server is a temporary, so it stops before the next one starts.
     measure_rates("Redis", &Server::start().await.url()).await;
     measure_rates("PostgreSQL", &Postgres::start().await.url()).await;
@@ -101,7 +102,7 @@ async fn measure_rates(store: &str, url: &str) {
         let (rate, load) = (count / seconds, load.split(' ').next().unwrap());
         println!("{store}: {rate:.1} calls a second with {permits} permits, at a load of {load}");
 
-        // Each end of the measurement can catch one more burst.
+        // Allow for one extra burst at each end of the measurement.
         assert!(count <= f64::from(permits) * (seconds + 2.0));
         if let Some(failure) = callers.try_join_next() {
             panic!("a call has failed: {failure:?}");

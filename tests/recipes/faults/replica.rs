@@ -1,4 +1,4 @@
-//! One replica's lock manager and connection pool.
+//! Provides the lock manager and the connection pool for one instance (replica) of the service.
 
 use std::cell::RefCell;
 
@@ -12,7 +12,8 @@ use sqlx::{PgPool, Row};
 use crate::scenario::Call;
 
 thread_local! {
-    /// Each test has its own thread, which also runs its tasks.
+    /// A thread-local is enough, because each test and all of its tasks run on the test's own
+    /// thread.
     static LOCKS: RefCell<Option<LockManager>> = const { RefCell::new(None) };
     static POOL: RefCell<Option<PgPool>> = const { RefCell::new(None) };
 }

@@ -1,6 +1,7 @@
-//! The holder's process. It makes one call, and cancels it if it reads a line from standard input.
+//! The entry point of the child process that holds the lock in a scenario. The process makes one
+//! call, and cancels that call if it reads a line from standard input.
 //!
-//! The tests that need another kind of process also start here.
+//! Tests that need another kind of child process use the same entry point.
 
 use harness::process::{emit, role};
 use tokio::sync::mpsc;

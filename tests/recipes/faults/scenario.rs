@@ -55,7 +55,8 @@ pub(crate) enum Fault {
     TwoStores,
 }
 
-/// The zero-based index of the statement whose request or reply is held back.
+/// The point at which a fault is injected: the zero-based index of a statement, and whether the
+/// proxy holds back its request or its reply.
 #[derive(Clone, Copy, Debug)]
 struct Step(u32, Way);
 
@@ -96,8 +97,8 @@ pub(crate) async fn breaking_faults(name: &'static str, store: Store) -> Vec<Fau
     breaking
 }
 
-/// Returns the steps at which to try a fault. Later steps come first, because flaws tend to show up
-/// there.
+/// Returns the points at which to inject a fault. Later statements come first, because flaws tend
+/// to show up there.
 fn steps(fault: Fault, statements: u32) -> Vec<Step> {
     let mut steps = vec![Step(statements - 1, Way::Replies)];
     if fault != Fault::Nothing {
@@ -108,7 +109,8 @@ fn steps(fault: Fault, statements: u32) -> Vec<Step> {
         );
     }
 
-    // Holding a reply is the same as holding the next request, unless that request is never sent.
+    // Holding back a reply is normally the same as holding back the next request. Only a disconnect
+    // needs both, because the next request may then never be sent.
     if fault == Fault::Disconnect {
         steps.extend((0..statements - 1).map(|number| Step(number, Way::Replies)));
     }
@@ -131,7 +133,7 @@ impl Stage {
         count.load(Ordering::SeqCst)
     }
 
-    /// Runs the schedule, and returns the final state.
+    /// Runs the scenario with one fault at one statement, and returns the final state.
     async fn run(&self, fault: Fault, Step(number, way): Step) -> anyhow::Result<String> {
         let gate = self.database.proxy().await;
         gate.arm_when(is_statement, number, Trip::Hold(way));
@@ -214,8 +216,8 @@ impl Stage {
                 self.let_time_pass().await;
             }
             Fault::LostWrites => {
-                // Pause the holder first, or on a slow machine it would have time to write its mark
-                // again.
+                // Pause the holder first. Otherwise, on a slow machine, it would have time to write
+                // its at-most-once mark again after the store is erased.
                 holder.stop();
                 self.store.erase().await;
             }

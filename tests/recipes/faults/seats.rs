@@ -1,4 +1,4 @@
-//! A seat is sold exactly once, and only its buyer receives a confirmation.
+//! Tests that a seat is sold exactly once, and that only its buyer receives a confirmation.
 
 pub(crate) mod rush;
 
@@ -15,7 +15,8 @@ const NO_PRIMARY_KEY: &str = "ALTER TABLE sales DROP CONSTRAINT sales_pkey";
 
 const SEAT: &str = "12A";
 
-/// The store keeps no record of used tickets, so this one behaves like the holder's spent ticket.
+/// A made-up ticket. The store keeps no record of used tickets, so this behaves just like a ticket
+/// that has already been used.
 const SPENT: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
 scenarios! {
@@ -39,7 +40,7 @@ const fn booking(setup: &'static [&'static str]) -> Scenario {
     }
 }
 
-/// Holds the seat as soon as nobody else does, and buys it unless it is sold.
+/// Waits until nobody else is holding the seat, and then buys it unless it has been sold.
 async fn book(buyer: i64) -> anyhow::Result<()> {
     loop {
         match hold(&locks(), &pool(), SEAT).await {
@@ -116,7 +117,7 @@ async fn a_cancelled_ticket_does_not_affect_the_next_hold() {
 }
 
 #[tokio::test]
-async fn an_extension_replaces_the_ticket() {
+async fn extending_a_hold_issues_a_new_ticket_and_invalidates_the_old_one() {
     with_tables(&[SALES], async {
         let (locks, database, old) = (locks(), pool(), new_ticket().await);
         let new = extend(&locks, SEAT, &old).await.unwrap().to_string();

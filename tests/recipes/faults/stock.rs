@@ -1,4 +1,5 @@
-//! The last carton of milk is sold exactly once, and a rejected order doesn't reduce the stock.
+//! Tests that the last carton of milk is sold exactly once, and that a rejected order doesn't
+//! reduce the stock.
 
 use crate::begin;
 use crate::replica::{pool, run};

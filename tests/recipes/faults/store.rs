@@ -54,8 +54,8 @@ impl Store {
         }
     }
 
-    /// Returns the store's URL with this prefix. Like two primaries, two prefixes don't share locks
-    /// or results.
+    /// Returns the store's URL with this key prefix. Two prefixes don't share locks or results, so
+    /// they can simulate two primaries.
     pub(crate) fn url(&self, prefix: &str) -> String {
         let url = match &self.server {
             Server::Redis(server) => server.url(),
@@ -64,7 +64,7 @@ impl Store {
         format!("{url}?prefix={prefix}")
     }
 
-    /// Deletes all locks, marks and results.
+    /// Deletes all locks, at-most-once marks and saved results.
     pub(crate) async fn erase(&self) {
         match &self.server {
             Server::Redis(server) => server.query::<()>(&redis::cmd("FLUSHALL")).await.unwrap(),

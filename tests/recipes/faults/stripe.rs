@@ -2,7 +2,7 @@
 //! with the default `ttl` of 30 s, and the tests run in real time. `cargo xtask full stripe`
 //! installs the fakes and runs these tests.
 //!
-//! Each test prints a row with the order's successful charges and the time until it was paid.
+//! Each test prints how many times the order was charged, and how long it took to be paid.
 
 mod fake;
 mod client;
@@ -25,7 +25,7 @@ use crate::store::Store;
 /// The role of a child process that pays an order.
 pub(crate) const ROLE: &str = "stripe";
 
-/// Returns the child's call, which sends its requests to this address.
+/// Returns the call that the child process makes, and directs its requests to this address.
 pub(crate) fn holder(address: &str) -> Call {
     client::connect(address);
     call!(attempts::checkout("tok_visa"))
@@ -41,7 +41,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Starts the servers, and runs `test` as a replica that is connected to them.
+    /// Starts the servers, and runs `test` as an instance of the service that is connected to them.
     async fn run(fake: impl Future<Output = Fake>, tables: &str, test: impl AsyncFnOnce(&Shop)) {
         let database = Database::create().await;
         database.run(&reset(&[tables])).await;
@@ -61,7 +61,7 @@ impl Shop {
     }
 }
 
-/// Prints a row of the results, and checks the number of charges that the fake reports.
+/// Prints one line of the results table, and checks the number of charges that the fake reports.
 async fn report(case: &str, time_to_paid: Duration, expected: usize) {
     let charges = client::paid("charges").await.unwrap().len();
     let seconds = time_to_paid.as_secs_f64();

@@ -1,4 +1,4 @@
-//! The database ends up with the refresh token that the provider issued last.
+//! Tests that the database ends up with the most recent refresh token that the provider issued.
 #![allow(
     dead_code,
     reason = "`refresh_token.rs` tests the read outside the lock"
@@ -12,7 +12,8 @@ sample!("refresh-an-oauth-token-1");
 scenarios! {
     new_sign_in: refreshes(call!(refresh(7)), call!(sign_in())), on redis and postgres, broken by [];
 
-    // The page explains that no lock can save the tokens of a process that crashes.
+    // A crash is expected to break this scenario. As the manual explains, no lock can protect new
+    // tokens if the process crashes before saving them.
     second_refresh: refreshes(call!(refresh(7)), call!(refresh(7))), on redis and postgres, broken by [Crash];
 
     flawed_unconditional_save: refreshes(call!(refresh_and_overwrite()), call!(sign_in())), on redis,

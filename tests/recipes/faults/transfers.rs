@@ -1,4 +1,4 @@
-//! Each transfer moves its money exactly once, and no account is overdrawn.
+//! Tests that each transfer moves its money exactly once, and that no account is overdrawn.
 
 use distlock::distributed_lock;
 
@@ -24,7 +24,8 @@ scenarios! {
     flawed_begin: repeated(call!(begin_without_a_task())), on redis, broken by [Disconnect];
 }
 
-/// Two transfers each try to empty the first account, and exactly one must succeed.
+/// Returns a scenario in which two transfers each try to empty the first account. Exactly one of
+/// them must succeed.
 const fn competing(holder: Call, rival: Call) -> Scenario {
     Scenario {
         rival,
@@ -87,8 +88,8 @@ async fn rely_on_the_saved_result() -> anyhow::Result<()> {
     read_then_write(1, 2, 10).await
 }
 
-/// If this stops failing, sqlx has made `begin` cancel-safe, and the manual no longer needs its own
-/// version.
+/// Uses sqlx's own `begin`, which isn't cancel-safe. If this variant stops failing, sqlx has fixed
+/// that, and the manual no longer needs its own version of `begin`.
 async fn begin_without_a_task() -> anyhow::Result<()> {
     let mut transaction = pool().begin().await?;
     let update = query("UPDATE accounts SET balance = 80 + 10 * id");

@@ -1,4 +1,5 @@
-//! The error types of tonic, error-stack and actix-web work with every attribute and request type.
+//! Tests that the error types of tonic, error-stack and actix-web work with every attribute and
+//! with every kind of lock request.
 
 use std::fmt::Debug;
 
@@ -38,7 +39,8 @@ macro_rules! works_everywhere {
             }
             assert_eq!(locks.scope(plain(2)).await.unwrap(), 2);
             assert_eq!(locks.scope(single(2)).await.unwrap(), 2);
-            // An empty placeholder is a programming error, so retrying won't help.
+            // An empty value in a key template is a programming error, so it must not be reported
+            // as a temporary failure.
             assert!(!is_unavailable(&locks.scope(job("")).await.unwrap_err()));
             with_the_builder($or_else, is_unavailable).await;
 
@@ -62,7 +64,8 @@ works_everywhere!(actix_error, actix_web::Error, to_actix, cancel, |error| {
     response.status().as_u16() == 503 && response.headers().get("Retry-After").unwrap() == "1"
 });
 
-/// Checks the three request types whose work doesn't have to be `Send`.
+/// Checks plain, idempotent and at-most-once requests in the form that doesn't require their work
+/// to be `Send`.
 async fn with_the_builder<E: Debug>(
     or_else: fn(LockError) -> Result<u32, E>,
     is_unavailable: fn(&E) -> bool,
@@ -89,7 +92,7 @@ async fn with_the_builder<E: Debug>(
 }
 
 #[tokio::test]
-async fn detachable_requests_distinguish_work_errors_from_lock_errors() {
+async fn requests_that_finish_on_drop_distinguish_work_errors_from_lock_errors() {
     let locks = LockManager::in_memory();
     let run_all = async || {
         let work = || async { Err::<u32, _>(Status::not_found("no such order")) };
@@ -112,7 +115,7 @@ async fn detachable_requests_distinguish_work_errors_from_lock_errors() {
 }
 
 #[tokio::test]
-async fn the_guides_recipes_work() {
+async fn the_guides_examples_for_third_party_error_types_run_correctly() {
     let locks = LockManager::in_memory();
     assert_eq!(locks.scope(reserve(1)).await.unwrap(), "seat 1 is reserved");
     assert_eq!(locks.scope(welcome(1)).await.unwrap(), "welcome, user 1");

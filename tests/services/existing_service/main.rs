@@ -1,4 +1,4 @@
-//! Runs the service and the guide's recipes on real servers.
+//! Tests `examples/existing_service`, and the recipes from its guide, on real servers.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,

@@ -1,4 +1,5 @@
-//! A lock with a bare key is mutually exclusive with the real rslock and redis-py.
+//! Tests that a lock with a bare (unprefixed) key is mutually exclusive with the locks of the real
+//! rslock and redis-py libraries.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -17,13 +18,13 @@ use crate::{BARE, LONG, connect};
 const KEY: &str = "order:42";
 
 #[tokio::test]
-async fn rslock_on_one_server() {
+async fn our_lock_and_rslock_exclude_each_other_on_a_single_server() {
     let server = Server::start().await;
     excludes_rslock(&server.url(), vec![server.url()]).await;
 }
 
 #[tokio::test]
-async fn rslock_on_redlock() {
+async fn our_lock_and_rslock_exclude_each_other_with_redlock() {
     let servers = join_all((0..3).map(|_| Server::start())).await;
     let hosts: Vec<_> = servers.iter().map(Server::address).collect();
     let url = format!("redlock://{}", hosts.join(","));
@@ -47,21 +48,21 @@ async fn excludes_rslock(url: &str, servers: Vec<String>) {
 }
 
 #[tokio::test]
-async fn redis_py_on_one_server() {
+async fn our_lock_and_redis_py_exclude_each_other_on_a_single_server() {
     let server = Server::start().await;
     let url = format!("{}{BARE}", server.url());
     excludes_redis_py(&url, "server", &server.address()).await;
 }
 
 #[tokio::test]
-async fn redis_py_behind_sentinel() {
+async fn our_lock_and_redis_py_exclude_each_other_behind_sentinel() {
     let service = Guarded::start(0).await;
     let url = service.url().replace('#', &format!("{BARE}#"));
     excludes_redis_py(&url, "server", &service.primary().address()).await;
 }
 
 #[tokio::test]
-async fn redis_py_in_a_cluster() {
+async fn our_lock_and_redis_py_exclude_each_other_in_a_cluster() {
     let cluster = Cluster::start(3, 0).await;
     let url = format!("{}{BARE}", cluster.url());
     excludes_redis_py(&url, "cluster", &cluster.nodes[0].address()).await;
@@ -69,12 +70,13 @@ async fn redis_py_in_a_cluster() {
 
 async fn excludes_redis_py(url: &str, topology: &str, address: &str) {
     let ours = connect(url).await;
-    // By default, a redis-py lock never expires.
+    // Also test without a timeout, because by default a redis-py lock never expires.
     for timeout in ["600", "none"] {
         let (mut python, outcome) = redis_py([topology, address, timeout]).await;
         assert_eq!(outcome, "acquired");
         assert_busy(&ours).await;
-        // `wait` closes Python's standard input first, which makes it release its lock.
+        // `python.wait()` first closes the script's standard input, which makes the script release
+        // its lock.
         let (guard, ended) = tokio::join!(ours.lock(KEY).wait(LONG).acquire(), python.wait());
         assert!(ended.unwrap().success());
 

@@ -12,7 +12,7 @@ use sqlx::PgPool;
 
 use crate::{BARE, LONG, connect};
 
-/// A recipe that isn't in the package's source code would never be compiled or run.
+/// Code that appears only in the guide, and not in this package, would never be compiled or run.
 #[test]
 fn the_guides_code_is_copied_from_this_package() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
@@ -49,7 +49,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn holding_both_locks_excludes_the_old_and_the_next_version() {
+async fn holding_both_the_advisory_lock_and_ours_excludes_older_and_newer_versions() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;
@@ -59,7 +59,7 @@ async fn holding_both_locks_excludes_the_old_and_the_next_version() {
     let advisory = "pg_locks WHERE locktype = 'advisory' AND objid = 7 \
                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
 
-    // The test's own session plays the role of an old replica.
+    // The test's own database session plays the role of the old version of the service.
     database.run("SELECT pg_advisory_lock(7)").await;
     let importing = tokio::spawn(locks.scope(import(pool.clone(), 7)));
     eventually("the wait for the old replica", async || {
@@ -68,7 +68,8 @@ async fn holding_both_locks_excludes_the_old_and_the_next_version() {
     .await;
     assert_eq!(count("imports").await, 0);
 
-    // Block the import, so that it still holds its locks when the other versions try them.
+    // Block the import, so that it still holds both locks when the old and the next version try to
+    // acquire them.
     let mut blocker = pool.begin().await.unwrap();
     let block = sqlx::query("LOCK TABLE imports");
     block.execute(&mut *blocker).await.unwrap();
@@ -87,7 +88,7 @@ async fn holding_both_locks_excludes_the_old_and_the_next_version() {
 }
 
 #[tokio::test]
-async fn the_job_leaves_earlier_due_times_to_the_old_scheduler() {
+async fn the_job_skips_runs_that_are_scheduled_before_it_takes_over_from_the_old_cron() {
     for (first_due, reports) in [
         (SystemTime::now() + 10 * LONG, None),
         (UNIX_EPOCH, Some("1")),
@@ -109,7 +110,7 @@ async fn the_job_leaves_earlier_due_times_to_the_old_scheduler() {
 }
 
 #[tokio::test]
-async fn only_an_outage_lets_the_refresh_run_without_its_lock() {
+async fn the_refresh_runs_without_its_lock_during_an_outage_but_not_if_the_lock_is_busy() {
     let (store, database) = (Server::start().await, Server::start().await);
     let locks = connect(&store.url()).await;
     let shop = Shop::connect(&database.url()).await.unwrap();

@@ -1,4 +1,5 @@
-//! Replaces three replicas one by one under load, and rolls back.
+//! Tests a rolling deployment, which replaces three instances (replicas) of the service one by one
+//! under load, and then rolls back.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -26,12 +27,12 @@ struct Target {
 }
 
 #[tokio::test]
-async fn with_bare_keys_handlers_never_overlap() {
+async fn old_and_new_handlers_never_overlap_when_keys_are_bare() {
     assert_eq!(overlaps_of_deployment(BARE).await, 0);
 }
 
 #[tokio::test]
-async fn without_bare_keys_old_and_new_handlers_overlap() {
+async fn old_and_new_handlers_overlap_when_keys_are_not_bare() {
     assert!(overlaps_of_deployment("").await > 0);
 }
 

@@ -1,4 +1,5 @@
-//! After SIGTERM, requests are drained, and a payment that has outlived its request can finish.
+//! Tests that after SIGTERM, the service finishes its requests, as well as any payment that is
+//! still running after its request has ended.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::BARE;
 use crate::replica::{Replica, post};
 
 #[tokio::test]
-async fn a_request_acquires_its_lock_just_after_sigterm() {
+async fn a_request_that_arrives_just_after_sigterm_can_still_acquire_its_lock() {
     let redis = Server::start().await;
     let replica = Replica::start("after", &redis, BARE).await;
 
@@ -25,7 +26,7 @@ async fn a_request_acquires_its_lock_just_after_sigterm() {
 async fn sigterm_lets_a_detached_payment_finish() {
     let redis = Server::start().await;
     let replica = Replica::start("after", &redis, BARE).await;
-    // On a slow machine, the handler may time out before the payment has begun.
+    // Retry, because on a slow machine the handler may time out before the payment has begun.
     eventually("the charge", async || {
         let (status, _) = post(&replica.url, "/orders/41/pay").await;
         assert_eq!(status, StatusCode::ACCEPTED);

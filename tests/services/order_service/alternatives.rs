@@ -1,4 +1,5 @@
-//! Compares the lock with its alternatives in one test: thirty reservations compete for ten items.
+//! Tests that the lock and its alternatives all prevent overselling when thirty reservations
+//! compete for ten items.
 
 use distlock::FencingToken;
 use futures_util::future::join_all;

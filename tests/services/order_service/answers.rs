@@ -34,7 +34,7 @@ async fn a_hundred_concurrent_payments_return_the_same_receipt() {
 }
 
 #[tokio::test]
-async fn a_paid_order_keeps_its_amount_and_its_receipt() {
+async fn a_paid_order_rejects_another_amount_and_keeps_its_receipt_if_redis_is_flushed() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
@@ -127,7 +127,8 @@ async fn a_redis_outage_returns_503_without_charging() {
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
     world.redis().kill();
-    // The reconciliation is skipped only if its lock is busy.
+    // `/reconcile` must fail as well, because it is only skipped if its lock is busy, not if the
+    // store is down.
     for reply in [
         customer.pay(&order).await,
         customer.post("/reconcile", &json!(null)).await,

@@ -1,5 +1,5 @@
-//! Invalid input is rejected with a JSON error that has a `kind`, before it reaches a lock or the
-//! database.
+//! Tests that invalid input is rejected before it reaches a lock or the database, with a JSON error
+//! that has a `kind` field.
 
 use serde_json::json;
 

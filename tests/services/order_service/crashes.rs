@@ -1,4 +1,5 @@
-//! Stops an instance while its request to the provider is in flight.
+//! Tests what happens when an instance of the service is stopped while its request to the payment
+//! provider is in flight.
 
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -6,11 +7,11 @@ use tokio::net::TcpStream;
 
 use crate::harness::{Customer, Kind, Process, World, eventually, is_asked_for};
 
-/// The delay is longer than the `ttl`, so another instance holds the lock while the dead instance's
-/// charge is still pending.
+/// The provider's flags. Its delay is longer than the lock's `ttl`, so another instance acquires
+/// the lock while the dead instance's charge is still pending.
 const PROVIDER: &str = "--delay 5s --failure-rate 0";
-/// `--settle-after` is longer than the provider's delay, so the list of charges is complete by the
-/// time it is queried.
+/// The flags for an instance that will be killed. `--settle-after` is longer than the provider's
+/// delay, so the provider's list of charges is complete by the time it is queried.
 const MORTAL: &str = "--ttl 1s --settle-after 16s";
 
 #[tokio::test]
@@ -39,7 +40,7 @@ async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     );
 }
 
-/// SIGTERM during a deployment isn't a crash, so nothing needs to be settled afterwards.
+/// SIGTERM during a deployment isn't a crash, so it must not leave a payment in doubt.
 #[tokio::test]
 async fn an_instance_finishes_its_payment_after_sigterm() {
     let world = World::new(Kind::Servers, PROVIDER).await;
@@ -55,7 +56,7 @@ async fn an_instance_finishes_its_payment_after_sigterm() {
 }
 
 #[tokio::test]
-async fn an_accepted_request_acquires_its_lock_after_sigterm() {
+async fn a_request_accepted_before_sigterm_can_still_acquire_its_lock() {
     let world = World::new(Kind::Local, "--delay 1ms --failure-rate 0").await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;
@@ -85,8 +86,8 @@ async fn an_accepted_request_acquires_its_lock_after_sigterm() {
     assert!(response.contains("HTTP/1.1 200"), "{response}");
 }
 
-/// A client that never finishes its request delays the shutdown no longer than a provider that
-/// never finishes its response.
+/// The shutdown waits for a client's incomplete request only as long as it would wait for the
+/// provider's response.
 #[tokio::test]
 async fn shutdown_does_not_wait_forever_for_an_incomplete_request() {
     let world = World::new(Kind::Local, PROVIDER).await;

@@ -1,4 +1,4 @@
-//! The database rejects writes from a holder that has lost its lock.
+//! Tests that the database rejects writes from a holder that has lost its lock.
 
 use distlock::FencingToken;
 use order_service::error::Error;
@@ -33,7 +33,8 @@ async fn stock_and_accounts_reject_a_stale_fencing_token() {
     let [late, later] = [7, 8].map(|number| FencingToken::new(number).unwrap());
     store.set_stock("socks", 10, late).await.unwrap();
     let account = store.add_account(10).await.unwrap();
-    // Both holders read the row, and the later one raises the fence.
+    // Both holders read the same data. Each read stores the holder's fencing token, so the later
+    // holder's token replaces the earlier one.
     assert_eq!(store.enter_stock("socks", late).await.unwrap(), 10);
     assert_eq!(store.enter_stock("socks", later).await.unwrap(), 10);
     assert_eq!(store.enter_account(&account, late).await.unwrap(), 10);

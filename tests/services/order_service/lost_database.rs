@@ -46,9 +46,10 @@ async fn a_cancelled_payment_does_not_block_the_order() {
     );
 }
 
-/// The first requests are cancelled. The rest can't get a database connection, and fail sooner.
+/// The first requests time out and are cancelled. The remaining requests fail sooner, because they
+/// can't get a database connection.
 #[tokio::test]
-async fn a_hanging_database_returns_503_and_releases_the_lock() {
+async fn requests_return_503_and_release_their_lock_when_the_database_hangs() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let flags = "--ttl 1s --wait 1s --provider-timeout 500ms";
     // Use two instances, so that the reads don't take the connections that the payment needs.

@@ -1,11 +1,12 @@
-//! Health and metrics.
+//! Tests the service's health check and metrics.
 
 use crate::harness::{Kind, World};
 
 #[tokio::test]
 async fn metrics_cover_requests_payments_and_locks() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
-    // Otherwise the database would answer the second payment, and distlock would replay nothing.
+    // Use `--protection recover`, so that distlock replays the second payment. By default, the
+    // service would answer it from the database.
     let customer = world.serve("--protection recover").await;
     let order = customer.order(1_200).await;
     assert_eq!(customer.pay(&order).await.status, 200);

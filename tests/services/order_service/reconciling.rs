@@ -1,4 +1,5 @@
-//! The nightly job runs on one instance, and finds mismatches between orders and charges.
+//! Tests that the nightly reconciliation runs on only one instance, and finds mismatches between
+//! orders and charges.
 
 use serde_json::{Value, json};
 
@@ -36,7 +37,7 @@ async fn reconciliation_is_skipped_while_another_instance_runs_it() {
 async fn a_run_whose_lock_is_lost_is_repeated() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
-    // The holder notices a lost lock after a third of the `ttl`.
+    // Use a short `ttl`, because the holder only notices a lost lock after a third of that time.
     let customer = world
         .serve_with(&slow.url, "--ttl 3s --reconcile-every 1s")
         .await;

@@ -61,9 +61,10 @@ async fn an_in_doubt_order_is_not_charged_again() {
     );
 }
 
-/// A gateway in front of the provider can't know whether the provider made the charge.
+/// An error from a gateway in front of the provider doesn't tell the service whether the provider
+/// made the charge.
 #[tokio::test]
-async fn a_response_from_a_gateway_is_treated_as_no_answer() {
+async fn a_response_from_a_gateway_leaves_the_outcome_of_the_charge_unknown() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let all = [
         Own {

@@ -6,7 +6,7 @@ mod example;
 use harness::postgres::Database;
 
 #[tokio::test]
-async fn three_requests_pay_only_once() {
+async fn three_requests_for_the_same_order_create_only_one_payment() {
     let database = Database::create().await;
     let receipts = example::tap_three_times(&database.url()).await.unwrap();
     assert_eq!(receipts, ["receipt 1"; 3]);

@@ -1,4 +1,4 @@
-//! Transfers between accounts never create or lose money.
+//! Tests that transfers between accounts never create or lose money.
 
 use futures_util::future::join_all;
 use serde_json::json;
@@ -41,7 +41,8 @@ async fn transfers_in_both_directions_preserve_the_total_balance() {
         "some failed otherwise: {replies:?}"
     );
 
-    // The first account covers all of its transfers, but the second one starts empty.
+    // All transfers from the first account must succeed, because it has enough money. The second
+    // account starts empty, so some of its transfers may be rejected.
     assert_eq!(forth, 20, "{replies:?}");
     let moved = 30 * forth - 20 * back;
     assert_eq!(

@@ -1,7 +1,8 @@
-//! A round-robin load balancer that sends one request per connection.
+//! Implements a round-robin load balancer for the service's instances (replicas). It sends one
+//! request per connection.
 //!
-//! It tries the next replica only if a replica hasn't read the request, so it never hides a failure
-//! of an accepted request.
+//! The balancer only tries the next replica if the previous one hasn't read the request. It
+//! therefore never hides the failure of a request that was accepted.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -74,8 +75,8 @@ impl Balancer {
             self.turn.fetch_add(1, Relaxed)
         };
 
-        // In a rolling restart, the first replica may be back by the time the second one refuses
-        // the connection.
+        // Make three attempts, because in a rolling restart the first replica may be back by the
+        // time the second one refuses the connection.
         for replica in self.replicas.iter().cycle().skip(first % 2).take(3) {
             match exchange(replica, request).await {
                 Ok(response) if response.is_empty() => break,
@@ -119,7 +120,8 @@ async fn exchange(replica: &str, request: &str) -> io::Result<String> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     if response.is_empty() {
-        // The server shuts a socket down before it closes it, so a reset may still follow.
+        // Wait for a possible reset, which may still follow because the server shuts a socket down
+        // before it closes it.
         sleep(Duration::from_millis(250)).await;
         if let Some(reset) = stream.take_error()? {
             return Err(reset);

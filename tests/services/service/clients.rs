@@ -1,4 +1,4 @@
-//! Real HTTP clients that retry a payment with their own retry logic.
+//! Runs real HTTP clients, which retry a payment using their own retry logic.
 
 use std::process::Command;
 use std::time::Instant;
@@ -25,7 +25,7 @@ pub(crate) struct Payment {
 
 /// A payment that has received its receipt.
 pub(crate) struct Paid {
-    /// The client, and the status of each attempt.
+    /// A description of the client and of the HTTP status of each attempt.
     pub(crate) summary: String,
     pub(crate) first_status: u16,
     pub(crate) at: Instant,
@@ -38,11 +38,13 @@ pub(crate) fn start(deployment: &Deployment) -> Vec<Payment> {
     pairs.into_iter().flatten().collect()
 }
 
-/// Like [`start`], but for different orders. Returns while the provider is charging them.
+/// Like [`start`], but pays for different orders, and returns while the provider is still charging
+/// them.
 pub(crate) async fn start_charges(deployment: &Deployment) -> Vec<Payment> {
     let mut payments = Vec::new();
 
-    // Python goes first, because it may take longer to start than curl's charge lasts.
+    // Start Python first, because it can be so slow to start that curl's charge would already be
+    // over.
     for (program, order) in [(Program::Urllib3, 300), (Program::Curl, 400)] {
         for payment in program.start_pair(deployment, order) {
             deployment.charged(payment.order).await;
@@ -62,7 +64,8 @@ impl Payment {
             panic!("{summary}: {ended:?}");
         };
 
-        // curl also prints the bodies of the attempts that have failed.
+        // Check only the end of the output, because curl also prints the responses to failed
+        // attempts.
         assert!(
             output.ends_with(&receipt(self.order)),
             "{summary}: {output}"
@@ -83,7 +86,7 @@ impl Program {
             let url = format!("{}{}", deployment.balancer.url, path(order));
             let header = has_key.then(|| format!("Idempotency-Key: payment-{order}"));
             let mut command = self.command(&url, header.as_deref());
-            // A developer's proxy settings must not apply.
+            // Clear the environment, so that the developer's proxy settings don't apply.
             command.env_clear();
 
             Payment {

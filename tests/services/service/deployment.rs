@@ -1,4 +1,5 @@
-//! Two replicas in one folder, with their store and their load balancer.
+//! Runs two instances (replicas) of the service in one folder, along with their store and their
+//! load balancer.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -25,9 +26,9 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// Starts both replicas, and waits until they have created the tables. On a slow machine, that
-    /// takes longer than a webhook waits. `REPLICAS_FULL` assumes an idle machine, and skips this
-    /// wait.
+    /// Starts both replicas, and waits until they have created the tables. On a slow machine,
+    /// creating the tables takes so long that a webhook request would time out. With
+    /// `REPLICAS_FULL`, the machine is assumed to be idle, so this wait is skipped.
     pub(crate) async fn start(store: Store) -> Deployment {
         let deployment = Deployment::start_replicas(store).await;
         if !is_full() {
@@ -88,7 +89,8 @@ impl Deployment {
         println!("{} orders were charged, each once", seen.len());
     }
 
-    /// Only an interrupted payment may rely on the provider's idempotency keys.
+    /// Asserts that the provider never received the same charge twice. Only an interrupted payment
+    /// is allowed to rely on the provider's idempotency keys.
     pub(crate) fn assert_no_resend(&self) {
         assert!(!self.log().contains("received a repeated charge"));
     }
@@ -106,7 +108,7 @@ impl Deployment {
     }
 
     fn charges(&self) -> String {
-        // The first charge creates the file.
+        // The file doesn't exist until the first charge is made.
         fs::read_to_string(self.data().join("charges.txt")).unwrap_or_default()
     }
 
@@ -131,7 +133,7 @@ async fn launch(folder: &Path, address: &str, store: &Store) -> Program {
     let url = store.url();
     let mut variables = vec![("ADDRESS", address), ("DISTLOCK_URL", &url)];
     if !is_full() {
-        // A slow machine must not look like an outage.
+        // Use a long timeout, so that a slow machine isn't mistaken for a store outage.
         variables.push(("DISTLOCK_TIMEOUT", "60"));
     }
     let replica = replica::spawn(folder, &variables).await;

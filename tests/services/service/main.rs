@@ -1,4 +1,5 @@
-//! Runs `examples/service` as two replicas behind a load balancer, under steady requests.
+//! Tests `examples/service` by running two instances (replicas) of it behind a load balancer, under
+//! a steady stream of requests.
 //!
 //! `REPLICAS_FULL=true` selects the full version, which has more restarts and a longer outage. It
 //! also asserts time limits, so it needs an idle machine. `--show-output` prints the measurements.

@@ -1,4 +1,4 @@
-//! Runs a replica of the service as a child process.
+//! Runs one instance (replica) of the service as a child process.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

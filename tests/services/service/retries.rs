@@ -1,4 +1,5 @@
-//! curl and urllib3 retry through an outage or a crash, receive a receipt, and are charged once.
+//! Tests that curl and urllib3 retry through an outage or a crash, receive a receipt, and are
+//! charged only once.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +11,12 @@ use crate::traffic::{Kind, Traffic};
 use crate::{check_time, clients, is_full};
 
 on_both_stores![
-    clients_outlast_a_long_outage,
+    retrying_clients_succeed_after_a_long_outage,
     clients_succeed_soon_after_a_short_outage,
-    clients_outlast_a_crash_during_the_charge,
+    retrying_clients_succeed_after_a_crash_during_the_charge,
 ];
 
-async fn clients_outlast_a_long_outage(store: Store) {
+async fn retrying_clients_succeed_after_a_long_outage(store: Store) {
     // Even without `REPLICAS_FULL`, the outage is longer than the service's `ttl` and `wait`.
     let length = Duration::from_secs(if is_full() { 30 } else { 13 });
     outage(store, length, Duration::from_secs(20)).await;
@@ -33,7 +34,7 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
 
     deployment.store.kill();
     payments.extend(clients::start(&deployment));
-    // The outage lasts as long as this sleep.
+    // This sleep determines how long the outage lasts.
     sleep(length).await;
     deployment.store.relaunch().await;
     let returned = Instant::now();
@@ -60,7 +61,7 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
     deployment.assert_no_double_charge();
 }
 
-async fn clients_outlast_a_crash_during_the_charge(store: Store) {
+async fn retrying_clients_succeed_after_a_crash_during_the_charge(store: Store) {
     let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     deployment.balancer.prefer_first();
@@ -78,7 +79,8 @@ async fn clients_outlast_a_crash_during_the_charge(store: Store) {
             Duration::from_secs(15),
         );
 
-        // On a slow machine, a charge may finish before the crash.
+        // Require an interrupted first attempt only with `REPLICAS_FULL`, because on a slow machine
+        // a charge may finish before the crash.
         assert!(
             !is_full() || paid.first_status == 502,
             "{what}: not interrupted"

@@ -1,4 +1,5 @@
-//! After SIGTERM, a replica completes every accepted request and exits in time.
+//! Tests that after SIGTERM, an instance (replica) of the service completes every accepted request
+//! and exits within the grace period.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +14,16 @@ use crate::store::Store;
 use crate::traffic::{FIRST_ORDER, Traffic};
 use crate::{check_time, is_full};
 
-/// The time after which Kubernetes follows SIGTERM with SIGKILL.
+/// How long Kubernetes waits after SIGTERM before it sends SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 on_both_stores![
-    rolling_restarts_fail_no_request,
-    sigterm_ends_a_replica_in_an_outage,
-    sigterm_ends_a_replica_with_an_endless_stream,
+    no_request_fails_during_rolling_restarts,
+    the_service_exits_after_sigterm_even_during_a_store_outage,
+    the_service_exits_after_sigterm_even_if_a_stream_never_ends,
 ];
 
-async fn rolling_restarts_fail_no_request(store: Store) {
+async fn no_request_fails_during_rolling_restarts(store: Store) {
     let mut deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     eventually("a leader", async || deployment.elections() > 0).await;
@@ -51,8 +52,8 @@ async fn rolling_restarts_fail_no_request(store: Store) {
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
-/// Restarts a replica that has accepted a request. The request only acquires its lock after
-/// SIGTERM.
+/// Restarts a replica that has accepted a request. The request doesn't try to acquire its lock
+/// until the replica has received SIGTERM.
 async fn restart(deployment: &mut Deployment, round: usize) {
     let index = round % 2;
     let address = &deployment.addresses[index];
@@ -70,7 +71,7 @@ async fn restart(deployment: &mut Deployment, round: usize) {
     deployment.relaunch(index).await;
 }
 
-async fn sigterm_ends_a_replica_in_an_outage(store: Store) {
+async fn the_service_exits_after_sigterm_even_during_a_store_outage(store: Store) {
     let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     let _stream = OpenRequest::to(&deployment.addresses[1]).await;
@@ -85,7 +86,7 @@ async fn sigterm_ends_a_replica_in_an_outage(store: Store) {
     );
 }
 
-async fn sigterm_ends_a_replica_with_an_endless_stream(store: Store) {
+async fn the_service_exits_after_sigterm_even_if_a_stream_never_ends(store: Store) {
     let deployment = Deployment::start(store).await;
     let traffic = Traffic::start(&deployment);
     let _stream = OpenRequest::to(&deployment.addresses[0]).await;

@@ -1,4 +1,5 @@
-//! The service starts even if its store is down, but refuses to start without a store URL.
+//! Tests that the service starts even if its store is down, but refuses to start without a store
+//! URL.
 
 use std::time::{Duration, Instant};
 
@@ -10,9 +11,9 @@ use crate::store::Store;
 use crate::traffic::client;
 use crate::{check_time, clients};
 
-on_both_stores![replicas_start_in_an_outage];
+on_both_stores![the_service_starts_during_a_store_outage];
 
-async fn replicas_start_in_an_outage(store: Store) {
+async fn the_service_starts_during_a_store_outage(store: Store) {
     store.kill();
     let deployment = Deployment::start_replicas(store).await;
     let payments = clients::start(&deployment);
@@ -40,13 +41,14 @@ async fn replicas_start_in_an_outage(store: Store) {
     assert_replicas_share_their_work(&deployment).await;
 }
 
-/// Checks, on a running deployment, that the replicas don't duplicate each other's work. The
-/// evidence is in the files that the fake providers write.
+/// Checks that the two instances in a running deployment don't duplicate each other's work, by
+/// reading the files that the fake providers write.
 async fn assert_replicas_share_their_work(deployment: &Deployment) {
     let post = async |replica: usize, path: &str, body: &'static str, status: u16| {
         let url = format!("http://{}/orders/7/{path}", deployment.addresses[replica]);
 
-        // On a slow machine, a call can give up while the other replica holds its lock.
+        // Retry, because on a slow machine a call can time out while the other instance holds the
+        // lock.
         eventually(&url, async || {
             let response = client().post(&url).body(body).send().await.unwrap();
             response.status() == status

@@ -1,4 +1,4 @@
-//! A new, empty store whose data survives a crash.
+//! Starts a new, empty store whose data survives a crash.
 
 use distlock::{Doubt, LockManager};
 use harness::eventually::SOON;

@@ -1,4 +1,5 @@
-//! Steady requests that are never retried: payments, invoices, webhooks and health checks.
+//! Sends a steady stream of payments, invoices, webhooks and health checks. These requests are
+//! never retried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,7 +59,8 @@ pub(crate) fn client() -> Client {
 async fn send_until(url: String, mut stopped: oneshot::Receiver<()>) -> Vec<(Kind, u16)> {
     use Kind::{Health, Invoice, Payment, PaymentWithKey, Webhook};
 
-    // The cycle's length is odd, so that round-robin gives each kind to both replicas.
+    // The number of kinds is odd, so that the round-robin balancer sends each kind of request to
+    // both instances of the service.
     let kinds = [Payment, Health, PaymentWithKey, Webhook, Invoice];
     let pause = Duration::from_millis(if crate::is_full() { 25 } else { 100 });
     let client = client();

@@ -1,4 +1,5 @@
-//! Setups on etcd. One server tests URLs, one tests logins, and one is out of space.
+//! Tests setups on etcd. There is one server for URL formats, one for logins, and one that is out
+//! of space.
 
 use futures_util::future::join_all;
 use harness::etcd::{Etcd, Options};
@@ -9,7 +10,7 @@ use tokio::process::Command;
 
 use crate::table::Table;
 
-/// `{}` is the server's address.
+/// The URL formats to test. `{}` stands for the server's address.
 const URLS: &[&str] = &[
     "etcd://{}/",
     "etcd://http://{}?prefix=http:",
@@ -19,8 +20,9 @@ const URLS: &[&str] = &[
     "etcd://{}?prefix=/app$prod/",
 ];
 
-/// The role `app` comes from the guides of 33a606b and 2e3d392. If a later guide lists different
-/// permissions, add a row. The role `narrow` may use only one key and its result.
+/// The `etcdctl` commands that create the users. The `app` role has the permissions that the manual
+/// listed in commits 33a606b and 2e3d392. If a later manual lists different ones, add another
+/// setup. The `narrow` role may use only one key and its result.
 const LOGINS: &[&str] = &[
     "user add root:root",
     "user add app:secret",
@@ -75,7 +77,7 @@ async fn member_down(table: &Table, server: &Etcd) {
 }
 
 async fn roles(table: &Table) {
-    // At the default bcrypt cost, each login takes 100 ms of CPU time.
+    // Lower the bcrypt cost, because by default each login takes 100 ms of CPU time.
     let server = Options::single("--bcrypt-cost 4").start().await;
     for line in LOGINS {
         assert!(succeeds(server.etcdctl(line)).await, "{line}");
@@ -85,7 +87,8 @@ async fn roles(table: &Table) {
     row.use_everything().await;
     let row = table.row("a role for one key", url("narrow") + "?prefix=narrow:");
     row.use_briefly().await;
-    // Don't run `status`, because the first row's job is overdue by now, or soon will be.
+    // Don't run `status`, because the job that `app` scheduled above is overdue by now, or soon
+    // will be.
     let row = table.row("a role that may only read", url("reader"));
     row.run("list").await;
     row.look_for("show paid --result --json", "record").await;

@@ -1,4 +1,4 @@
-//! Setups on the file store: folder names, permissions and full file systems.
+//! Tests setups on the file store: unusual folder names, permissions and full file systems.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
@@ -30,7 +30,8 @@ const NAMES: &[[&str; 2]] = &[
 const OWNER: u32 = 7_001;
 const GROUP: u32 = 7_000;
 
-/// Without its capabilities, root acts like an ordinary user but can still access the binary.
+/// A wrapper that runs a command as a member of the folder's group. Without its capabilities, root
+/// acts like an ordinary user but can still access the binary.
 const MEMBER: &str = "setpriv --groups=7000 --bounding-set=-all --inh-caps=-all";
 
 #[tokio::test]
@@ -45,7 +46,7 @@ async fn folders() {
 }
 
 #[tokio::test]
-async fn full_file_systems() {
+async fn full_and_read_only_file_systems_behave_as_in_earlier_releases() {
     if !has_namespaces().await {
         return;
     }
@@ -59,7 +60,7 @@ async fn full_file_systems() {
 }
 
 #[tokio::test]
-async fn shared_folders() {
+async fn folders_shared_with_a_group_behave_as_in_earlier_releases() {
     if !rustix::process::geteuid().is_root() {
         return skip("it needs the superuser");
     }
@@ -105,7 +106,7 @@ async fn other_paths(table: &Table) {
     row.observe("the folders", &children(&folder.root()));
 }
 
-/// Both spellings of a name refer to the same folder.
+/// Checks that the plain and the percent-encoded spelling of a name refer to the same folder.
 async fn name(table: &Table, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let folder = Folder::new();

@@ -1,4 +1,4 @@
-//! Flags and variables, which don't depend on the store.
+//! Tests the flags and environment variables that work the same way on every store.
 
 use futures_util::future::join_all;
 use harness::daemon::words;
@@ -11,7 +11,7 @@ const TIMES: &[&str] = &[
     "7days", "2w", "1month", "PT10M", "P1D", "365d", "1y",
 ];
 
-/// Each row is a series of command lines.
+/// Each entry has a name and a series of command lines that run in order.
 const FLAGS: &[(&str, &[&str])] = &[
     (
         "run",

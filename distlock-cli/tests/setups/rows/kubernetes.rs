@@ -1,4 +1,4 @@
-//! Setups on Kubernetes. Each row has its own namespace.
+//! Tests setups on Kubernetes. Each setup has its own namespace.
 
 use harness::eventually::eventually;
 use harness::kubernetes::{self, Kubernetes, leases_path};
@@ -9,8 +9,8 @@ use serde_json::json;
 
 use crate::table::Table;
 
-/// The verbs from the guides of 33a606b and 2e3d392. If a later guide lists different ones, add a
-/// row.
+/// The RBAC verbs that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
+/// different ones, add another setup.
 const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 #[tokio::test]
@@ -38,7 +38,7 @@ async fn role_of_the_guide(table: &Table, cluster: &Kubernetes) {
     row.use_everything().await;
 }
 
-/// The guides describe these verbs as optional.
+/// Tests a Role without one of the verbs that the manual describes as optional.
 async fn without(table: &Table, cluster: &Kubernetes, verb: &str) {
     let namespace = format!("no-{verb}");
     let verbs: Vec<_> = VERBS.into_iter().filter(|it| *it != verb).collect();
@@ -49,7 +49,8 @@ async fn without(table: &Table, cluster: &Kubernetes, verb: &str) {
     row.mark_and_resolve().await;
 }
 
-/// The guides put `create` and `list` in one rule, and name the individual Leases in another.
+/// Tests the manual's narrower Role, which allows `create` and `list` in one rule, and allows the
+/// other verbs only for named Leases.
 async fn named_leases(table: &Table, cluster: &Kubernetes) {
     cluster
         .create_namespace_with("named", &["create", "list"])
@@ -107,7 +108,7 @@ async fn use_up_quota(cluster: &Kubernetes, namespace: &str) {
     let count = json!({ "count/leases.coordination.k8s.io": "2" });
     let quota = json!({ "metadata": { "name": "leases" }, "spec": { "hard": count } });
     let mut quota = cluster.create(&path, quota).await;
-    // This cluster has no controller that counts the Leases.
+    // Set the quota's status ourselves, because this cluster has no controller that counts Leases.
     quota["status"] = json!({ "hard": count, "used": count });
     let status = format!("{path}/leases/status");
     cluster.request("PUT", &status, Some(quota)).await.unwrap();

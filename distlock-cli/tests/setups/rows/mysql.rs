@@ -1,4 +1,4 @@
-//! Setups on MariaDB. Each row has its own database, and a user with the same name.
+//! Tests setups on MariaDB. Each setup has its own database, and a user with the same name.
 
 use futures_util::future::join_all;
 use harness::dns::MovingName;
@@ -9,11 +9,11 @@ use harness::server::free_port;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges from the guides of 33a606b and 2e3d392. If a later guide lists different ones,
-/// add a row.
+/// The privileges that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
+/// different ones, add another setup.
 const GRANTS: &str = "SELECT, INSERT, UPDATE, DELETE";
 
-/// `{}` is the server's address.
+/// The URL formats to test. `{}` stands for the server's address.
 const URLS: &[&str] = &[
     "mariadb://app:secret@{}/shop",
     "mysql://{}/shop?user=app&password=secret",
@@ -77,7 +77,7 @@ async fn least_rights(table: &Table, server: &Mysql) {
     let setup = ["the grants of the guide", "guide", &server.address()];
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // A service migrates on every startup, as its regular user.
+    // Migrate again, because a service does so on every startup, as its regular user.
     row.run("migrate").await;
 }
 

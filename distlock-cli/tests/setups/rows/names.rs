@@ -1,4 +1,4 @@
-//! Prefixes and keys. These rows use Redis, because its keys contain the names verbatim.
+//! Tests unusual prefixes and keys. The tests use Redis, because its keys contain both verbatim.
 
 use futures_util::future::join_all;
 use harness::server::Server;
@@ -45,7 +45,8 @@ async fn names() {
     table.finish();
 }
 
-/// Every spelling of a prefix refers to the same records, and the records' names haven't changed.
+/// Checks that every spelling of a prefix refers to the same records, and that the records have the
+/// same names as in earlier releases.
 async fn prefix(table: &Table, [prefix, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let server = durable().start().await;

@@ -1,4 +1,4 @@
-//! Setups on PostgreSQL. Each row has its own database or schema.
+//! Tests setups on PostgreSQL. Each setup has its own database or schema.
 
 use futures_util::future::join_all;
 use harness::dns::MovingName;
@@ -8,13 +8,14 @@ use harness::proxy::Proxy;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges from the guides of 33a606b and 2e3d392. If a later guide lists different ones,
-/// add a row.
+/// The privileges that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
+/// different ones, add another setup.
 const GRANTS: &str = "REVOKE ALL ON SCHEMA public FROM PUBLIC;
     GRANT USAGE ON SCHEMA public TO app;
     GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app";
 
-/// A row's name, its database, and the SQL that an administrator runs after the grants.
+/// Each entry has a setup's name, its database, and the SQL that an administrator runs after the
+/// grants.
 const RIGHTS: &[[&str; 3]] = &[
     ["the grants of the guide", "guide", ""],
     [
@@ -64,7 +65,7 @@ const SCHEMAS: &[[&str; 2]] = &[
     ["läden", "l%C3%A4den"],
 ];
 
-/// `{}` is the server's address.
+/// The URL formats to test. `{}` stands for the server's address.
 const URLS: &[&str] = &[
     "postgresql://app@{}/urls",
     "postgres://app:p%40ss@{}/urls?sslmode=disable",
@@ -77,7 +78,7 @@ const URLS: &[&str] = &[
 #[tokio::test]
 async fn postgres() {
     let table = Table::new("postgres");
-    // Without `fsync`, `doctor` would reject every row.
+    // Turn `fsync` on, because `doctor` would otherwise reject every setup.
     let server = Postgres::options().setting("fsync", "on").start().await;
     server.run("CREATE ROLE app LOGIN").await;
     tokio::join!(
@@ -91,7 +92,8 @@ async fn postgres() {
     table.finish();
 }
 
-/// Creates a database with the tables and the grants, and returns a row for the role `app`.
+/// Creates a database with the tables and the grants, and returns a [`Row`] that connects to it as
+/// the `app` role.
 async fn granted<'a>(
     table: &'a Table,
     server: &Postgres,
@@ -112,7 +114,7 @@ fn url(user: &str, address: &str, database: &str) -> String {
 async fn rights(table: &Table, server: &Postgres, setup: &[&str; 3]) {
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // A service migrates on every startup, with its regular role.
+    // Migrate again, because a service does so on every startup, with its regular role.
     row.run("migrate").await;
 }
 
@@ -132,7 +134,7 @@ async fn missing_rights(table: &Table, server: &Postgres) {
     row.inspect().await;
 }
 
-/// Both spellings of a name refer to the same schema.
+/// Checks that the plain and the percent-encoded spelling of a name refer to the same schema.
 async fn schema(table: &Table, server: &Postgres, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let url = format!("{}?schema=", server.url());

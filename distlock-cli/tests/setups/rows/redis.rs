@@ -1,4 +1,5 @@
-//! Setups on a single Redis server. A server starts within milliseconds, so each row has its own.
+//! Tests setups on a single Redis server. Each setup has its own server, because Redis starts
+//! within milliseconds.
 
 use futures_util::future::join_all;
 use harness::certificates::Certificates;
@@ -11,13 +12,13 @@ use redis::cmd;
 
 use crate::table::Table;
 
-/// The user from the guides of 33a606b and 2e3d392. If a later guide lists different permissions,
-/// add a row.
+/// The ACL user that the manual described in commits 33a606b and 2e3d392. If a later manual lists
+/// different permissions, add another setup.
 pub(super) const ACL: &str = "locks on >password resetkeys ~lock:* &lock:* -@all +set +get +getrange +del \
     +pexpire +pttl +eval +evalsha +time +zadd +zrem +zscore +zrange +zrangebyscore +zcard +exists \
     +publish +subscribe +wait +scan";
 
-/// A row's name, its changes to the `ACL` user, and its URL suffix.
+/// Each entry has a setup's name, its changes to the `ACL` user, and the suffix for its URL.
 const RIGHTS: &[[&str; 3]] = &[
     ["the ACL of the guide", "", ""],
     ["the ACL with INFO, in database 3", " +info +select", "/3"],
@@ -34,7 +35,7 @@ const RIGHTS: &[[&str; 3]] = &[
     ["all but dangerous commands", " +@all -@dangerous", ""],
 ];
 
-/// `{}` is the server's address.
+/// The URL formats to test. `{}` stands for the server's address.
 const URLS: &[&str] = &[
     "redis://{}/",
     "redis://{}/0",
@@ -134,7 +135,7 @@ async fn relay(table: &Table) {
     table.row("a TCP relay", proxy.url()).use_everything().await;
 }
 
-/// Managed services also disable the admin commands.
+/// Imitates a managed service that supports only RESP2 and has disabled the admin commands.
 async fn only_resp2(table: &Table) {
     let removed = ["HELLO ", "CONFIG ", "CLIENT ", "SCRIPT "].into_iter();
     let options = removed.fold(durable(), |options, command| {

@@ -1,4 +1,4 @@
-//! Sentinel, Cluster and Redlock, and the newer servers.
+//! Tests setups with Sentinel, Redis Cluster and Redlock, and with Valkey 9 and Redis 8.
 
 use futures_util::future::join_all;
 use harness::cluster::Cluster;
@@ -16,10 +16,10 @@ async fn topologies() {
     table.finish();
 }
 
-/// These servers have commands that release a lock without a script, but the ACL doesn't allow
-/// them.
+/// Valkey 9 and Redis 8 have commands that release a lock without a script, but the manual's ACL
+/// doesn't allow those commands.
 #[tokio::test]
-async fn newer_servers() {
+async fn the_documented_acl_still_works_on_valkey_9_and_redis_8() {
     let servers = [
         ("Valkey 9", durable().valkey()),
         ("Redis 8", durable().redis_8()),

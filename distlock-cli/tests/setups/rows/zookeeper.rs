@@ -1,4 +1,4 @@
-//! Setups on ZooKeeper. Each row has its own root znode.
+//! Tests setups on ZooKeeper. Each setup has its own root znode.
 
 use futures_util::future::join_all;
 use harness::proxy::Proxy;
@@ -8,7 +8,7 @@ use harness::zookeeper::{Options, ZooKeeper};
 
 use crate::table::Table;
 
-/// `{}` is the server's address.
+/// The URL formats to test. `{}` stands for the server's address.
 const URLS: &[&str] = &[
     "zookeeper://{}",
     "zookeeper://{}/shop/eu/locks",
@@ -40,7 +40,7 @@ async fn url_form(table: &Table, server: &ZooKeeper, form: &str) {
     table.row(form, url).use_briefly().await;
 }
 
-/// An administrator has created the root.
+/// Tests a root znode that an administrator has created with these permissions.
 async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permission) {
     create(server, &format!("/{letters}"), rights).await;
     let url = format!("{}/{letters}", server.url());
@@ -48,7 +48,8 @@ async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permissi
     row.use_everything().await;
 }
 
-/// The guides of 33a606b and 2e3d392 don't require any permissions above an existing root.
+/// Tests a root znode with an unreadable parent. In commits 33a606b and 2e3d392, the manual doesn't
+/// require any permissions above an existing root.
 async fn closed_parent(table: &Table, server: &ZooKeeper) {
     create(server, "/closed", Permission::CREATE).await;
     create(server, "/closed/locks", Permission::ALL).await;

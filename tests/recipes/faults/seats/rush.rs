@@ -1,4 +1,5 @@
-//! Three replicas sell 100 seats to 500 buyers with the recipe's code, while they and the store crash.
+//! Tests the seat recipe under load. Three instances (replicas) of the service sell 100 seats to
+//! 500 buyers, while both the instances and the store crash repeatedly.
 //!
 //! The sale has rounds. In each one, five buyers compete for every unsold seat. A buyer who gets a
 //! ticket abandons it, confirms it, or sends it to two replicas at the same time. After a round,
@@ -43,9 +44,11 @@ struct Sale {
     store: Store,
     database: Database,
     replicas: Vec<Process>,
-    /// Keeps crashes apart, because a new replica can't connect while the store is down.
+    /// Ensures that only one crash happens at a time, because a restarted replica can't connect
+    /// while the store is down.
     crashing: Mutex<()>,
-    /// The tickets of the current round that were sent, and those that were abandoned.
+    /// The orders of the current round whose tickets were used, and those whose tickets were
+    /// abandoned.
     used: RefCell<Vec<Order>>,
     abandoned: RefCell<Vec<Order>>,
     /// The numbers of the orders whose buyers were told that the seat is theirs.
@@ -64,7 +67,7 @@ struct Counts {
 }
 
 struct Order {
-    /// The round times [`BUYERS`], plus the buyer.
+    /// A unique number, computed as `round * BUYERS + buyer`.
     number: usize,
     /// The request that confirms the order with its ticket.
     request: String,
@@ -135,7 +138,8 @@ impl Sale {
         let visits = stream::iter(visits).for_each_concurrent(CONCURRENT_BUYERS, visit);
         Box::pin(visits).await;
 
-        // A ticket that the store's crash has brought back would start its work again here.
+        // Send each used ticket again. If the store's crash had made one valid again, its work
+        // would start a second time here.
         for order in self.used.take() {
             self.confirm(&order, 2).await;
         }
@@ -149,7 +153,8 @@ impl Sale {
         }
     }
 
-    /// Tries to hold a seat. The count of tickets decides what the buyer does next, and what crashes.
+    /// Tries to hold a seat. The number of tickets issued so far determines what the buyer does
+    /// next, and whether a crash is injected.
     async fn visit(&self, seat: usize, number: usize) {
         let Some(ticket) = self.send(number, &format!("hold {seat}")).await else {
             return;
@@ -174,7 +179,8 @@ impl Sale {
         self.used.borrow_mut().push(order);
     }
 
-    /// Every sale needs at least 100 tickets, so all these crashes happen.
+    /// Crashes a replica or the store when certain numbers of tickets have been issued. Every sale
+    /// issues at least 100 tickets, so all of these crashes happen.
     async fn crash(&self, tickets: usize) {
         match tickets {
             15 | 43 | 71 => {

@@ -1,4 +1,5 @@
-//! Tests the saved-attempt recipe with bad cards, lost replies and the four faults.
+//! Tests the payment recipe that saves each attempt. The cases are bad cards, lost replies, and
+//! four faults: a disconnect, a pause, a crash and a failover.
 
 use std::time::{Duration, Instant};
 
@@ -60,7 +61,7 @@ async fn lose_reply(shop: &Shop, call: impl Future<Output = Result<String, PayEr
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_good_card_pays_after_a_bad_one() {
+async fn an_order_can_be_paid_with_a_valid_card_after_a_bad_card_fails() {
     // The fake returns a 500 for an unknown one-time token, so use a saved card's token instead.
     for (case, card) in [
         ("An unknown token", "card_unknown"),
@@ -81,7 +82,7 @@ async fn a_good_card_pays_after_a_bad_one() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_new_payment_does_not_change_the_old_payments_key() {
+async fn a_new_payment_does_not_change_the_idempotency_key_of_an_unfinished_one() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
@@ -107,12 +108,12 @@ async fn a_new_payment_does_not_change_the_old_payments_key() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_different_amount_does_not_close_the_attempt() {
+async fn a_retry_with_a_different_amount_fails_and_leaves_the_attempt_open() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
 
-        // The fake would reject the new amount under the old key.
+        // First show that the fake rejects a new amount that is sent with the old idempotency key.
         let saved = shop::open_attempt("order:42").await.unwrap().unwrap();
         let error = send(&Attempt {
             cents: 1500,

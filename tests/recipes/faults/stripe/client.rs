@@ -1,4 +1,4 @@
-//! The client for the payment provider, which the page leaves for the reader to write.
+//! Implements the payment provider's client, which the manual leaves for the reader to write.
 
 use std::cell::RefCell;
 use std::io;
@@ -9,7 +9,8 @@ use serde_json::Value;
 
 use crate::provider::PayError;
 
-/// The limit of the strictest provider. The fakes accept longer keys, so the client enforces it.
+/// The maximum length of an idempotency key at the strictest provider. The fakes accept longer
+/// keys, so this client enforces the limit.
 const MAX_KEY_LENGTH: usize = 38;
 
 thread_local! {

@@ -1,4 +1,4 @@
-//! Tests saving one payment intent per order, with 3-D Secure and a second browser tab.
+//! Tests the recipe that saves one payment intent per order, using 3-D Secure and two browser tabs.
 
 use std::time::Instant;
 
@@ -72,7 +72,7 @@ async fn an_old_tab_cannot_pay_a_second_time() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn flawed_new_intent_after_a_decline() {
+async fn flawed_new_intent_after_a_decline_charges_the_order_twice() {
     let open_tab = async || shop::create_intent(42, 1200).await.unwrap();
     in_shop(async |_| pay_in_two_tabs("Flawed, with a new intent", open_tab, 2).await).await;
 }
@@ -92,8 +92,8 @@ async fn a_cancelled_intent_blocks_its_order_until_its_row_is_deleted() {
         assert_eq!(answer["status"], "canceled");
         assert!(!confirm(&intent_for(42, 1200).await.unwrap(), true).await);
 
-        // The second round simulates a late report of the same cancellation, which must not delete
-        // the new row.
+        // The second iteration simulates a late report of the same cancellation, which must not
+        // delete the new intent from the database.
         let begin = Instant::now();
         for is_first in [true, false] {
             let delete = sqlx::query(sql).bind(42_i64).bind(&cancelled);

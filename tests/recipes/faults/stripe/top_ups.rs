@@ -1,4 +1,5 @@
-//! The top-up's idempotency key is short enough for every provider, and stays the same on a retry.
+//! Tests that the top-up's idempotency key is short enough for every provider, and stays the same
+//! on a retry.
 
 use std::time::{Duration, Instant};
 

@@ -60,14 +60,14 @@ impl Customer {
                 begin.elapsed() < SOON,
                 "no final answer after {SOON:?}, but {reply:?}"
             );
-            // Retry sooner than `Retry-After` asks for. An app might do that, and it must be
-            // harmless.
+            // Retry sooner than `Retry-After` asks for, because a real app might do that, and it
+            // must be harmless.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
 
-    /// Retries the payment until it fails with this `kind`. Other errors did no work and are
-    /// ignored, because Redis may time out on a busy machine.
+    /// Retries the payment until it fails with an error of this `kind`. Other errors are ignored,
+    /// because Redis may time out on a busy machine, and such a request does no work.
     pub(crate) async fn pay_until(&self, order: &str, kind: &str) -> Reply {
         eventually(&format!("a payment ends as `{kind}`"), async || {
             let reply = self.pay(order).await;

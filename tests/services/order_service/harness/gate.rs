@@ -4,8 +4,8 @@ use sqlx::{AnyPool, any::AnyPoolOptions};
 
 use super::eventually;
 
-/// A statement-level trigger fires before any row is locked, so a payment that waits here doesn't
-/// block others from the order.
+/// The gate uses a statement-level trigger, which fires before any row is locked. A payment that
+/// waits at the gate therefore doesn't block other requests for the same order.
 const TRIGGER: &str = "
     CREATE FUNCTION wait_at_the_gate() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END $$;

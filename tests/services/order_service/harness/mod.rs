@@ -1,5 +1,5 @@
-//! Test helpers: processes that can be killed, and a customer that sends requests. The servers come
-//! from `tests/harness`.
+//! Provides the test helpers: processes that can be killed, and a customer that sends requests. The
+//! servers come from `tests/harness`.
 
 mod process;
 mod world;

@@ -1,4 +1,4 @@
-//! Processes that can be killed, and don't outlive the tests.
+//! Starts processes that a test can kill, and that never outlive the tests.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::Stdio;
 use harness::program::Program;
 use harness::tied::tied;
 
-/// The service or its provider. Dropping it kills the process, and prints its log if the test has
-/// failed.
+/// A running instance of the service or of its payment provider. Dropping it kills the process, and
+/// prints its log if the test has failed.
 pub(crate) struct Process {
     pub(crate) url: String,
     child: Program,

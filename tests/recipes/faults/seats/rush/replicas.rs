@@ -1,6 +1,7 @@
-//! A replica process that serves `hold` and `confirm` on a Unix socket, and the test's client for it.
+//! Implements a child process that serves `hold` and `confirm` requests on a Unix socket, and the
+//! client that the test uses to call it.
 //!
-//! Each connection carries one request and its response, as words.
+//! Each connection carries one request and its response, both as space-separated words.
 
 use std::cell::RefCell;
 use std::io;
@@ -27,7 +28,7 @@ pub(super) struct Process {
 pub(super) enum Response {
     /// The request succeeded. For `hold`, the string is the ticket.
     Done(String),
-    /// The seat is held or sold, or the ticket is spent.
+    /// The seat is already held or sold, or the ticket is no longer valid.
     Rejected,
     /// The replica or the store is down, so the outcome is unknown.
     Failed,
@@ -60,7 +61,7 @@ impl Process {
             Some(("done", ticket)) => Response::Done(ticket.to_owned()),
             Some(("rejected", _)) => Response::Rejected,
             _ => {
-                // A client backs off before it retries.
+                // Back off before the caller retries, as a real client would.
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 Response::Failed
             }
