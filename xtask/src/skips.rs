@@ -98,7 +98,7 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
     },
 ];
 
-/// Checks that a run that should include all of CI's tests didn't skip any.
+/// Checks that a full CI run didn't skip any tests.
 pub(crate) fn check(run: &Run) {
     run.step("no silent skip", ".ci/run", || {
         let problems = problems(&Expected::find()?, &run.tested(), EXCEPTIONS);
