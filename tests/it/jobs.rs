@@ -76,7 +76,7 @@ async fn each_run_of_a_scheduled_method_gets_a_fresh_copy_of_its_arguments() {
 }
 
 #[tokio::test]
-async fn a_job_that_can_never_run_returns_an_error_that_says_why() {
+async fn a_job_with_invalid_options_returns_a_descriptive_error() {
     let shop = Arc::new(Shop {
         locks: LockManager::in_memory(),
         period: Duration::ZERO,

@@ -236,7 +236,7 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
 /// While it waits, the call first acquires its keys one at a time. Those intermediate acquisitions
 /// aren't reported to the listener.
 #[tokio::test]
-async fn a_multi_key_wait_is_reported_with_its_final_tokens() {
+async fn a_listener_receives_only_the_final_tokens_of_a_waiting_multi_key_call() {
     let (locks, heard) = heard().await;
     let guard = locks
         .lock_all(["a", "b"])

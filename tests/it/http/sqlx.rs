@@ -239,7 +239,7 @@ async fn the_sqlx_macros_return_the_right_lock_errors() {
 }
 
 #[tokio::test]
-async fn a_handler_that_saves_the_wrong_type_runs_once_and_an_error_is_logged() {
+async fn a_retry_returns_500_and_logs_an_error_if_the_handler_saved_the_wrong_type() {
     async fn pay(State(pool): State<PgPool>, Extension(lease): Extension<Lease>) {
         let mut transaction = pool.begin().await.unwrap();
         sqlx_save!(&mut transaction, &lease, &"receipt")

@@ -91,7 +91,7 @@ fn streamed(chunks: &[&'static str]) -> Body {
 }
 
 #[tokio::test]
-async fn a_stream_within_the_size_limit_is_replayed() {
+async fn a_retry_returns_the_saved_streamed_response_if_it_is_within_the_size_limit() {
     for (head, chunks) in [
         (
             Response::builder().header("content-length", 7),
@@ -111,7 +111,7 @@ async fn a_stream_within_the_size_limit_is_replayed() {
 }
 
 #[tokio::test]
-async fn a_truncated_stream_is_not_replayed() {
+async fn a_truncated_stream_returns_500_and_is_not_saved() {
     let (layer, cut) = (
         layer(),
         Response::builder()
@@ -138,7 +138,7 @@ async fn a_slow_stream_is_forwarded_immediately_and_saved_after_a_disconnect() {
 }
 
 #[tokio::test]
-async fn a_retry_of_an_unsaved_stream_says_it_may_have_been_processed() {
+async fn a_retry_returns_500_if_the_streamed_response_was_not_saved() {
     let (layer_of_long, layer_of_events) = (layer(), layer());
     let long = first(
         &layer_of_long,
@@ -167,7 +167,7 @@ async fn a_retry_of_an_unsaved_stream_says_it_may_have_been_processed() {
 }
 
 #[tokio::test]
-async fn a_stream_that_exceeds_max_hold_continues_and_is_not_repeated() {
+async fn exceeding_max_hold_does_not_cut_off_a_stream_or_let_a_retry_rerun_the_handler() {
     let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
     let response = first(&layer, Response::new(body)).await;
     assert!(retry(&layer).await.1.contains("response-not-saved"));

@@ -325,7 +325,7 @@ async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_until_a_declined_calls_at_most_once_mark_is_cleared() {
+async fn a_shutdown_waits_until_the_at_most_once_mark_is_cleared_after_a_definite_error() {
     let (store, locks, _) = start().await;
     let outage = async {
         sleep(SECOND).await;
@@ -343,7 +343,7 @@ async fn a_shutdown_waits_until_a_declined_calls_at_most_once_mark_is_cleared() 
 /// Each retry uses a new lock manager, like a new process that has never seen the at-most-once
 /// mark.
 #[tokio::test(start_paused = true)]
-async fn the_settle_wait_does_not_restart_for_retries_from_other_processes() {
+async fn retries_from_other_processes_do_not_restart_the_settle_time() {
     let (store, _, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -508,7 +508,7 @@ async fn listeners_are_notified_of_each_in_doubt_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fire_runs_a_job_at_its_next_scheduled_time() {
+async fn the_fire_method_runs_a_job_at_its_next_scheduled_time() {
     #[scheduled(key = "report", cron = "0 2 * * *", tz = "UTC")]
     async fn report(runs: Arc<Mutex<u32>>) {
         *runs.lock().unwrap() += 1;

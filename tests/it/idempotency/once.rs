@@ -57,7 +57,7 @@ async fn a_result_is_kept_for_a_day_and_only_replayed_for_the_same_amount() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_stays_in_doubt_for_a_year() {
+async fn a_key_stays_in_doubt_for_a_year_after_its_call_fails() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, 0));
     assert!(matches!(pay().await, Err(LockError::NotInstalled)));

@@ -13,7 +13,7 @@ fn warnings(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn two_functions_with_the_same_name_warn_once_even_in_different_processes() {
+async fn a_duplicate_name_option_logs_one_warning_even_across_processes() {
     #[once(key = "order:<id>", name = "copied")]
     async fn charge(id: u64) -> Result<u8, LockError> {
         Ok(1)
@@ -74,7 +74,7 @@ async fn an_idempotent_function_warns_once_if_it_shares_keys_with_an_at_most_onc
 }
 
 #[tokio::test]
-async fn a_replay_that_drops_a_field_warns_once() {
+async fn one_warning_is_logged_if_deserializing_a_saved_result_drops_a_field() {
     #[derive(Default, Serialize, Deserialize)]
     struct Renamed {
         charge_id: Option<u8>,

@@ -195,7 +195,7 @@ impl Store for Frozen {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_reserved_key_check_reads_each_job_once_and_respects_wait() {
+async fn the_reserved_key_check_reads_each_job_once_and_respects_the_wait_timeout() {
     follow_tokio_clock(UNIX_EPOCH);
     let wait = Duration::from_secs(1);
     for (jobs, idle) in [(1, Duration::ZERO), (16, Duration::ZERO), (4, LONG)] {

@@ -61,7 +61,7 @@ async fn programs_that_share_a_job_key_each_warn_once_and_keep_running() {
 /// The restarted program (`shop`) was the last one to register the job, but it must still warn,
 /// because `billing` has run the job since then.
 #[tokio::test(start_paused = true)]
-async fn a_restarted_program_warns_again() {
+async fn a_program_that_shares_a_job_key_warns_again_after_a_restart() {
     let [billing, shop, restarted] = processes();
     billing.spawn_job(clean_invoices("restarted-job"));
     shop.spawn_job(clean_carts("restarted-job"));
@@ -92,7 +92,7 @@ async fn instances_that_run_the_same_job_with_different_type_arguments_do_not_wa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_moved_function_warns_only_once_after_it_is_deployed() {
+async fn moving_a_job_to_another_function_logs_only_one_warning() {
     let [old, new, later] = processes();
     old.spawn_job(clean_invoices("moved-job"));
     sleep(HOUR).await;

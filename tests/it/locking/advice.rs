@@ -164,7 +164,7 @@ async fn no_on_drop_warning_is_logged_if_a_leader_task_drops_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lock_error_says_that_the_work_may_have_been_done() {
+async fn the_error_for_a_lost_lock_mentions_that_the_work_may_have_been_done() {
     let (store, locks) = start().await;
     let call = locks.lock("k").run(async {
         store.lose("k");

@@ -44,7 +44,7 @@ fn unsupported(locks: &LockManager) -> [(LockRequest, &'static str); 4] {
 }
 
 #[tokio::test]
-async fn a_rejected_suspension_releases_the_lock() {
+async fn the_lock_is_released_if_suspend_is_rejected() {
     let store = Fixture::memory().await;
     for (request, advice) in unsupported(&store.locks) {
         let error = suspend(request, FOREVER).await.unwrap_err();
@@ -60,7 +60,7 @@ async fn a_rejected_suspension_releases_the_lock() {
 }
 
 #[tokio::test]
-async fn a_rejected_resumption_leaves_the_ticket_valid() {
+async fn a_ticket_stays_valid_if_resume_is_rejected() {
     let store = Fixture::memory().await;
     let ticket = suspend(store.other.lock("k"), FOREVER).await.unwrap();
     let resume = || store.locks.lock("k").resume(&ticket);

@@ -27,7 +27,7 @@ mod with_tables {
     use crate::fixture::builder;
 
     #[tokio::test]
-    async fn any_first_request_waits_until_the_tables_exist() {
+    async fn every_kind_of_request_waits_for_a_lazy_migration_to_create_the_tables() {
         let (postgres, mysql) = (Database::create().await, Mysql::start("").await);
         for url in [postgres.url(), mysql.url()] {
             let config = serde_json::from_str(r#"{"migrate": true}"#).unwrap();

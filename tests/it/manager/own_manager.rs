@@ -117,7 +117,7 @@ async fn crash_panics_if_the_call_uses_another_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_works_with_fire_also_runs_on_its_schedule() {
+async fn the_same_job_can_be_run_by_the_fire_method_and_by_the_scheduler() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let app = App::on(&store);

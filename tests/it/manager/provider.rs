@@ -19,7 +19,7 @@ pub(crate) async fn lock_and_report(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn only_a_tls_connection_installs_a_provider() {
+async fn only_a_tls_connection_installs_a_crypto_provider() {
     let files = Certificates::new();
     let with_tls = Postgres::options().tls(&files.pem("cert.pem"), &files.pem("key.pem"));
     let (redis, mysql, plain, secure) = tokio::join!(

@@ -240,7 +240,7 @@ fn alert_test(case: &str, second: u32, problem: Option<JobProblem>, series: &Val
 }
 
 #[test]
-fn the_job_status_and_the_alerts_agree() {
+fn alerts_fire_for_the_same_problems_that_the_job_status_reports() {
     let mut tests = Vec::new();
     for (case, second, expected) in CASES {
         let mut builder = tokio::runtime::Builder::new_current_thread();

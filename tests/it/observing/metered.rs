@@ -307,7 +307,7 @@ async fn each_metric_of_a_call_and_a_job_has_a_description() {
 /// The test runs a separate simulation for each point in time, because taking a snapshot resets the
 /// gauges.
 #[test]
-fn a_gauge_shows_when_a_run_hangs_and_a_pause_raises_no_alert() {
+fn a_running_job_exports_its_overrun_time_and_a_paused_job_raises_no_alert() {
     const START: u32 = 1_798_761_600;
     const MINUTE: Duration = Duration::from_secs(60);
     let hour = |hours: u32| DebugValue::Gauge(f64::from(START + hours * 3_600).into());

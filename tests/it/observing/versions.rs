@@ -115,7 +115,7 @@ fn queried_by(file: &str) -> BTreeSet<&str> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn both_recorders_get_every_series_that_the_dashboard_and_alerts_use() {
+async fn both_metrics_versions_record_every_series_that_the_dashboard_and_alerts_use() {
     let [old, new] = record().await;
 
     assert_eq!(old, new);

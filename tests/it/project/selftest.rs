@@ -73,7 +73,7 @@ async fn a_servers_clock_can_be_set_back() {
 }
 
 #[tokio::test]
-async fn a_partitioned_node_is_replaced() {
+async fn a_cluster_fails_over_when_its_primary_is_partitioned() {
     let cluster = Cluster::start_with(3, 1, Server::options().linked()).await;
     cluster.be_impatient().await;
     cluster.cut_off(0);

@@ -108,7 +108,7 @@ async fn a_lease_keeps_its_remaining_time_when_the_clock_is_set_back() {
 }
 
 #[tokio::test]
-async fn revoke_corrects_a_record_from_an_earlier_version_and_keeps_its_result() {
+async fn revoke_corrects_an_old_format_lease_after_a_clock_change_and_keeps_the_result() {
     for role in ["holds", "waits"] {
         let (table, store) = store();
         let (written, result) = (NOON + 3 * HOUR, format!("result {}\n7", NOON + 24 * HOUR));

@@ -126,7 +126,7 @@ async fn an_unanswered_save_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_waits_for_the_write_of_its_dropped_acquisition() {
+async fn a_cancelled_acquisition_is_released_only_after_its_pending_write_finishes() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let delay = COMMAND_TIMEOUT * 9 / 10;
     database.delay_next(Request::Write, delay);

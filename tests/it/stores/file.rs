@@ -62,7 +62,7 @@ async fn a_damaged_record_affects_only_its_own_key() {
 /// A power failure leaves an unsynced file empty or filled with zeros.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn a_wiped_file_is_tolerated_only_if_it_had_no_result_or_token() {
+async fn a_key_with_a_wiped_file_can_be_locked_only_if_it_had_no_result_or_fencing_token() {
     for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
         for lost in [&[][..], &[0; 200]] {
             let folder = Folder::new();
@@ -96,7 +96,7 @@ async fn doctor_warns_about_a_temporary_folder() {
 }
 
 #[tokio::test]
-async fn a_paused_writer_blocks_only_its_key() {
+async fn a_process_that_stalls_while_writing_a_file_blocks_only_that_files_key() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
     hold(locks.lock("stuck").fencing_token(true))

@@ -95,7 +95,7 @@ async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_an_idle_period_keeps_its_lock_at_maxclients() {
+async fn a_lock_acquired_after_an_idle_period_is_renewed_even_if_redis_reaches_maxclients() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let locks = connect(&proxy.url()).await;

@@ -151,7 +151,7 @@ async fn count(server: &Mysql, condition: &str) -> usize {
 }
 
 #[tokio::test]
-async fn short_lived_processes_sweep_all_keys() {
+async fn several_short_lived_processes_together_sweep_all_expired_rows() {
     let server = littered(&["a", "live5x", "live999x", "z"]).await;
     eventually("the sweeps", async || {
         builder(server.url())

@@ -19,7 +19,7 @@ enum Kind {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_short_wait_adds_statements_only_to_saves_on_postgres() {
+async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();
@@ -30,7 +30,7 @@ async fn a_short_wait_adds_statements_only_to_saves_on_postgres() {
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn a_wait_adds_no_statements_on_mysql() {
+async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     let server = harness::mysql::Mysql::start("--general-log --log-output=TABLE").await;
     let sql = "SELECT count(*) FROM mysql.general_log WHERE user_host LIKE 'app%'";
     let count = async || server.query(sql).await[0][0].parse().unwrap();

@@ -129,7 +129,7 @@ impl Store for Tenant {
 }
 
 #[tokio::test]
-async fn a_wrapper_that_rewrites_keys_also_rewrites_the_key_of_the_mark() {
+async fn a_wrapper_that_rewrites_keys_also_rewrites_the_key_of_the_at_most_once_mark() {
     let builder = LockManager::builder().store(Tenant::default());
     let locks = builder.build().await.unwrap();
     let request = locks.lock("k").idempotent(DAY).at_most_once();
@@ -176,7 +176,7 @@ async fn the_settle_time_starts_at_the_first_retry_if_the_store_does_not_impleme
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_store_that_cannot_replace_results_fails_closed() {
+async fn a_rerun_is_rejected_if_the_store_cannot_replace_results() {
     follow_tokio_clock(UNIX_EPOCH);
     let store = Minimal {
         keeps_first_result: true,
@@ -198,7 +198,7 @@ async fn a_store_that_cannot_replace_results_fails_closed() {
 
 /// Future versions must still be able to read the stored marks in this test.
 #[tokio::test]
-async fn format_1_marks_can_be_read() {
+async fn format_1_at_most_once_marks_can_be_read() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", name = "pay", fingerprint = cents, at_most_once)]
     async fn pay(id: u32, cents: u32) -> Result<u32, LockError> {
         Ok(cents)

@@ -88,7 +88,7 @@ async fn a_replay_does_not_modify_mutable_reference_arguments() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_function_leaves_its_key_in_doubt() {
+async fn cancelling_a_running_call_leaves_its_key_in_doubt() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 

@@ -74,7 +74,7 @@ async fn failure(scenario: impl AsyncFnMut(TestStore)) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recover_that_skips_the_booking_is_detected() {
+async fn the_crash_test_detects_a_recover_function_that_leaves_the_work_incomplete() {
     let message = failure(async |store| {
         let shop = Shop::default();
         store.crash(|_| shop.pay(42)).await;

@@ -110,7 +110,7 @@ async fn the_work_is_rerun_by_the_next_call_if_too_little_of_the_outer_max_hold_
 }
 
 #[tokio::test]
-async fn an_unreadable_result_falls_back_to_recover() {
+async fn recover_is_called_if_the_saved_result_cannot_be_deserialized() {
     /// Without `#[serde(default)]`, this type can't be deserialized when `notes` is empty.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Receipt {
@@ -139,7 +139,7 @@ async fn an_unreadable_result_falls_back_to_recover() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_recovered_value_is_a_replay_only_if_it_replaces_a_saved_result() {
+async fn a_recovered_value_is_reported_as_replayed_only_if_it_replaces_a_saved_result() {
     type Answer = Result<Option<u32>, ()>;
     async fn find(answer: Answer) -> Result<Option<u32>, LockError> {
         std::future::ready(answer.map_err(|()| LockError::NotInstalled)).await

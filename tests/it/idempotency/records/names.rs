@@ -40,7 +40,7 @@ async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError
 }
 
 #[tokio::test]
-async fn a_named_result_is_matched_only_by_its_name() {
+async fn calls_with_the_same_name_option_share_a_result_regardless_of_their_function() {
     let locks = LockManager::in_memory();
     let calls = async {
         assert_eq!(named("pay", 1_u8).await.unwrap(), 1);

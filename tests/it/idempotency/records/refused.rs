@@ -26,7 +26,7 @@ async fn pay(
 }
 
 #[tokio::test]
-async fn the_lock_is_released_and_the_unsaved_result_is_reported() {
+async fn if_the_store_rejects_a_result_the_lock_is_released_and_an_error_is_logged() {
     let (server, key) = (Server::start().await, "refused:acl");
     let locks = connect(&server.url()).await;
     let revoke = async {

@@ -119,7 +119,7 @@ async fn a_result_is_reported_as_unsaved_if_and_only_if_it_does_not_round_trip()
 }
 
 #[tokio::test]
-async fn a_result_that_deserializes_to_another_variant_is_reported_unless_it_is_a_cow() {
+async fn deserializing_to_another_enum_variant_fails_the_round_trip_check_except_for_cow() {
     let locks = LockManager::in_memory();
     assert!(!replays(&locks, State::Refunded { id: 1 }).await);
     assert!(replays(&locks, State::Pending { id: 1 }).await);

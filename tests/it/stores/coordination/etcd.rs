@@ -64,7 +64,7 @@ async fn a_key_and_the_keys_below_its_path_are_separate_locks() {
 }
 
 #[tokio::test]
-async fn tokens_exceed_the_current_time_and_silent_holders_are_evicted() {
+async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| {
@@ -195,7 +195,7 @@ async fn a_request_that_the_server_did_not_process_is_resent() {
 }
 
 #[tokio::test]
-async fn a_corrupt_token_base_fails_fenced_calls_and_frees_their_keys() {
+async fn a_corrupt_fencing_token_base_fails_the_call_without_leaving_the_lock_held() {
     let (etcd, locks) = single().await;
     etcd.put("lock:%tokens", "damaged").await;
     let error = locks
@@ -268,7 +268,7 @@ async fn a_result_of_the_maximum_size_is_saved() {
 /// `%hour` key.
 #[rstest::rstest]
 #[tokio::test]
-async fn a_result_is_deleted_after_enough_hours_have_been_counted(
+async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
     #[values((600, 2), (7_200, 4))] case: (u64, u32),
 ) {
     let (seconds, hours) = case;

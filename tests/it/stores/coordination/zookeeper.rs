@@ -66,7 +66,7 @@ async fn distlock_and_the_curator_mutex_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn tokens_exceed_the_current_time_and_silent_holders_are_evicted() {
+async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
     let (server, locks) = shared().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {

@@ -218,7 +218,7 @@ async fn doctor_reports_a_host_that_could_not_take_over() {
 
 /// A replica only looks promoted if it has stopped replicating and has made its own writes since.
 #[tokio::test]
-async fn a_mariadb_replica_that_looks_promoted_blocks_only_new_processes() {
+async fn only_new_processes_fail_if_a_mariadb_replica_appears_to_have_been_promoted() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
@@ -586,7 +586,7 @@ async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
 }
 
 #[tokio::test]
-async fn a_wrong_clock_guess_does_not_affect_other_writes_in_the_batch() {
+async fn a_wrong_estimate_of_the_server_time_does_not_affect_other_writes_in_the_batch() {
     const KEYS: usize = 40;
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));

@@ -183,7 +183,7 @@ async fn a_batch_of_releases_keeps_a_shared_lock_that_a_transaction_holds() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_frees_only_the_locks_that_are_still_held() {
+async fn a_batch_of_releases_does_not_free_a_lock_that_another_holder_has_taken() {
     let database = Database::create().await;
     let store = locks(&database.url()).await.store();
     let all = ["first", "ours", "taken", "expired", "waited", "revoked"].map(|key| {
@@ -237,7 +237,7 @@ async fn a_batch_of_releases_frees_only_the_locks_that_are_still_held() {
 /// The batch reads the current holders, and then waits for the lock's row, which another
 /// transaction has locked. The batch may time out and be retried, but the outcome must be the same.
 #[tokio::test]
-async fn a_batch_counts_permits_granted_while_it_waits_for_the_row() {
+async fn a_batch_respects_the_permit_limit_if_another_transaction_grants_a_permit_first() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),

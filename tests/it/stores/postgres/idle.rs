@@ -54,7 +54,7 @@ async fn an_idle_manager_stops_listening_and_does_not_reconnect() {
 }
 
 #[tokio::test]
-async fn the_first_call_after_an_idle_period_keeps_its_lock_on_a_full_server() {
+async fn a_lock_acquired_after_an_idle_period_is_renewed_even_at_the_connection_limit() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;

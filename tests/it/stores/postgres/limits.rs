@@ -187,7 +187,7 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
 /// The release first runs with the `statement_timeout` that the acquisition set, which is less than
 /// a second.
 #[tokio::test]
-async fn a_slow_release_succeeds_after_a_short_wait() {
+async fn a_slow_release_succeeds_even_if_the_lock_was_acquired_with_a_short_wait_timeout() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

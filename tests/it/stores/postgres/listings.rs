@@ -43,7 +43,7 @@ async fn pages(locks: &LockManager) -> usize {
 /// With `client_connection_check_interval`, the server cancels a statement whose client has
 /// disconnected.
 #[tokio::test]
-async fn the_index_build_outlives_its_process_despite_connection_checks() {
+async fn the_index_build_finishes_even_if_the_client_that_started_it_disconnects() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";

@@ -13,7 +13,7 @@ const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
     CREATE OR REPLACE FUNCTION distlock_fence(last bigint) RETURNS bigint LANGUAGE sql AS 'SELECT last + 16'";
 
 #[tokio::test]
-async fn the_error_for_a_missing_table_says_what_to_do() {
+async fn the_error_for_a_missing_table_suggests_calling_migrate() {
     let database = Database::create().await;
     let locks = builder(database.url()).build().await.unwrap();
     let error = locks

@@ -301,7 +301,7 @@ async fn a_new_primary_that_restarts_read_only_keeps_its_results() {
 }
 
 #[tokio::test]
-async fn a_standby_of_the_new_primary_keeps_new_processes_off_the_old_primary() {
+async fn a_new_process_rejects_the_old_primary_if_it_can_reach_a_standby_of_the_new_one() {
     let (former, promoted) = pair().await;
     promoted.promote().await;
     let standby = promoted.standby(false).await;
@@ -356,7 +356,7 @@ async fn a_third_host_that_is_promoted_alongside_a_healthy_pair_is_not_used() {
 
 #[rstest]
 #[tokio::test]
-async fn an_idle_process_waits_for_a_distant_standby_only_after_its_promotion(
+async fn a_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it_was_promoted(
     #[values(false, true)] is_promoted: bool,
 ) {
     let (primary, standby) = pair().await;

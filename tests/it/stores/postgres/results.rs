@@ -89,7 +89,7 @@ async fn the_function_runs_again_after_a_rollback() {
 }
 
 #[tokio::test]
-async fn a_failure_after_the_save_leaves_the_key_in_doubt() {
+async fn a_key_is_left_in_doubt_if_the_call_fails_before_committing_its_saved_result() {
     let (database, _, mut client) = shop().await;
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
     let builder = crate::fixture::builder(database.url()).listener(move |event| {
@@ -226,7 +226,7 @@ async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
 /// If the request waited for the transaction, the other requests in its batch would have to wait as
 /// well.
 #[tokio::test]
-async fn replacing_a_mark_deleted_by_an_open_transaction_fails_without_waiting() {
+async fn replacing_an_at_most_once_mark_fails_fast_if_an_open_transaction_has_deleted_it() {
     let (_database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;

@@ -12,7 +12,7 @@ use crate::fixture::LONG;
 /// The request reads the current holders, and then waits for the lock's row, which another
 /// transaction has locked.
 #[tokio::test]
-async fn a_permit_request_counts_permits_granted_while_it_waits_for_the_row() {
+async fn a_permit_request_is_rejected_if_a_concurrent_transaction_takes_the_last_permit() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let permit = || locks.lock("k").permits(2).ttl(10 * LONG);

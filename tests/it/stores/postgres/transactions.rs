@@ -233,7 +233,7 @@ async fn a_waiter_in_the_holders_process_waits_for_the_holders_transaction() {
 /// The next call in this process may reuse the same lock token, so the token alone doesn't prove
 /// that the task still holds the lock.
 #[tokio::test]
-async fn a_task_that_outlives_its_call_cannot_hold_the_lock() {
+async fn the_hold_statement_rejects_the_lease_of_a_call_that_has_ended() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let guard = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
@@ -258,7 +258,7 @@ async fn a_task_that_outlives_its_call_cannot_hold_the_lock() {
 
 /// Another service has its tables in `public`, which a connection searches first.
 #[tokio::test]
-async fn a_transaction_finds_the_lock_in_its_schema() {
+async fn a_transaction_can_hold_a_lock_that_is_stored_in_a_custom_schema() {
     let database = Database::create().await;
     locks(&database.url()).await;
     let locks = builder(database.url())

@@ -137,7 +137,7 @@ async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
 }
 
 #[tokio::test]
-async fn short_lived_processes_complete_a_sweep_between_them() {
+async fn several_short_lived_processes_together_complete_one_sweep() {
     let database = with_live_locks().await;
     // The three shifts simulate the first sweep, the next periodic sweep, and a sweep after the
     // server's clock was set back.

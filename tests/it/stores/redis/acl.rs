@@ -207,7 +207,7 @@ async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockErr
 }
 
 #[tokio::test]
-async fn the_error_names_each_missing_rule() {
+async fn the_error_names_each_missing_acl_rule() {
     let rights = documented_acl();
     let begin = rights
         .split(' ')
@@ -342,7 +342,7 @@ async fn the_error_names_a_missing_key_pattern() {
 /// This is a risk because Redis doesn't roll back the earlier writes of a script that fails
 /// halfway.
 #[tokio::test]
-async fn a_missing_rule_never_leaves_a_key_without_an_expiry() {
+async fn a_missing_acl_rule_never_leaves_a_key_without_an_expiry() {
     for rule in documented_acl()
         .split(' ')
         .filter(|word| word.starts_with('+'))

@@ -140,7 +140,7 @@ async fn a_delayed_release_does_not_fail_local_calls_for_the_same_key(
 }
 
 #[tokio::test]
-async fn a_lock_held_by_another_process_is_still_busy() {
+async fn a_call_fails_if_another_process_took_the_lock_after_a_background_release() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     request(&manager).run(done()).await.unwrap();

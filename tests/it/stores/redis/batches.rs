@@ -162,7 +162,7 @@ async fn plain_releases_are_batched() {
 
 /// The whole batch fails, because its user has lost access to one of the keys.
 #[tokio::test]
-async fn a_failed_batch_still_hands_a_lock_to_its_waiter() {
+async fn a_waiter_still_gets_the_lock_if_the_batch_that_contains_its_release_fails() {
     let server = Server::options()
         .user("locks on >password ~* &* +@all")
         .start()
@@ -213,7 +213,7 @@ async fn a_failed_batch_does_not_report_a_lost_lock() {
 }
 
 #[tokio::test]
-async fn a_replay_or_a_refusal_in_a_batch_is_one_command() {
+async fn a_batched_call_needs_only_one_command_if_its_result_is_saved_or_its_lock_is_busy() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     pay(&manager, "paid", 1).await.unwrap();

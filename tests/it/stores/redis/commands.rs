@@ -68,7 +68,7 @@ fn says_who_holds(error: &LockError, held: &str, tries: u32) {
 }
 
 #[tokio::test]
-async fn a_replay_is_one_command_and_the_result_expires() {
+async fn a_saved_result_is_fetched_with_one_command_and_has_an_expiry() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     pay(manager.lock("k"), 1).await.unwrap();

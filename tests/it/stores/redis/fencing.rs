@@ -131,7 +131,7 @@ async fn tokens_used_in_local_hand_overs_are_not_reissued_after_data_loss() {
 }
 
 #[tokio::test]
-async fn a_nested_multi_key_call_raises_the_lower_of_its_two_fencing_counters() {
+async fn a_nested_multi_key_call_advances_the_fencing_counters_of_both_keys() {
     for (ahead, behind) in [("a", "b"), ("b", "a")] {
         let (server, last) = (Server::start().await, future_token());
         server

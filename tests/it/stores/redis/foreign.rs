@@ -152,7 +152,7 @@ async fn foreign_sorted_sets_are_left_untouched() {
 /// A lock that another client acquires with a hand-written `SET NX` uses the same Redis key as one
 /// of distlock's plain locks.
 #[tokio::test]
-async fn a_hand_written_lock_and_every_lock_mode_exclude_each_other() {
+async fn a_lock_taken_with_set_nx_blocks_every_lock_mode_and_vice_versa() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let name = redis_key("k");
@@ -240,7 +240,7 @@ async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
 /// A writer that is retrying reserves the lock, to keep new readers out. In this test, the
 /// reservation is replaced with another value, either before or after the writer acquires the lock.
 #[tokio::test]
-async fn a_replaced_reservation_does_not_block_the_writer() {
+async fn a_writer_still_acquires_and_releases_its_lock_if_its_reservation_is_overwritten() {
     let server = Server::start().await;
     let (reader, writer) = (
         owned(&server, "reader").await,
@@ -400,7 +400,7 @@ async fn a_release_does_not_delete_a_foreign_value() {
 /// Only the first waiter in a process queries the store, so it must pass the error on to the
 /// others.
 #[tokio::test]
-async fn a_foreign_value_fails_all_local_waiters() {
+async fn every_waiter_in_the_process_gets_an_error_if_the_key_holds_a_foreign_value() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set(&redis_key("k"), "no lock").await;

@@ -34,7 +34,7 @@ async fn rewrite_mark(locks: &LockManager) {
 }
 
 #[tokio::test]
-async fn a_full_server_does_not_stop_a_running_call() {
+async fn a_running_call_finishes_even_if_the_server_runs_out_of_memory() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     leave_in_doubt(locks.lock("doubt")).await;
@@ -103,7 +103,7 @@ async fn a_lock_that_no_replica_confirms_does_not_leave_the_key_in_doubt() {
 }
 
 #[tokio::test]
-async fn losing_the_node_that_stores_the_mark_does_not_stop_a_running_call() {
+async fn losing_the_node_that_stores_the_at_most_once_mark_does_not_stop_a_running_call() {
     let options = Server::options().directive("cluster-require-full-coverage", "no");
     let cluster = Cluster::start_with(3, 0, options).await;
     let locks = connect(&cluster.url()).await;
@@ -125,7 +125,7 @@ async fn losing_the_node_that_stores_the_mark_does_not_stop_a_running_call() {
 /// A proxy may send a plain command to a replica, or to a different shard than it would send a
 /// script to.
 #[tokio::test]
-async fn marks_and_results_are_only_accessed_through_scripts() {
+async fn at_most_once_marks_and_results_are_only_accessed_through_scripts() {
     let server = Server::start().await;
     let locks = connect(&format!("{}?protocol=resp2", server.url())).await;
     leave_in_doubt(locks.lock("k")).await;
@@ -153,7 +153,7 @@ async fn marks_and_results_are_only_accessed_through_scripts() {
 /// A single-node cluster rejects commands that span several slots, just like a proxy in front of
 /// shards.
 #[tokio::test]
-async fn marks_work_behind_a_sharded_endpoint() {
+async fn at_most_once_calls_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;
     let locks = connect(&cluster.nodes[0].url()).await;
     leave_in_doubt(locks.lock("k")).await;
@@ -185,7 +185,7 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
 /// A failover of the result's shard may lose the saved result. If the mark had been deleted on
 /// another shard, nothing would stop the work from being repeated.
 #[tokio::test]
-async fn a_mark_on_another_shard_keeps_the_key_in_doubt_if_the_result_is_lost() {
+async fn a_key_is_in_doubt_if_its_result_is_lost_but_its_at_most_once_mark_survives() {
     let cluster = Cluster::start(3, 0).await;
     let locks = connect(&cluster.url()).await;
     let mut apart = 0;
@@ -225,7 +225,7 @@ async fn a_mark_on_another_shard_keeps_the_key_in_doubt_if_the_result_is_lost() 
 /// Simulates an earlier version of distlock, which locks the mark's own key, reads the mark, and is
 /// about to write it.
 #[tokio::test]
-async fn a_mark_is_not_created_while_an_older_version_holds_a_lock_on_it() {
+async fn an_at_most_once_mark_is_not_created_while_an_older_version_has_locked_the_marks_key() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
@@ -265,7 +265,7 @@ async fn a_mark_is_not_created_while_an_older_version_holds_a_lock_on_it() {
 }
 
 #[tokio::test]
-async fn batches_create_and_delete_marks() {
+async fn batched_calls_create_and_delete_at_most_once_marks() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     leave_in_doubt(locks.lock("order:3")).await;
@@ -301,7 +301,7 @@ async fn batches_create_and_delete_marks() {
 /// Another program may have written to a result's key, and every call fails until that value is
 /// deleted.
 #[tokio::test]
-async fn forget_deletes_any_value_even_on_a_full_server() {
+async fn forget_deletes_any_value_even_if_the_server_is_out_of_memory() {
     const KEY: &str = "lock:{k}:result";
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
@@ -325,7 +325,7 @@ async fn forget_deletes_any_value_even_on_a_full_server() {
 /// The cancelled call's mark is only cleared if the store records that the mark was sent, without
 /// waiting for the reply.
 #[tokio::test]
-async fn a_call_cancelled_while_acquiring_its_lock_leaves_no_mark() {
+async fn a_call_cancelled_while_acquiring_its_lock_leaves_no_at_most_once_mark() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let locks = connect(&link.url()).await;

@@ -81,7 +81,7 @@ async fn resp2_sends_no_hello() {
 }
 
 #[tokio::test]
-async fn a_forbidden_command_falls_back_to_the_script() {
+async fn a_release_falls_back_to_a_script_if_delifeq_is_forbidden() {
     let user = Options::default()
         .valkey()
         .user("locks on >password ~* &* +@all -delifeq");
@@ -167,7 +167,7 @@ async fn tickets_are_rejected_without_lua() {
 }
 
 #[tokio::test]
-async fn a_late_request_is_undone_without_lua() {
+async fn a_lock_granted_after_its_request_timed_out_is_released_even_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;
     let builder = builder(link.url()).command_timeout(TIMEOUT);

@@ -54,7 +54,7 @@ async fn temporary_errors_are_marked_transient(#[values("OOM", "MISCONF", "READO
 }
 
 #[tokio::test]
-async fn a_writer_reports_a_loss_if_a_reader_has_taken_its_lock() {
+async fn a_write_lock_is_reported_as_lost_if_a_reader_has_taken_over_its_key() {
     let server = redis_6().start().await;
     let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
     let writer = Call::holding(&locks, "k", FOREVER).await;

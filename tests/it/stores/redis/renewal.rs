@@ -117,7 +117,7 @@ async fn a_crossslot_error_splits_the_batch() {
 }
 
 #[tokio::test]
-async fn a_restart_without_data_loses_all_locks() {
+async fn all_locks_are_reported_as_lost_if_the_server_restarts_without_its_data() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all(

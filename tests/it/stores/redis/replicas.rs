@@ -148,7 +148,7 @@ async fn a_cancelled_call_leaves_no_lock() {
 }
 
 #[tokio::test]
-async fn a_lost_confirmation_is_retried() {
+async fn a_call_succeeds_even_if_a_replica_confirmation_is_lost() {
     let (primary, _replica) = with_a_replica().await;
     let link = Proxy::start(&primary).await;
     let manager = acks(&link.url(), 1).build().await.unwrap();
@@ -241,7 +241,7 @@ async fn concurrent_locks_share_a_confirmation() {
 }
 
 #[tokio::test]
-async fn an_unconfirmed_result_keeps_its_lock_and_is_not_replayed() {
+async fn the_lock_stays_held_and_retries_fail_until_a_replica_confirms_the_result() {
     let (primary, replica) = with_a_replica().await;
     let manager = async || {
         acks(&primary.url(), 1)

@@ -57,7 +57,7 @@ async fn stopping_another_managers_watchdog_does_not_fail_a_call() {
 }
 
 #[tokio::test]
-async fn a_call_dropped_on_an_idle_runtime_is_released() {
+async fn the_lock_of_a_dropped_call_is_released_even_if_its_runtime_is_idle() {
     let (server, link, manager) = proxied().await;
     let (idle, _link) = on_thread(move || {
         let idle = Builder::new_current_thread().enable_all().build().unwrap();

@@ -101,7 +101,7 @@ async fn a_connected_manager_keeps_working_after_all_sentinels_die() {
 }
 
 #[tokio::test]
-async fn a_wrong_sentinel_is_outvoted() {
+async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
     let guarded = Guarded::start(0).await;
     let other = Server::start().await;
     let wrong = Sentinel::start(&other, &Passwords::default()).await;

@@ -132,7 +132,7 @@ async fn owners_may_contain_separators() {
 
 /// A reservation must expire soon, because nobody removes it if its call is dropped.
 #[tokio::test]
-async fn reservations_cover_all_keys_and_expire_soon() {
+async fn a_retrying_writer_reserves_all_of_its_keys_with_a_short_expiry() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (_reader, monitor) = (hold(Read.lock(&manager, "b")).await, server.monitor().await);

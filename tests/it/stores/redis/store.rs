@@ -135,7 +135,7 @@ async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
 }
 
 #[tokio::test]
-async fn a_release_sent_after_a_dropped_acquisition_frees_the_lock_and_reports_settled() {
+async fn a_release_sent_after_a_cancelled_acquisition_confirms_that_the_lock_is_free() {
     let (server, link, manager) = proxied().await;
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
@@ -325,7 +325,7 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
 
 /// While a runtime is idle, its connection neither reads replies nor enforces timeouts.
 #[tokio::test]
-async fn a_release_behind_a_request_on_an_idle_runtime_times_out() {
+async fn a_release_times_out_if_an_earlier_request_is_stuck_on_an_idle_runtime() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     warm_up(&manager).await;

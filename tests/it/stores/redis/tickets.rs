@@ -42,7 +42,7 @@ async fn a_suspended_lock_has_the_usual_format(#[case] query: &str, #[case] name
 }
 
 #[tokio::test]
-async fn a_ticket_does_not_touch_another_programs_lock() {
+async fn resuming_with_a_stale_ticket_does_not_modify_another_programs_lock() {
     let server = Server::start().await;
     let manager = connect(&format!("{}?keys=bare&prefix=", server.url())).await;
     let ticket = suspend(manager.lock("k")).await;
@@ -113,7 +113,7 @@ async fn suspending_and_resuming_a_lock_wait_for_replica_confirmation() {
 }
 
 #[tokio::test]
-async fn tickets_survive_a_failover_unless_they_were_used() {
+async fn an_unused_ticket_works_after_a_failover_and_a_used_ticket_stays_invalid() {
     let guarded = Guarded::start(1).await;
     let manager = connect(&guarded.url()).await;
     let (open, used) = (

@@ -17,7 +17,7 @@ pub(super) async fn until_flagged(server: &Server, key: &str) {
 /// A single key is renewed on its own, and two keys are renewed in a batch.
 #[rstest]
 #[tokio::test]
-async fn flagged_locks_are_renewed_and_handed_over(
+async fn a_lock_with_a_waiter_is_renewed_and_then_handed_over(
     #[values(&["k"][..], &["k", "l"][..])] keys: &[&str],
 ) {
     let server = Server::start().await;
@@ -64,7 +64,7 @@ async fn a_retry_recognises_its_own_lock_even_if_a_waiter_has_flagged_it() {
 /// A program in another language sets the value to `<token>/<owner>`, and compares against exactly
 /// that value when it releases the lock.
 #[tokio::test]
-async fn a_hand_written_lock_is_not_flagged() {
+async fn a_waiter_does_not_modify_a_lock_that_another_program_has_set() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let theirs = "0f8fad5b-d9cb-469f-a165-70867728950e/python/31";

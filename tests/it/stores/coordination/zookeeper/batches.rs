@@ -104,7 +104,7 @@ async fn written(server: &ZooKeeper, locks: &LockManager, key: &str) -> Acquirin
 }
 
 #[tokio::test]
-async fn a_rolled_back_release_is_retried_without_being_polled() {
+async fn a_rolled_back_release_is_retried_even_if_its_future_is_not_polled() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     for round in 0..MAX_ROUNDS {

@@ -121,7 +121,7 @@ impl Halfway {
 
 #[rstest]
 #[tokio::test]
-async fn a_lock_is_renewed_and_released_on_either_side_of_a_migration(
+async fn a_lock_can_be_renewed_and_released_on_either_node_during_a_slot_migration(
     #[values(Plain, Permits(2))] mode: Mode,
     #[values(false, true)] is_moved: bool,
 ) {
@@ -148,7 +148,7 @@ async fn a_lock_is_renewed_and_released_on_either_side_of_a_migration(
 }
 
 #[tokio::test]
-async fn a_lock_is_suspended_and_resumed_on_either_side_of_a_migration() {
+async fn a_lock_can_be_suspended_and_resumed_on_either_node_during_a_slot_migration() {
     let halfway = Halfway::new().await;
     let manager = connect(&halfway.cluster.url()).await;
     let lock = || manager.lock(&halfway.key);
@@ -210,7 +210,7 @@ async fn waiters_resume_after_the_migration() {
 }
 
 #[tokio::test]
-async fn a_fenced_call_reports_the_migration_in_its_error() {
+async fn requesting_a_fencing_token_during_a_slot_migration_returns_a_transient_error() {
     let halfway = Halfway::new().await;
     let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
     halfway.begin().await;
@@ -272,7 +272,7 @@ async fn a_result_is_replayed_during_the_migration() {
 /// Some resharding tools update the slot's old owner first, so for a moment the two nodes redirect
 /// to each other.
 #[tokio::test]
-async fn a_redirect_loop_is_retried() {
+async fn a_call_succeeds_after_a_temporary_redirect_loop() {
     let halfway = Halfway::new().await;
     let (from, to) = (&halfway.cluster.nodes[0], &halfway.cluster.nodes[1]);
     let set = |id: String| {

@@ -251,7 +251,7 @@ async fn closed_idle_connections_do_not_fail_any_call() {
 /// five servers doesn't survive an early expiry on one of them. A renewal avoids this by copying
 /// the lock to the other servers.
 #[tokio::test]
-async fn only_a_renewed_lock_survives_an_early_expiry() {
+async fn a_lock_on_a_bare_majority_survives_expiring_on_one_server_only_if_it_was_renewed() {
     let five = Five::start().await;
     let (one, other) = (over(&five.links).await, over(&five.links).await);
     let by_three = async |key: &str, ttl| {

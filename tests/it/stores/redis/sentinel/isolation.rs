@@ -8,7 +8,7 @@ use super::*;
 #[case::dead_replica_and_its_sentinel(true, 1)]
 #[case::dead_sentinels(false, 3)]
 #[tokio::test]
-async fn a_lock_survives_if_only_replicas_or_only_most_sentinels_are_down(
+async fn a_lock_survives_losing_either_the_replica_or_a_majority_of_sentinels(
     #[case] is_replica_dead: bool,
     #[case] dead_sentinels: usize,
     #[values(0, 1)] acks: u32,
@@ -37,7 +37,7 @@ async fn a_lock_survives_if_only_replicas_or_only_most_sentinels_are_down(
 }
 
 #[tokio::test]
-async fn losing_the_replica_and_most_sentinels_ends_a_lease_with_replica_acks() {
+async fn with_replica_acks_a_lock_is_lost_if_both_the_replica_and_most_sentinels_are_down() {
     let guarded = Guarded::start(1).await;
     let manager = builder(guarded.url())
         .replica_acks(1)
