@@ -95,7 +95,7 @@ async fn one_day(managers: &[LockManager; 2], day: u32) -> Result<(), LockError>
 }
 
 #[test]
-fn memory_and_tasks_do_not_grow() {
+fn memory_use_and_task_count_do_not_grow_over_a_simulated_year() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)

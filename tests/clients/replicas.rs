@@ -47,7 +47,7 @@ pub(crate) async fn serve(store: &str, api: String) {
 }
 
 #[tokio::test]
-async fn three_replicas_send_each_request_once() {
+async fn three_service_instances_never_send_a_duplicate_request() {
     let (redis, api) = (Server::start().await, Api::start().await);
     let mut replicas = Vec::new();
     for _ in 0..3 {

@@ -176,7 +176,7 @@ fn same<R>(plain: impl Future<Output = R>, locked: impl Future<Output = R>) {
 }
 
 #[test]
-fn arguments_are_dropped_in_order_and_before_the_release() {
+fn arguments_are_dropped_in_the_usual_order_before_the_lock_is_released() {
     let loud = Loud;
     let pair = || (loud("pair.0"), loud("pair.1"));
     same(

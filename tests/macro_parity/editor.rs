@@ -147,7 +147,7 @@ fn only_valid_argument_names_and_values_are_offered() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn declared_variables_have_completions_in_the_body() {
+fn completions_are_offered_for_variables_that_the_attribute_declares() {
     let attribute = r#"scheduled(key = "a", every = "1h", lease = a, fencing_token = b, due = c)"#;
     for (variable, method) in [("a", "ensure_held"), ("b", "get"), ("c", "elapsed")] {
         let names = offered(

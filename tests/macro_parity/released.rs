@@ -83,7 +83,7 @@ fn programs_written_for_earlier_releases_still_compile(#[case] commit: &str, #[c
 /// A warning that was added to the attribute must not break a program that used to compile under
 /// `#![deny(warnings)]`.
 #[test]
-fn warnings_about_replaying_a_wrong_result_do_not_fail_a_deny_warnings_build() {
+fn warnings_about_an_incomplete_key_do_not_fail_a_build_that_denies_warnings() {
     let code = r#"
         #![deny(warnings)]
         #[distlock::distributed_lock(key = "order:<id>", idempotent = "24h")]

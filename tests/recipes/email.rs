@@ -163,7 +163,7 @@ async fn cancelling_a_call_that_waits_for_a_permit_does_not_leave_the_key_in_dou
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_while_waiting_does_not_leave_the_key_in_doubt() {
+async fn a_crash_while_waiting_for_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |store, locks| {
         crash_at(seconds(5), store, "voucher:7", locks.scope(send_voucher(7))).await;
     })
@@ -171,7 +171,7 @@ async fn a_crash_while_waiting_does_not_leave_the_key_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_while_waiting_does_not_leave_the_key_in_doubt() {
+async fn a_shutdown_while_waiting_for_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| {
         let shutdown = async {
             seconds(5).await;

@@ -137,7 +137,7 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_running_job_is_removed_once_it_finishes_and_does_not_delay_other_jobs() {
+    async fn removing_a_running_job_waits_for_its_run_but_does_not_delay_adding_other_jobs() {
         let (store, locks) = start().await;
         follow(locks.clone());
         follow(replica(&store).await);

@@ -92,7 +92,7 @@ mod rate {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_second_reminder_is_rejected() {
+    async fn a_second_reminder_right_after_the_first_is_rejected() {
         let (_, locks) = start().await;
         locks.scope(remind(7)).await.unwrap();
         assert!(locks.scope(remind(7)).await.unwrap_err().is_busy());

@@ -177,7 +177,7 @@ mod fail_open {
     sample!("fail-open-when-the-store-is-down-1");
 
     #[tokio::test(start_paused = true)]
-    async fn the_work_runs_during_an_outage() {
+    async fn the_work_runs_without_the_lock_during_a_store_outage() {
         let (store, locks) = start().await;
         store.fail(u32::MAX);
         assert_eq!(refresh(&locks).await.unwrap(), 1200);

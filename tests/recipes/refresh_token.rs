@@ -107,7 +107,7 @@ async fn a_refresh_survives_a_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refresh_survives_a_lost_lock() {
+async fn a_refreshed_token_is_saved_even_if_the_lock_is_lost_during_the_refresh() {
     let (store, locks) = start().await;
     let lose = async {
         until("provider").await;

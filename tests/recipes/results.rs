@@ -51,7 +51,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_payment_passes_the_manuals_crash_test() {
+    async fn a_payment_retried_after_a_crash_at_any_await_is_charged_once() {
         start().await;
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {
@@ -147,7 +147,7 @@ mod list_of_keys {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retry_with_reordered_keys_replays_the_result_saved_by_the_outer_attribute() {
+    async fn a_retry_that_lists_the_keys_in_another_order_does_not_repeat_the_work() {
         let (_, locks) = start().await;
         for keys in [["stock:1", "stock:2"], ["stock:2", "stock:1"]] {
             locks.scope(reserve(7, keys)).await.unwrap();

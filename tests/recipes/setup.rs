@@ -57,7 +57,7 @@ mod anyhow_errors {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn other_errors_return_500() {
+    async fn an_application_error_returns_500() {
         let (_, locks) = start().await;
         let response = to_response(locks.scope(ship(42)).await.unwrap_err());
         assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);

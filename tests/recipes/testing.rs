@@ -15,7 +15,7 @@ mod whole_server {
     }
 
     #[tokio::test]
-    async fn a_handler_finds_the_lock_manager() {
+    async fn a_handler_can_use_the_lock_manager_that_the_test_provides() {
         let app = Router::new().route("/", axum::routing::get(count_stock));
         let app = with_locks(app, LockManager::in_memory());
         let response = app.oneshot(Request::new(String::new())).await.unwrap();

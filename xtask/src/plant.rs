@@ -101,7 +101,8 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
 }
 
 #[test]
-fn each_fault_matches_exactly_one_place_in_its_file() -> Result<(), Box<dyn std::error::Error>> {
+fn the_code_that_each_planted_fault_replaces_occurs_exactly_once_in_its_file()
+-> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
         let code = fs::read_to_string(Path::new(crate::command::ROOT).join(file))?;
         assert_eq!(

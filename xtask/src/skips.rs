@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_every_step_skips_is_reported() {
+    fn a_test_that_is_skipped_in_every_test_run_is_reported() {
         let step = |passed: &str, left_out: [&str; 2]| Tested {
             target: "main.rs".to_owned(),
             passed: vec![passed.to_owned()],

@@ -351,7 +351,7 @@ async fn etcd_still_accepts_writes_after_adding_a_member_as_advised() {
 }
 
 #[tokio::test]
-async fn a_directory_keeps_its_results_when_it_is_secured_and_moved() {
+async fn saved_results_survive_restricting_and_moving_the_directory_as_advised() {
     let folder = Folder::on_disk();
     let [old, new] = ["old", "new"].map(|name| folder.root().with_file_name(name));
     let url = format!("file://{}", old.display());

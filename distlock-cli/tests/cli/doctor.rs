@@ -327,7 +327,7 @@ async fn doctor_recommends_min_replicas_to_write_for_sentinel() {
 }
 
 #[tokio::test]
-async fn independent_servers_in_one_url_are_reported() {
+async fn doctor_reports_a_url_that_lists_servers_from_different_clusters() {
     let (one, other) = tokio::join!(Postgres::start(), Postgres::start());
     let (first, second) = tokio::join!(
         etcd::Options::single("").start(),

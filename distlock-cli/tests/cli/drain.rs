@@ -54,7 +54,7 @@ async fn a_drained_scheduled_run_records_its_outcome_and_no_new_run_starts() {
 }
 
 #[tokio::test]
-async fn a_second_signal_interrupts_the_run() {
+async fn a_second_signal_interrupts_a_draining_run() {
     let server = Server::start().await;
     for second in [Signal::TERM, Signal::INT, Signal::HUP] {
         let key = second.as_raw().to_string();
@@ -70,7 +70,7 @@ async fn a_second_signal_interrupts_the_run() {
 }
 
 #[tokio::test]
-async fn ctrl_c_is_forwarded_and_a_later_sigterm_does_not_drain() {
+async fn ctrl_c_is_forwarded_and_a_later_sigterm_stops_the_command_without_draining() {
     let text = "trap 'echo INT' INT; echo; while :; do sleep 0.1; done";
     let (mut child, _) = script(MEMORY, "k --drain", text).await;
 

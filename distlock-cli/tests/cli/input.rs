@@ -184,7 +184,7 @@ async fn unexpanded_variables_and_stray_characters_are_rejected_unless_percent_e
 }
 
 #[tokio::test]
-async fn a_suspicious_path_or_prefix_warns_but_uses_the_same_data_as_its_encoded_form() {
+async fn a_suspicious_path_or_prefix_triggers_a_warning_but_works_like_its_encoded_form() {
     let folder = Folder::new();
     let path = format!("file://{}", folder.0.display());
     let pay = async |url: &str, variable: &str, flag: &[&str]| {
@@ -230,7 +230,7 @@ async fn a_suspicious_path_or_prefix_warns_but_uses_the_same_data_as_its_encoded
 }
 
 #[tokio::test]
-async fn a_url_with_a_wrong_separator_is_rejected_but_the_suggested_url_finds_its_data() {
+async fn a_url_with_a_wrong_separator_is_rejected_and_the_suggested_fix_keeps_saved_results() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     let pay = "run k --quiet --idempotent 1h echo paid";

@@ -60,7 +60,7 @@ async fn interrupted_work_is_repeated() {
 /// On a busy machine, the script can exit before `distlock` handles a signal sent to their process
 /// group. To simulate that, this test signals every process except `distlock`.
 #[tokio::test]
-async fn a_signal_interrupts_the_run_even_before_distlock_handles_it() {
+async fn a_run_counts_as_interrupted_even_if_it_exits_before_distlock_handles_the_signal() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), TIDY).await;
     let [witness, shell] = children(supervisor(&child).await)[..] else {
@@ -108,7 +108,7 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
 }
 
 #[tokio::test]
-async fn an_interrupted_run_stays_in_doubt_even_if_it_exits_with_a_definite_code() {
+async fn an_interrupted_run_stays_in_doubt_even_if_its_exit_code_is_listed_as_definite() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once --definite 1");
     let failing = "trap : TERM; sh -c 'echo; exec sleep 600' || exit 1";
@@ -200,7 +200,7 @@ async fn an_interruption_is_logged_before_the_command_exits() {
 }
 
 #[tokio::test]
-async fn a_run_terminated_by_any_other_signal_is_logged() {
+async fn termination_by_sigusr1_sigprof_or_sigkill_is_logged() {
     for (sent, said) in [
         (Signal::USR1, "the command was terminated by signal"),
         (Signal::PROF, "distlock itself was terminated"),
@@ -240,7 +240,7 @@ async fn sigusr1_does_not_interrupt_the_run() {
 }
 
 #[tokio::test]
-async fn sighup_reload_does_not_stop_the_command_or_its_daemon() {
+async fn a_command_that_handles_sighup_keeps_running_and_so_does_its_daemon() {
     let server = Server::start().await;
     let text = "trap 'echo reloaded' HUP; trap 'exit 0' USR1; \
                 setsid sh -c 'echo $$; exec sleep 600 >/dev/null 2>&1' & \

@@ -197,7 +197,7 @@ async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
 
 /// Follows the steps on the troubleshooting page, using the listener from the monitoring page.
 #[tokio::test]
-async fn a_listener_reports_each_waiting_call_while_status_shows_only_the_process() {
+async fn status_shows_the_waiting_process_and_a_listener_reports_each_long_wait() {
     let server = Server::start().await;
     let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let report_long_wait = move |event: &LockEvent| {

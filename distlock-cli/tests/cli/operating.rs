@@ -227,7 +227,7 @@ async fn status_reports_each_kind_of_problem_and_exits_with_1() {
 }
 
 #[tokio::test]
-async fn forgetting_a_jobs_list_entry_removes_it_from_the_list() {
+async fn forget_can_remove_a_job_from_the_job_list() {
     let server = Server::start().await;
     yearly_job(&server, "report", Ok(()))
         .await

@@ -45,7 +45,7 @@ async fn the_command_is_not_run_after_a_usage_error() {
 }
 
 #[tokio::test]
-async fn quiet_and_conflict_exit_code_apply_to_a_skipped_command() {
+async fn the_quiet_and_conflict_exit_code_options_apply_only_when_the_command_is_skipped() {
     let server = Server::start().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [

@@ -171,7 +171,7 @@ async fn the_lock_is_held_until_background_processes_exit() {
 }
 
 #[tokio::test]
-async fn background_processes_are_still_awaited_and_killed_after_listing_them_fails() {
+async fn a_failure_to_list_background_processes_does_not_leave_them_running() {
     let (mut child, background) =
         script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
     let supervisor = Some(supervisor(&child).await);
@@ -482,7 +482,7 @@ async fn during_an_outage_the_command_receives_sigterm_before_sigkill() {
 }
 
 #[tokio::test]
-async fn a_revoked_command_is_gone_before_the_next_holder_starts() {
+async fn a_command_whose_lock_is_revoked_is_stopped_before_the_next_holder_starts() {
     let server = Server::start().await;
     let (child, grandchild) = script(&server.url(), "k --ttl 20s", STUBBORN).await;
     assert_eq!(
@@ -498,7 +498,7 @@ async fn a_revoked_command_is_gone_before_the_next_holder_starts() {
 }
 
 #[tokio::test]
-async fn a_revoked_command_is_not_saved_as_a_success() {
+async fn a_run_whose_lock_is_revoked_is_not_saved_as_a_success() {
     let server = Server::start().await;
     let (child, _) = script(
         &server.url(),

@@ -67,7 +67,7 @@ async fn the_command_receives_a_signal_once_however_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_signal_to_the_group_reaches_a_command_that_has_left_it() {
+async fn a_signal_to_distlocks_process_group_reaches_a_command_in_another_group() {
     let mut child = distlock(MEMORY, "run k timeout 600 sh -c")
         .arg("echo; sleep 600")
         .spawn()
@@ -147,7 +147,7 @@ async fn ctrl_c_during_the_release_terminates_distlock_with_sigint() {
 }
 
 #[tokio::test]
-async fn distlock_releases_the_lock_and_dies_of_the_commands_signal_without_a_core_dump() {
+async fn distlock_releases_the_lock_and_reraises_the_commands_fatal_signal_without_a_core_dump() {
     let (server, folder) = (Server::start().await, Folder::new());
     for signal in [Signal::SEGV, Signal::KILL, Signal::PIPE] {
         let mut command = Command::new("sh");

@@ -51,7 +51,7 @@ async fn the_command_runs_via_the_dynamic_loader_and_without_procfs() {
 }
 
 #[tokio::test]
-async fn the_command_warns_and_runs_without_a_subreaper() {
+async fn distlock_warns_but_runs_the_command_if_subreapers_are_unsupported() {
     let mut command = distlock(MEMORY, "run k echo ran");
     // QEMU's user mode returns this error.
     // SAFETY: between fork and exec, this only makes system calls.
@@ -108,7 +108,7 @@ async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_s
 }
 
 #[tokio::test]
-async fn the_system_time_zone_and_a_missing_user_name_are_reported() {
+async fn an_ignored_system_time_zone_and_a_missing_user_name_are_reported() {
     if !has_namespaces().await {
         return;
     }

@@ -122,7 +122,7 @@ async fn a_pager_and_the_command_share_the_terminal() {
 }
 
 #[tokio::test]
-async fn sigterm_to_all_processes_is_reported_as_a_signal() {
+async fn the_shell_prints_terminated_when_all_processes_receive_sigterm() {
     compare("$LOCK sh stop-all", &[], "Terminated").await;
 }
 
@@ -217,7 +217,7 @@ async fn forget_prints_a_command_that_puts_the_key_back_in_doubt() {
 }
 
 #[tokio::test]
-async fn restoring_never_replaces_a_newer_result() {
+async fn restoring_a_forgotten_result_never_overwrites_a_newer_one() {
     let server = Server::start().await;
     let mut terminal = Terminal::open("", &server.url()).await;
     let pay = "distlock run k --idempotent 1h true";

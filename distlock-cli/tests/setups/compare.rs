@@ -121,21 +121,21 @@ mod tests {
     }
 
     #[test]
-    fn after_a_fixed_failure_later_commands_may_change_their_outcome_but_not_fail() {
+    fn only_new_failures_are_reported_after_a_command_that_no_longer_fails() {
         let old = ["a | fails | 2", "b | works | 1", "c | works | 0"];
         let new = ["a | works | 0", "b | works | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["c"]);
     }
 
     #[test]
-    fn differences_after_an_unchanged_failure_are_still_reported() {
+    fn differences_are_still_reported_after_a_command_that_fails_in_both_versions() {
         let old = ["a | fails | 2", "b | works | 1"];
         let new = ["a | fails | 2", "b | works | 0"];
         assert_eq!(differing(&old, &new), ["b"]);
     }
 
     #[test]
-    fn repeated_work_is_always_reported_but_an_error_that_replaces_it_is_not() {
+    fn repeating_work_is_always_reported_but_failing_instead_of_repeating_is_not() {
         let old = ["a | fails | 125", "b | repeats | 0", "c | repeats | 0"];
         let new = ["a | repeats | 0", "b | repeats | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["a", "b"]);

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn rewriting_the_recordings_changes_nothing() {
+    fn parsing_and_serializing_the_recordings_reproduces_the_file() {
         assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 

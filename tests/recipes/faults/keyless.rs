@@ -151,7 +151,7 @@ async fn only_a_failure_after_sending_leaves_the_order_in_doubt() {
 }
 
 #[tokio::test]
-async fn the_job_recovers_payments_and_skips_other_keys() {
+async fn the_job_recovers_in_doubt_payments_and_leaves_other_in_doubt_keys_alone() {
     #[once(key = "order:<order>:refund")]
     async fn refund(order: u64) -> Result<(), PayError> {
         Err(PayError::Lookup)

@@ -196,7 +196,7 @@ async fn a_stuck_attempt_stays_open_until_it_is_marked_refused() {
 }
 
 #[tokio::test]
-async fn a_receipt_overrides_a_refusal_regardless_of_which_is_saved_first() {
+async fn an_attempt_with_a_receipt_counts_as_paid_even_if_it_is_also_marked_refused() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         shop::mark_refused(&attempt.id).await.unwrap();
@@ -231,7 +231,7 @@ async fn an_attempt_is_not_resent_after_the_provider_forgets_its_key() {
 }
 
 #[tokio::test]
-async fn the_job_finishes_each_open_attempt() {
+async fn the_scheduled_job_resolves_unfinished_payment_attempts() {
     with_tables(SETUP, async {
         lose_answer("order:1", "server error").await;
         lose_answer("order:2", "declined").await;

@@ -92,7 +92,7 @@ async fn with_the_builder<E: Debug>(
 }
 
 #[tokio::test]
-async fn requests_that_finish_on_drop_distinguish_work_errors_from_lock_errors() {
+async fn run_or_else_converts_only_lock_errors_when_on_drop_is_set_to_finish() {
     let locks = LockManager::in_memory();
     let run_all = async || {
         let work = || async { Err::<u32, _>(Status::not_found("no such order")) };

@@ -49,7 +49,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn holding_both_the_advisory_lock_and_ours_excludes_older_and_newer_versions() {
+async fn a_service_version_that_takes_both_locks_blocks_versions_that_take_only_one() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;
@@ -88,7 +88,7 @@ async fn holding_both_the_advisory_lock_and_ours_excludes_older_and_newer_versio
 }
 
 #[tokio::test]
-async fn the_job_skips_runs_that_are_scheduled_before_it_takes_over_from_the_old_cron() {
+async fn the_new_job_does_no_work_until_the_time_when_it_replaces_the_old_cron_job() {
     for (first_due, reports) in [
         (SystemTime::now() + 10 * LONG, None),
         (UNIX_EPOCH, Some("1")),

@@ -27,12 +27,12 @@ struct Target {
 }
 
 #[tokio::test]
-async fn old_and_new_handlers_never_overlap_when_keys_are_bare() {
+async fn old_and_new_handlers_never_overlap_when_they_use_the_same_redis_key() {
     assert_eq!(overlaps_of_deployment(BARE).await, 0);
 }
 
 #[tokio::test]
-async fn old_and_new_handlers_overlap_when_keys_are_not_bare() {
+async fn old_and_new_handlers_overlap_when_they_use_different_redis_keys() {
     assert!(overlaps_of_deployment("").await > 0);
 }
 

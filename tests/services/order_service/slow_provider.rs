@@ -64,7 +64,7 @@ async fn an_in_doubt_order_is_not_charged_again() {
 /// An error from a gateway in front of the provider doesn't tell the service whether the provider
 /// made the charge.
 #[tokio::test]
-async fn a_response_from_a_gateway_leaves_the_outcome_of_the_charge_unknown() {
+async fn a_gateway_error_is_not_treated_as_proof_that_the_charge_failed() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let all = [
         Own {

@@ -66,12 +66,12 @@ async fn assert_replicas_share_their_work(deployment: &Deployment) {
 }
 
 #[tokio::test]
-async fn a_url_is_required_outside_of_cargo_run() {
+async fn the_service_requires_a_store_url_unless_it_is_started_by_cargo_run() {
     assert_refuses(&[]).await;
 }
 
 #[tokio::test]
-async fn a_url_is_required_when_an_address_is_set() {
+async fn the_service_requires_a_store_url_when_a_listen_address_is_set() {
     assert_refuses(&[("CARGO", "cargo"), ("ADDRESS", "127.0.0.1:0")]).await;
 }
 

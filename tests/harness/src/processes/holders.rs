@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hold_ends_at_its_last_uninterrupted_step_and_ignores_the_end_line() {
+    fn the_end_time_of_a_hold_is_taken_from_its_last_start_or_step_log_line() {
         let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
         let holds = holds(log);
         let found: Vec<_> = holds
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_may_overlap_only_if_all_are_readers_or_all_fit_the_smallest_permit_limit() {
+    fn only_readers_or_permit_holders_within_the_smallest_limit_may_overlap() {
         let go_together = |kinds: &str| {
             Kind::go_together(
                 &kinds

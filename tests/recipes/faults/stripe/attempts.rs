@@ -180,7 +180,7 @@ async fn a_refund_with_a_lost_reply_is_made_once() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn losing_the_saved_attempt_charges_twice() {
+async fn the_customer_is_charged_twice_if_the_database_loses_the_saved_attempt() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         shop.database.run("DELETE FROM attempts").await;

@@ -65,7 +65,7 @@ async fn pay_in_two_tabs(case: &str, open_tab: impl AsyncFn() -> String, expecte
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn an_old_tab_cannot_pay_a_second_time() {
+async fn an_order_that_is_open_in_two_browser_tabs_is_charged_once() {
     let open_tab = async || intent_for(42, 1200).await.unwrap();
     in_shop(async |_| pay_in_two_tabs("One saved intent", open_tab, 1).await).await;
 }
