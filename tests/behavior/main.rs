@@ -159,7 +159,7 @@ const ENGINE_SAMPLE: &[&str] = &[
     "runtimes::leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked",
     "runtimes::a_guard_dropped_outside_a_runtime_releases_its_lock",
     "runtimes::shutting_down_a_runtime_releases_the_locks_of_its_tasks",
-    "runtimes::manager_outlives_its_runtime",
+    "runtimes::a_manager_still_works_after_the_runtime_that_built_it_shuts_down",
     "runtimes::a_waiter_on_a_blocked_runtime_does_not_block_later_waiters",
     "runtimes::many_runtimes_share_few_connections",
     "blocking::blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime",

@@ -146,7 +146,7 @@ fn overlaps_and_double_charges_are_found() {
 }
 
 #[test]
-fn outages_are_measured_between_charges_rather_than_payments() {
+fn an_outage_is_measured_between_charges_and_ignores_when_payment_calls_return() {
     let mut history = History::default();
     let output = "9 charge 7\n40 paid 7\n160 charge 8\n161 paid 8\n";
     history.add(0, output, None);

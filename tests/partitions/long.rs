@@ -42,7 +42,7 @@ enum Fault {
 #[rstest]
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
-async fn each_fault(
+async fn the_documented_guarantees_hold_under_each_network_fault(
     #[values(
         Setup::Redis,
         Setup::Sentinel,

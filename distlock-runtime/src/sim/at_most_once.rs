@@ -365,7 +365,7 @@ fn a_payment_that_outlives_its_lease_is_not_repeated() {
 /// The first process is frozen before it reads the reply that grants the lock. Meanwhile, a second
 /// process replaces its mark and makes the charge.
 #[test]
-fn a_retry_does_not_trust_the_mark_from_a_stale_acquisition() {
+fn a_frozen_caller_does_not_charge_again_after_another_process_replaced_its_mark() {
     run(0, async || {
         let world = World::new(true);
         let frozen = Process::new(1, 0.0);

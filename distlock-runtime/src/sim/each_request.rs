@@ -33,7 +33,7 @@ use crate::{Doubt, LockError, Recovery};
 const MAX_SHOWN: usize = 12;
 
 #[test]
-fn a_payment_is_replayed() {
+fn a_repeated_payment_returns_the_first_receipt() {
     for payer in [Payer::Waits, Payer::Retries] {
         sweep(LateMark::IsRefused, async |world| {
             world.expect_receipt(payer, 1).await?;
@@ -175,7 +175,7 @@ fn recover_saves_the_charge_that_it_finds() {
 }
 
 #[test]
-fn recover_lets_an_uncharged_payment_run_again_after_settle() {
+fn recover_lets_an_uncharged_payment_run_again_after_the_settle_time() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -210,7 +210,7 @@ fn a_retry_charges_if_neither_lookup_finds_a_charge() {
 /// The order has either a saved result, a mark from a failed attempt, or a mark from a crashed
 /// attempt.
 #[test]
-fn a_different_amount_is_rejected() {
+fn a_retry_with_a_different_amount_is_rejected() {
     for body in [
         Body::Charges,
         Body::TimesOutAfterCharge,
@@ -231,7 +231,7 @@ fn a_different_amount_is_rejected() {
 }
 
 #[test]
-fn a_different_amount_is_still_rejected_after_a_lookup() {
+fn a_retry_with_a_different_amount_is_still_rejected_after_a_lookup() {
     for recovery in [Recovery::NotDone, Recovery::Found(1)] {
         sweep(LateMark::MayStay, async |world| {
             let doubt = world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
@@ -245,7 +245,7 @@ fn a_different_amount_is_still_rejected_after_a_lookup() {
 }
 
 #[test]
-fn a_different_amount_is_accepted_if_the_first_was_never_charged() {
+fn a_retry_with_a_different_amount_is_accepted_if_the_first_attempt_did_not_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;

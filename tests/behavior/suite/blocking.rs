@@ -9,7 +9,7 @@ tests![
     blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime,
     a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked,
     the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_panics,
-    result_is_shared_with_async_calls(Results),
+    an_async_call_receives_the_result_that_a_blocking_call_saved(Results),
     blocking_calls_support_reentrancy_and_fencing_tokens,
     shutdown_waits_for_a_blocking_function_to_finish
 ];
@@ -118,7 +118,7 @@ async fn the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_pan
     .await;
 }
 
-async fn result_is_shared_with_async_calls(cx: &Context) {
+async fn an_async_call_receives_the_result_that_a_blocking_call_saved(cx: &Context) {
     #[distributed_lock(key = "k", global, blocking, wait = LONG, idempotent = "1h", skip(value), name = "pay", manager = locks)]
     fn charge(locks: &LockManager, value: u32) -> Outcome {
         Ok(value)

@@ -19,7 +19,7 @@ tests![
     blocked_runtime_does_not_leak_a_lock(Results),
     large_results_on_a_slow_link_do_not_block_other_calls(Servers, Results),
     many_distinct_ttls_do_not_affect_other_locks(Servers, Results),
-    blocked_key_does_not_affect_other_locks(Proxies),
+    requests_that_hang_on_one_key_do_not_affect_other_locks(Proxies),
     slow_store_is_not_treated_as_down(Proxies),
     calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(Proxies)
 ];
@@ -208,7 +208,7 @@ async fn many_distinct_ttls_do_not_affect_other_locks(cx: &Context) {
 
 /// The server blocks all requests for one key. Calls repeatedly try to acquire that key: on its
 /// own, together with an unrelated key, and with a timeout that cancels them.
-async fn blocked_key_does_not_affect_other_locks(cx: &Context) {
+async fn requests_that_hang_on_one_key_do_not_affect_other_locks(cx: &Context) {
     let holder = hold(cx.other.lock("z")).await;
     let blocker = cx.servers().block(&cx.namespace, "z").await;
     let impatient = cx.impatient().await;

@@ -16,7 +16,7 @@ tests![
     forget_clears_an_in_doubt_key_only_if_the_given_token_matches(Url, Results),
     resolve_saves_a_result_for_an_in_doubt_key(Url, Results),
     forget_requires_force_before_the_settle_time_has_passed(Url, Results),
-    run_shares_a_semaphore_with_library_calls(Url, Shared),
+    the_run_command_shares_a_semaphore_with_library_calls(Url, Shared),
     migrate_reports_the_schema_and_doctor_confirms_the_permissions(Url)
 ];
 
@@ -147,7 +147,7 @@ async fn an_idempotent_command_is_skipped_until_its_result_is_forgotten(cx: &Con
     assert!(output(cx, "show k --result", 0).await.contains("424242"));
 }
 
-async fn run_shares_a_semaphore_with_library_calls(cx: &Context) {
+async fn the_run_command_shares_a_semaphore_with_library_calls(cx: &Context) {
     let _guard = hold(cx.locks.lock("k").permits(2)).await;
     let (child, token) = running(cx, "k --permits 2").await;
     assert_eq!(token, "");

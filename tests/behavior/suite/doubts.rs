@@ -10,15 +10,15 @@ tests![
     only_in_doubt_keys_are_listed(Results),
     long_keys_and_keys_with_special_characters_are_listed(Results),
     resolve_saves_a_result(Results),
-    forget_holds_the_lock_while_deleting(Results),
+    forget_holds_the_lock_while_deleting_a_saved_result(Results),
     forget_is_rejected_while_a_call_is_running(Results),
     forget_is_rejected_while_a_call_that_lost_its_lock_is_running(Results),
     forget_doubt_does_not_clear_a_newer_attempt(Results),
     forget_doubt_is_rejected_before_the_settle_time_has_passed(Results),
-    new_process_can_clear_an_in_doubt_key_after_settle(Results),
+    a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(Results),
     in_doubt_key_reports_how_the_attempt_ended(Results),
-    in_doubt_key_is_listed_while_an_outer_call_holds_it(Results),
-    keep_doubt_can_exceed_the_idempotent_time(Results),
+    an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(Results),
+    keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(Results),
     resolve_leaves_no_mark(Results)
 ];
 
@@ -127,7 +127,7 @@ async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
 }
 
 /// Without the lock, a delayed deletion could remove the next call's result.
-async fn forget_holds_the_lock_while_deleting(cx: &Context) {
+async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     leave_in_doubt(cx.locks.lock("k")).await;
     assert!(locks.forget("k").await.unwrap());
@@ -204,7 +204,7 @@ async fn forget_doubt_is_rejected_before_the_settle_time_has_passed(cx: &Context
 
 /// Each attempt uses a new lock manager, which hasn't seen the mark before. This mimics an operator
 /// who runs the `distlock` command repeatedly.
-async fn new_process_can_clear_an_in_doubt_key_after_settle(cx: &Context) {
+async fn a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(cx: &Context) {
     let request = once(cx.locks.lock("k")).recover(Duration::from_secs(1), || async { Ok(None) });
     let failed = request.run(fails(LockError::NotInstalled)).await;
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
@@ -264,7 +264,7 @@ async fn in_doubt_key_reports_how_the_attempt_ended(cx: &Context) {
 
 /// The failed attempt shares its token with the outer call, which is still running, so the attempt
 /// could be mistaken for a running one.
-async fn in_doubt_key_is_listed_while_an_outer_call_holds_it(cx: &Context) {
+async fn an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(cx: &Context) {
     under(cx.locks.lock("k"), async {
         leave_in_doubt(cx.locks.lock("k")).await;
         assert_eq!(listed(cx, "").await, ["k"]);
@@ -272,7 +272,7 @@ async fn in_doubt_key_is_listed_while_an_outer_call_holds_it(cx: &Context) {
     .await;
 }
 
-async fn keep_doubt_can_exceed_the_idempotent_time(cx: &Context) {
+async fn keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(cx: &Context) {
     let year = 365 * KEEP;
     let request = || {
         let request = cx.locks.lock("k").idempotent(Duration::from_secs(1));

@@ -9,9 +9,9 @@ tests![
     readers_do_not_starve_writers(Shared),
     readers_do_not_starve_a_writer_of_two_keys(Shared),
     retrying_writer_does_not_starve_readers(Shared),
-    reservation_admits_only_writers_and_expires(Shared),
+    a_reserved_lock_admits_only_writers_until_the_reservation_expires(Shared),
     reservation_takes_priority_over_the_queue(Shared, Queue),
-    retrying_call_does_not_block_its_free_keys(Shared),
+    a_multi_key_call_retrying_for_a_busy_key_leaves_its_other_keys_available(Shared),
     waiter_leaves_no_reservation(Shared, Queue, Fencing)
 ];
 
@@ -92,7 +92,7 @@ async fn retrying_writer_does_not_starve_readers(cx: &Context) {
     .await;
 }
 
-async fn retrying_call_does_not_block_its_free_keys(cx: &Context) {
+async fn a_multi_key_call_retrying_for_a_busy_key_leaves_its_other_keys_available(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key));
     let _kept = hold(reader("b")).await;
     poll_until(
@@ -125,7 +125,7 @@ async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bo
     }
 }
 
-async fn reservation_admits_only_writers_and_expires(cx: &Context) {
+async fn a_reserved_lock_admits_only_writers_until_the_reservation_expires(cx: &Context) {
     let lock = |mode: Mode| mode.of(cx.other.lock("k"));
     // Retry, because on a slow machine the reservation may expire before it is checked.
     until("a reservation of a free lock", async || {

@@ -8,7 +8,7 @@ tests![
     tokens_increase_after_release_and_expiry(Fencing),
     tokens_increase_when_callers_contend_for_the_lock(Fencing),
     tokens_increase_after_a_local_handover(Fencing),
-    handover_does_not_expose_an_unrequested_token(Fencing),
+    a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(Fencing),
     nested_call_reuses_the_outer_token(Fencing),
     a_call_that_waited_receives_a_fresh_token_and_lease(Fencing),
     multi_key_token_exceeds_the_counter_of_every_key(Fencing, Proxies)
@@ -98,7 +98,7 @@ async fn tokens_increase_after_a_local_handover(cx: &Context) {
 
 /// The waiter must not inherit the fencing token of the first key, because that token may be lower
 /// than the last one issued for the second key.
-async fn handover_does_not_expose_an_unrequested_token(cx: &Context) {
+async fn a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(cx: &Context) {
     let first = hold(cx.locks.lock("a").fencing_token(true).wait(LONG)).await;
     let both = waiter(cx.locks.lock_all(["a", "b"])).await;
     drop(first);

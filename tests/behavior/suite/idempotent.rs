@@ -6,10 +6,10 @@ use distlock::{key, track_replay};
 use super::*;
 
 tests![
-    replay_takes_one_request(Results),
+    returning_a_saved_result_takes_one_request(Results),
     failure_is_not_saved(Results),
     all_waiters_receive_the_first_calls_result(Results, Queue),
-    replay_does_not_wait_behind_a_plain_call(Results, Queue),
+    a_duplicate_call_gets_the_saved_result_without_waiting_behind_other_calls(Results, Queue),
     waiter_receives_a_result_saved_by_a_nested_call(Results),
     result_expires_under_load(Results),
     forget_takes_effect_under_load(Results),
@@ -17,7 +17,7 @@ tests![
     forget_deletes_malformed_results(Results),
     delayed_forget_does_not_delete_a_newer_result(Results),
     unreadable_result_is_an_error(Results),
-    fingerprint_is_hashed(Results),
+    a_fingerprint_is_stored_only_as_a_salted_hash(Results),
     track_replay_reports_whether_a_call_returned_a_saved_result(Results)
 ];
 
@@ -31,7 +31,7 @@ pub(super) fn replay(request: LockRequest) -> Work<'static> {
     pay(request, async { panic!("the function runs again") }.boxed())
 }
 
-async fn replay_takes_one_request(cx: &Context) {
+async fn returning_a_saved_result_takes_one_request(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     assert_eq!(pay(cx.locks.lock("k"), returns(1)).await.unwrap(), 1);
     for locks in [&locks, &cx.locks] {
@@ -69,7 +69,7 @@ async fn all_waiters_receive_the_first_calls_result(cx: &Context) {
 
 /// A retried payment must receive the saved result even if a refund is ahead of it in the queue and
 /// then holds the lock for a long time.
-async fn replay_does_not_wait_behind_a_plain_call(cx: &Context) {
+async fn a_duplicate_call_gets_the_saved_result_without_waiting_behind_other_calls(cx: &Context) {
     let cases = [
         (&["a"][..], &cx.locks, &cx.locks),
         (&["b"], &cx.other, &cx.locks),
@@ -220,7 +220,7 @@ async fn unreadable_result_is_an_error(cx: &Context) {
     }
 }
 
-async fn fingerprint_is_hashed(cx: &Context) {
+async fn a_fingerprint_is_stored_only_as_a_salted_hash(cx: &Context) {
     let stored = async |id, card: &str| {
         charge("s", id, card).await.unwrap();
         let key = format!("order:s:{id}");

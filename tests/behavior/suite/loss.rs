@@ -4,16 +4,16 @@
 use super::*;
 
 tests![
-    body_is_cancelled_when_a_renewal_finds_the_lock_gone,
-    annotated_function_stops_or_finishes_depending_on_on_lost,
-    losing_one_key_releases_the_others,
-    nested_body_is_cancelled_when_the_lock_is_lost,
+    the_function_is_cancelled_when_a_renewal_finds_the_lock_gone,
+    the_on_lost_option_decides_whether_an_annotated_function_stops_or_finishes,
+    a_multi_key_call_that_loses_one_key_releases_its_other_keys,
+    a_nested_function_is_cancelled_when_the_lock_is_lost,
     a_loss_detected_at_release_fails_the_call_unless_on_lost_is_finish,
     stale_release_does_not_free_the_next_holders_lock,
     expired_holder_does_not_release_the_next_holders_lock
 ];
 
-async fn body_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Context) {
+async fn the_function_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Context) {
     let case = async |mode: Mode, has_successor: bool| {
         let key = format!("{mode:?}:{has_successor}");
         let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
@@ -46,7 +46,7 @@ async fn body_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Context) {
     .await;
 }
 
-async fn annotated_function_stops_or_finishes_depending_on_on_lost(cx: &Context) {
+async fn the_on_lost_option_decides_whether_an_annotated_function_stops_or_finishes(cx: &Context) {
     #[distributed_lock(key = key, ttl = SHORT_TTL)]
     async fn stops(cx: &Context, key: &str) -> Outcome {
         cx.expire(key).await;
@@ -64,7 +64,7 @@ async fn annotated_function_stops_or_finishes_depending_on_on_lost(cx: &Context)
     assert_eq!([lost(stopped), finished.unwrap()], [LostReason::Gone; 2]);
 }
 
-async fn losing_one_key_releases_the_others(cx: &Context) {
+async fn a_multi_key_call_that_loses_one_key_releases_its_other_keys(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let case = async |mode: Mode| {
         let keys = ["a", "b", "c"].map(|key| format!("{mode:?}:{key}"));
@@ -82,7 +82,7 @@ async fn losing_one_key_releases_the_others(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-async fn nested_body_is_cancelled_when_the_lock_is_lost(cx: &Context) {
+async fn a_nested_function_is_cancelled_when_the_lock_is_lost(cx: &Context) {
     let case = async |outer: Mode, inner: Mode| {
         let key = format!("{outer:?}:{inner:?}");
         under(

@@ -3,8 +3,8 @@
 use super::*;
 
 tests![
-    all_keys_are_held_while_the_body_runs,
-    busy_key_leaves_the_others_free,
+    all_keys_are_held_while_the_function_runs,
+    a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy,
     calls_that_list_keys_in_opposite_orders_do_not_deadlock,
     acquire_is_retried_after_a_lost_reply
 ];
@@ -13,7 +13,7 @@ async fn holders(cx: &Context) -> Vec<usize> {
     join_all(["a", "b", "c"].map(|key| cx.holders(key))).await
 }
 
-async fn all_keys_are_held_while_the_body_runs(cx: &Context) {
+async fn all_keys_are_held_while_the_function_runs(cx: &Context) {
     for (mode, turn) in cx
         .modes()
         .into_iter()
@@ -36,7 +36,7 @@ async fn all_keys_are_held_while_the_body_runs(cx: &Context) {
     }
 }
 
-async fn busy_key_leaves_the_others_free(cx: &Context) {
+async fn a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy(cx: &Context) {
     let pairs = cx
         .modes()
         .into_iter()

@@ -11,7 +11,7 @@ tests![
     a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(Results),
     outer_call_does_not_wait_for_a_dropped_nested_call(Results),
     shutdown_waits_for_a_dropped_call_to_finish(Results),
-    blocking_closure_keeps_the_locks_held,
+    locks_stay_held_until_a_blocking_closure_finishes_even_if_its_call_is_dropped,
     blocking_closure_can_acquire_locks_during_a_shutdown,
     result_is_saved_while_a_blocking_closure_is_still_running(Results)
 ];
@@ -108,7 +108,9 @@ fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
         .boxed()
 }
 
-async fn blocking_closure_keeps_the_locks_held(cx: &Context) {
+async fn locks_stay_held_until_a_blocking_closure_finishes_even_if_its_call_is_dropped(
+    cx: &Context,
+) {
     #[distributed_lock(key = "outer", global)]
     #[distributed_lock(key = "k", global, lease = lease)]
     async fn render(work: Work<'static>) -> Outcome {

@@ -9,17 +9,17 @@ use super::at_most_once::{
 use super::*;
 
 tests![
-    a_result_found_by_the_lookup_is_replayed_to_later_calls(Results),
-    empty_lookup_is_trusted_only_after_settle(Results),
-    empty_lookup_is_not_trusted_for_a_day_if_settle_is_unset(Results),
+    a_result_found_by_the_lookup_is_returned_to_later_calls(Results),
+    a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(Results),
+    a_lookup_that_finds_nothing_is_trusted_only_after_a_day_if_settle_is_unset(Results),
     a_wrong_lookup_does_not_cause_the_work_to_run_twice(Results),
-    resolve_corrects_a_wrong_lookup(Results),
+    resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(Results),
     after_an_empty_lookup_a_retry_does_one_more_lookup_and_then_runs(Results),
     recover_skips_a_key_whose_state_has_changed(Results),
     a_failed_lookup_leaves_the_key_in_doubt(Results),
     retries_are_rejected_while_a_lookup_is_running(Results),
-    a_running_attempt_that_lost_its_lock_is_not_cleared(Results),
-    a_new_process_can_recover_an_in_doubt_key_after_settle(Results)
+    recover_does_not_clear_the_mark_of_a_running_attempt_that_lost_its_lock(Results),
+    a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(Results)
 ];
 
 type Recovered = Result<Recovery<u32>, LockError>;
@@ -41,7 +41,7 @@ async fn is_in_doubt(cx: &Context) -> bool {
     cx.other.doubt("k").await.unwrap().is_some()
 }
 
-async fn a_result_found_by_the_lookup_is_replayed_to_later_calls(cx: &Context) {
+async fn a_result_found_by_the_lookup_is_returned_to_later_calls(cx: &Context) {
     let doubt = doubt_with(cx, TTL).await;
 
     let lookup = async {
@@ -56,7 +56,7 @@ async fn a_result_found_by_the_lookup_is_replayed_to_later_calls(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-async fn empty_lookup_is_trusted_only_after_settle(cx: &Context) {
+async fn a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(cx: &Context) {
     let settle = Duration::from_secs(1);
     let began = Instant::now();
     let doubt = doubt_with(cx, settle).await;
@@ -80,7 +80,7 @@ async fn empty_lookup_is_trusted_only_after_settle(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-async fn empty_lookup_is_not_trusted_for_a_day_if_settle_is_unset(cx: &Context) {
+async fn a_lookup_that_finds_nothing_is_trusted_only_after_a_day_if_settle_is_unset(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
 
@@ -113,7 +113,7 @@ async fn a_wrong_lookup_does_not_cause_the_work_to_run_twice(cx: &Context) {
     assert_mark_ends_with_result(cx, "after the retry").await;
 }
 
-async fn resolve_corrects_a_wrong_lookup(cx: &Context) {
+async fn resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 
@@ -186,7 +186,7 @@ async fn retries_are_rejected_while_a_lookup_is_running(cx: &Context) {
     assert_eq!(recovered.unwrap(), Recovery::NotDone);
 }
 
-async fn a_running_attempt_that_lost_its_lock_is_not_cleared(cx: &Context) {
+async fn recover_does_not_clear_the_mark_of_a_running_attempt_that_lost_its_lock(cx: &Context) {
     let running = Call::of(|work| {
         let request = once(cx.locks.lock("k").on_lost(OnLost::Finish));
         request
@@ -211,7 +211,7 @@ async fn a_running_attempt_that_lost_its_lock_is_not_cleared(cx: &Context) {
 
 /// Each attempt uses a new lock manager, which hasn't seen the at-most-once mark before. This
 /// mimics a recovery command that runs on a schedule.
-async fn a_new_process_can_recover_an_in_doubt_key_after_settle(cx: &Context) {
+async fn a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(cx: &Context) {
     let doubt = doubt_with(cx, Duration::from_secs(1)).await;
 
     until("the end of the doubt", async || {

@@ -10,7 +10,7 @@ tests![
     revoked_lock_stays_held_until_its_lease_expires,
     result_is_saved_even_if_the_lock_was_revoked(Results),
     revocation_still_applies_after_a_local_handover,
-    holders_never_overlap_under_contention
+    holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly
 ];
 
 async fn revoked_holders_stop_before_the_next_holder_starts(cx: &Context) {
@@ -166,7 +166,7 @@ async fn revocation_still_applies_after_a_local_handover(cx: &Context) {
 
 /// Performs 200 revocations. Each key has three callers in two processes, and each holder keeps the
 /// lock until it is revoked.
-async fn holders_never_overlap_under_contention(cx: &Context) {
+async fn holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly(cx: &Context) {
     let backoff =
         distlock::Backoff::new(Duration::from_millis(200), Duration::from_millis(400)).unwrap();
     let case = async |number: usize| {

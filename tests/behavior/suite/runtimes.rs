@@ -12,7 +12,7 @@ tests![
     leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked,
     a_guard_dropped_outside_a_runtime_releases_its_lock,
     shutting_down_a_runtime_releases_the_locks_of_its_tasks,
-    manager_outlives_its_runtime,
+    a_manager_still_works_after_the_runtime_that_built_it_shuts_down,
     locks_belong_to_tasks_rather_than_threads,
     a_waiter_on_a_blocked_runtime_does_not_block_later_waiters(Queue),
     many_runtimes_share_few_connections(Proxies)
@@ -60,7 +60,7 @@ async fn shutting_down_a_runtime_releases_the_locks_of_its_tasks(cx: &Context) {
     drop(hold(cx.locks.lock("1").wait(LONG)).await);
 }
 
-async fn manager_outlives_its_runtime(cx: &Context) {
+async fn a_manager_still_works_after_the_runtime_that_built_it_shuts_down(cx: &Context) {
     let locks = on_new_runtime(cx.builder().build()).await.unwrap();
     let cycle = |key: String| {
         let (first, second) = (locks.lock(&key), locks.lock(&key));

@@ -11,7 +11,7 @@ tests![
     wrong_tickets_are_refused_without_waiting(Tickets),
     used_and_expired_tickets_are_refused(Tickets),
     an_expired_ticket_is_refused_whoever_holds_the_lock(Tickets),
-    a_lost_lock_is_not_suspended(Tickets),
+    suspending_a_lost_lock_fails(Tickets),
     revoke_frees_a_suspended_lock(Tickets),
     a_suspension_can_be_extended(Tickets),
     a_resumed_lock_is_renewed(Tickets),
@@ -136,7 +136,7 @@ async fn an_expired_ticket_is_refused_whoever_holds_the_lock(cx: &Context) {
     }
 }
 
-async fn a_lost_lock_is_not_suspended(cx: &Context) {
+async fn suspending_a_lost_lock_fails(cx: &Context) {
     for mode in cx.modes() {
         let key = format!("{mode:?}");
         let guard = hold(cx.locks.lock(&key)).await;

@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_that_predates_the_previous_holder_counts_as_a_hand_over() {
+    fn a_grant_counts_as_a_handover_if_its_lease_began_before_the_previous_holder_started() {
         let log =
             "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
         let journal = |asked| {

@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_request_time_is_derived_from_the_first_deadline() {
+    fn the_time_of_a_lock_request_is_derived_from_the_first_deadline_of_its_lease() {
         let events = read(
             "900000000 0.1 grant a 1\n900000000 0.1 grant b 1\n900000001 0.1 believes t 1600000000\n900000002 0.1 believes t 1900000000\n",
         );

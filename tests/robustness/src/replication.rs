@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_starts_at_the_last_replicated_sample() {
+    fn replication_lag_is_measured_from_the_last_sampled_offset_that_the_replica_reached() {
         let offsets = [99, 100, 299, 300];
         assert_eq!(
             offsets.map(|offset| until("a", offset)),

@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_with_a_violation_does_not_pass_even_if_a_stall_explains_it() {
+    fn a_run_does_not_pass_even_if_its_only_violation_is_explained_by_a_stall() {
         let mut report = Report {
             stalls_explain_failures: true,
             ..with_locks(100, 0)
@@ -544,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn each_setup_limits_the_share_of_repeated_charges() {
+    fn each_topology_has_a_limit_on_the_percentage_of_repeated_charges() {
         for (topology, limit) in [
             (Topology::Single, 20),
             (Topology::Sentinel, 15),
@@ -586,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_fault_is_only_detected_by_a_matching_violation() {
+    fn a_planted_fault_counts_as_detected_only_if_it_causes_the_expected_violation() {
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         let plant = Some(Plant::ShortLease);
         // The fault is detected, but too little happened in the run.

@@ -95,7 +95,7 @@ fn overloaded_jobs_take_turns_without_delaying_other_locks() {
 
 /// Each request takes 0.9 s, so a job whose turn comes late in a period can't start in time.
 #[test]
-fn a_job_is_not_starved_if_its_turn_comes_too_late() {
+fn all_jobs_run_about_equally_often_if_the_store_is_too_slow_to_start_them_all() {
     const JOBS: usize = 24;
     const PERIOD: Duration = Duration::from_secs(6);
     run(0, async || {

@@ -299,7 +299,7 @@ fn a_later_pause_prevents_a_crashed_triggered_run_from_being_retried() {
 }
 
 #[test]
-fn a_trigger_waits_for_another_holder_of_the_lock() {
+fn a_triggered_run_waits_while_another_caller_holds_the_jobs_lock() {
     script(async |world| {
         world.three_replicas(SECOND).await;
         let hold = world.operate(async |locks| {

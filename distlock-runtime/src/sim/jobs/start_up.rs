@@ -79,7 +79,7 @@ fn a_due_run_does_not_wait_for_the_registration_of_other_jobs() {
 }
 
 #[test]
-fn registering_for_a_new_era_does_not_delay_runs() {
+fn the_periodic_re_registration_of_jobs_does_not_delay_their_runs() {
     run(0, async || {
         let world = World::new();
         let ahead = UNTIL_NEW_ERA.saturating_sub(30 * SECOND);
@@ -94,7 +94,7 @@ fn registering_for_a_new_era_does_not_delay_runs() {
 }
 
 #[test]
-fn jobs_due_at_the_start_of_an_era_run_before_they_register_again() {
+fn due_runs_take_priority_over_the_periodic_re_registration_of_jobs() {
     run(0, async || {
         let world = World::new();
         world

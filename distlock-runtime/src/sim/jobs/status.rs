@@ -300,7 +300,7 @@ fn a_missed_run_is_caught_up_after_switching_to_an_equivalent_schedule() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn a_time_due_in_schedules_with_and_without_seconds_runs_only_once() {
+fn a_job_runs_once_when_cron_schedules_with_and_without_seconds_are_both_due() {
     script(async |world| {
         until(SECOND).await;
         for (name, expression) in [(0, "* * * * *"), (1, "*/20 * * * * *")] {
@@ -332,7 +332,7 @@ fn returning_to_an_earlier_schedule_does_not_catch_up_its_missed_runs() {
 }
 
 #[test]
-fn a_run_missed_before_a_schedule_change_is_reported() {
+fn a_run_missed_before_a_schedule_change_is_recorded_as_skipped() {
     script(async |world| {
         world.run_once().await;
         until(125 * MINUTE).await;

@@ -56,7 +56,7 @@ fn a_crashed_run_is_taken_over_even_after_its_period_has_passed() {
 }
 
 #[test]
-fn a_quick_restart_does_not_cancel_the_takeover() {
+fn a_crashed_run_is_retried_even_if_its_replica_restarts_quickly() {
     for survivors in [0, 2] {
         script(async |world| {
             let schedule = || Schedule::every(10 * SECOND);
@@ -112,7 +112,7 @@ fn a_retry_that_is_too_late_is_recorded_as_skipped() {
 }
 
 #[test]
-fn a_revoked_stale_run_is_not_retried() {
+fn a_run_revoked_after_the_next_one_is_due_is_not_retried() {
     for key in ["job".to_owned(), outer_key()] {
         script(async |world| {
             world.hang_until(hourly(), 125).await;
@@ -127,7 +127,7 @@ fn a_revoked_stale_run_is_not_retried() {
 }
 
 #[test]
-fn a_revoked_stale_run_is_not_retried_if_it_blocks_its_thread() {
+fn a_run_revoked_after_the_next_one_is_due_is_not_retried_if_it_blocks_its_thread() {
     script(async |world| {
         let hanging = world.hang_until(hourly(), 125).await;
         hanging.process.block(PERIOD);
@@ -140,7 +140,7 @@ fn a_revoked_stale_run_is_not_retried_if_it_blocks_its_thread() {
 }
 
 #[test]
-fn a_revoked_stale_run_is_not_retried_after_its_process_restarts() {
+fn a_run_revoked_after_the_next_one_is_due_is_not_retried_when_its_process_restarts() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         until(125 * MINUTE).await;
@@ -189,7 +189,7 @@ fn a_run_whose_only_replica_crashed_is_shown_as_interrupted() {
 
 /// Older versions only revoke the lock, without recording that in the job's state.
 #[test]
-fn a_stale_run_that_an_older_version_revokes_is_not_repeated() {
+fn a_run_revoked_by_an_older_version_after_the_next_one_is_due_is_not_repeated() {
     run(0, async || {
         let world = World::new();
         world.hang_until(hourly(), 125).await;

@@ -193,7 +193,7 @@ fn setting_the_clock_back_does_not_repeat_runs() {
 }
 
 #[test]
-fn a_shutdown_records_the_run_that_it_waits_for() {
+fn a_run_that_finishes_during_a_shutdown_is_recorded() {
     script(async |world| {
         let old = world.join(0, hourly(), MINUTE).await;
         until(HOUR + 10 * SECOND).await;

@@ -80,7 +80,7 @@ fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
 }
 
 #[test]
-fn a_period_can_be_redone_repeatedly_with_its_original_due_time() {
+fn a_past_run_can_be_redone_repeatedly_with_its_original_due_time() {
     script(async |world| {
         world.join(0, hourly(), 5 * MINUTE).await;
         until(190 * MINUTE).await;
@@ -117,7 +117,7 @@ fn a_redo_is_retried_with_the_same_due_time_after_a_crash() {
 }
 
 #[test]
-fn only_redoing_the_failed_period_clears_the_failure() {
+fn redoing_a_run_clears_the_failure_only_if_it_is_the_run_that_failed() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;

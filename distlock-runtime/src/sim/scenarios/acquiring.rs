@@ -98,7 +98,7 @@ fn a_short_wait_tolerates_a_slow_first_request_after_an_idle_period() {
 }
 
 #[test]
-fn a_busy_error_suggests_wait_unless_the_call_opted_out_of_waiting() {
+fn a_busy_error_recommends_the_wait_option_unless_the_call_opted_out_of_waiting() {
     scenario(async |locks, _| {
         let _guard = locks.lock("k").acquire().await.unwrap();
         let lock = || locks.lock("k");

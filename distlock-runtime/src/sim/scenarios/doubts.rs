@@ -23,7 +23,7 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
 /// If the retention time is less than 10 × (`ttl` + `settle`), it is extended by `ttl` + `settle`.
 /// All times are in seconds.
 #[test]
-fn a_short_in_doubt_period_is_extended_by_ttl_and_settle() {
+fn a_short_in_doubt_period_is_extended_by_the_ttl_plus_the_settle_time() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
         scenario(async |locks, _| {
             let pay = || locks.lock("k").idempotent(keep * SECOND).at_most_once();

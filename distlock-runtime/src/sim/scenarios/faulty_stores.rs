@@ -232,7 +232,7 @@ fn diagnose_reports_fencing_tokens_that_do_not_increase() {
 }
 
 #[test]
-fn a_lease_is_extended_only_if_all_its_locks_are() {
+fn a_multi_key_lease_expires_if_only_some_of_its_locks_are_renewed() {
     with(Fault::HalfRenewed, async |locks| {
         let call = locks.lock_all(["a", "b"]).run(work(ms(30_000)));
         assert_eq!(loss(call).await.0, LostReason::Expired);

@@ -32,7 +32,7 @@ async fn is_handed_over(locks: &LockManager, release: impl AsyncFnOnce(LockGuard
 }
 
 #[test]
-fn a_held_lock_is_handed_over() {
+fn a_lock_that_is_still_valid_is_handed_over_to_the_next_local_waiter() {
     scenario(async |locks, _| assert!(is_handed_over(&locks, async |holder| drop(holder)).await));
 }
 

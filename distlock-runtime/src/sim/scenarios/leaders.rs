@@ -117,7 +117,7 @@ fn a_task_that_returns_after_losing_its_lock_runs_again() {
 }
 
 #[test]
-fn stopping_resolves_when_the_lock_is_released() {
+fn the_future_returned_by_stopping_completes_when_the_lock_is_released() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let lease = guard.lease().clone();

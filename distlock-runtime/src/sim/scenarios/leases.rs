@@ -73,7 +73,7 @@ fn an_outage_just_before_a_renewal_loses_the_lock_after_two_thirds_of_the_ttl() 
 
 #[cfg(feature = "idempotent")]
 #[test]
-fn an_outage_of_two_thirds_of_the_ttl_can_repeat_the_work() {
+fn the_work_can_run_twice_if_an_outage_lasts_over_two_thirds_of_the_ttl() {
     for (outage, expected) in [(ms(19_990), 1), (ms(20_010), 2)] {
         scenario(async |locks, store| {
             let request =
@@ -125,7 +125,7 @@ fn max_hold_stops_the_function_and_frees_the_lock() {
 }
 
 #[test]
-fn max_hold_bounds_the_remaining_time() {
+fn max_hold_limits_the_remaining_time_that_a_lease_reports() {
     scenario(async |locks, _| {
         let guard = locks
             .lock("k")
@@ -139,7 +139,7 @@ fn max_hold_bounds_the_remaining_time() {
 }
 
 #[test]
-fn an_unanswered_release_returns_on_timeout_or_before_the_lease_expires() {
+fn a_call_waits_for_an_unanswered_release_only_until_the_timeout_or_lease_expiry() {
     for (worked, returned) in [(ms(0), ms(3_000)), (ms(29_598), ms(29_688))] {
         scenario(async |locks, store| {
             let call = locks.lock("k").watchdog(false).run(async {

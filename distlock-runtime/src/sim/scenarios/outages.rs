@@ -136,7 +136,7 @@ fn a_successful_ping_ends_the_outage() {
 }
 
 #[test]
-fn a_delayed_request_does_not_block_its_own_call_or_the_next_one() {
+fn a_delayed_acquire_request_does_not_block_a_later_attempt_or_the_next_call() {
     with_slow_store(async |locks, store| {
         store.pause(true);
         let waits = start(locks.lock("waits").ttl(ms(5_000)).wait(ms(10_000)));
@@ -224,7 +224,7 @@ fn unpolled_calls_do_not_use_up_the_limit_on_requests_in_flight() {
 }
 
 #[test]
-fn a_nested_result_is_saved_after_a_known_outage() {
+fn the_result_of_a_nested_call_is_saved_once_the_store_is_back_after_an_outage() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(ms(600_000));
         let nested = pay().run(take_down(&locks, &store).map(Ok::<(), LockError>));

@@ -20,7 +20,7 @@ async fn assert_released_at(store: &TestStore, end: Duration) {
 }
 
 #[test]
-fn a_permit_is_released_at_the_end_of_min_hold_and_would_expire_a_second_later() {
+fn a_permit_is_released_when_min_hold_ends_one_second_before_its_lease_expires() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(100))).await.unwrap();
         assert_eq!(time_left(&store).await, Some(ms(5_900)));
@@ -52,7 +52,7 @@ fn releasing_a_guard_shortens_its_lease() {
 }
 
 #[test]
-fn only_the_permit_of_a_finished_call_is_shortened() {
+fn a_lease_is_shortened_only_if_it_is_for_a_permit_and_the_call_has_finished() {
     for case in ["exclusive", "reader", "dropped"] {
         scenario(async |locks, store| {
             let lock = locks.lock("k").min_hold(ms(5_000));
@@ -69,7 +69,7 @@ fn only_the_permit_of_a_finished_call_is_shortened() {
 }
 
 #[test]
-fn a_retained_lease_is_not_shortened() {
+fn a_lease_is_not_shortened_while_a_blocking_closure_keeps_the_lock_held() {
     scenario(async |locks, store| {
         let retain = async { Ok::<_, LockError>(innermost().unwrap().retain()) };
         let retention = limited(&locks).run(retain).await.unwrap();
@@ -145,7 +145,7 @@ fn after_a_shutdown_a_permit_stays_held_until_the_end_of_min_hold() {
 }
 
 #[test]
-fn a_call_waits_for_its_lease_to_be_shortened_only_with_a_confirmed_release() {
+fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {
             let body = async {

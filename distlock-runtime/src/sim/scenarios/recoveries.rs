@@ -71,7 +71,7 @@ fn retry_after(outcome: Result<(), LockError>) -> Duration {
 }
 
 #[test]
-fn a_retry_searches_once_a_second_if_settle_is_shorter_than_max_hold() {
+fn a_retry_looks_for_the_charge_every_second_if_settle_is_shorter_than_max_hold() {
     for settle in [5, 20, 28] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(2));
@@ -85,7 +85,7 @@ fn a_retry_searches_once_a_second_if_settle_is_shorter_than_max_hold() {
 }
 
 #[test]
-fn slow_searches_leave_time_for_a_final_search_after_settle() {
+fn a_retry_has_time_for_a_final_lookup_after_the_settle_time_even_if_lookups_are_slow() {
     for seconds in 1..=9 {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, seconds * SECOND);
@@ -96,7 +96,7 @@ fn slow_searches_leave_time_for_a_final_search_after_settle() {
 }
 
 #[test]
-fn a_retry_returns_in_doubt_if_it_cannot_wait_for_settle() {
+fn a_retry_returns_in_doubt_if_it_cannot_wait_until_the_settle_time_has_passed() {
     for (settle, search_millis) in [(30, 2), (45, 2), (45, 4_000), (28, 4_000)] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(search_millis));
@@ -145,7 +145,7 @@ fn a_charge_that_appears_shortly_before_max_hold_runs_out_is_found() {
 }
 
 #[test]
-fn searches_stop_early_with_a_short_wait_or_an_unrenewed_lock() {
+fn a_retry_stops_its_lookups_early_if_its_wait_is_short_or_its_lock_is_not_renewed() {
     for is_renewed in [true, false] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, ms(2));
@@ -173,7 +173,7 @@ fn the_max_hold_of_a_reentrant_retry_is_ignored() {
 
 /// Because of rounding, the store reports for a whole second that 2 ms of `settle` remain.
 #[test]
-fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_searches() {
+fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_lookups() {
     with_polled_store(async |locks, store| {
         store.rounds_up.set(()).unwrap();
         let provider = Provider::new(ms(5_002), ms(2));

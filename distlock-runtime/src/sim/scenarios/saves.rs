@@ -37,7 +37,7 @@ async fn poll_until_saving(call: impl Future<Output = Result<u32, LockError>>) {
 }
 
 #[test]
-fn an_unconfirmed_result_is_returned_after_the_command_timeout() {
+fn a_call_returns_its_result_after_the_command_timeout_if_the_save_is_unanswered() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay(locks.lock("k"), 1).await.unwrap(), 1);
@@ -47,7 +47,7 @@ fn an_unconfirmed_result_is_returned_after_the_command_timeout() {
 }
 
 #[test]
-fn the_command_timeout_also_limits_the_save_under_a_retained_lock() {
+fn the_command_timeout_limits_the_wait_for_a_save_even_if_the_lock_stays_held() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay_and_retain(&locks).await.unwrap(), 1);
@@ -94,7 +94,7 @@ fn an_unpolled_caller_does_not_keep_its_result_from_expiring() {
 }
 
 #[test]
-fn a_nested_call_that_is_dropped_during_its_save_is_replayed() {
+fn a_retry_returns_the_result_of_a_nested_call_that_was_dropped_while_saving_it() {
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             store.lose_next("renew");

@@ -91,7 +91,7 @@ fn holders_can_acquire_more_locks_during_shutdown() {
 }
 
 #[test]
-fn a_task_can_acquire_more_locks_while_holding_a_pre_shutdown_guard() {
+fn a_task_can_acquire_more_locks_while_it_holds_a_guard_from_before_the_shutdown() {
     scenario(async |locks, _| {
         let task = async |locks: LockManager, key: &'static str| {
             let first = locks.lock(format!("{key}:first")).acquire().await.unwrap();
@@ -155,7 +155,7 @@ fn nested_calls_keep_waiting_during_shutdown() {
 }
 
 #[test]
-fn holders_that_keep_running_stop_waiting_for_locks_at_the_deadline() {
+fn running_holders_stop_waiting_for_other_locks_at_the_shutdown_deadline() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let refused = async |request: LockRequest| {

@@ -110,7 +110,7 @@ fn suspend_and_resume_retry_after_a_lost_reply() {
 /// Suspending a lock replaces its token. The old token still holds the lock if the requests fail,
 /// but the new one holds it if only the replies are lost.
 #[test]
-fn a_failed_suspension_releases_both_tokens() {
+fn a_failed_suspension_releases_the_lock_under_its_old_or_new_token() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
         scenario(async |locks, store| {
             let guard = locks.lock("k").acquire().await.unwrap();
@@ -126,7 +126,7 @@ fn a_failed_suspension_releases_both_tokens() {
 }
 
 #[test]
-fn a_dropped_suspension_releases_both_tokens() {
+fn a_dropped_suspension_releases_the_lock_under_its_old_or_new_token() {
     for has_arrived in [false, true] {
         scenario(async |locks, store| {
             let guard = locks.lock("k").acquire().await.unwrap();
@@ -192,7 +192,7 @@ fn a_call_that_has_already_used_its_ticket_still_runs_during_a_shutdown() {
 }
 
 #[test]
-fn a_lost_lock_is_not_suspended() {
+fn suspending_a_lost_lock_fails() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.lose("k");
@@ -202,7 +202,7 @@ fn a_lost_lock_is_not_suspended() {
 }
 
 #[test]
-fn a_retained_lock_is_not_suspended() {
+fn suspending_a_lock_fails_while_a_blocking_closure_keeps_it_held() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let retention = guard.lease().retain();

@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn the_repeat_rate_only_counts_effects_from_clients() {
+    fn the_rate_of_repeated_effects_counts_only_effects_caused_by_clients() {
         let journal = [
             effect("1.7", 1, 100),
             effect("1.7", 2, 150),

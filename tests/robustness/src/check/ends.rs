@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn after_data_loss_an_early_failure_is_tolerated_only_if_its_reason_is_gone() {
+    fn after_data_loss_a_lock_may_be_reported_early_as_gone_but_not_as_expired() {
         assert!(!is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Gone"
         ));

@@ -198,7 +198,7 @@ mod tests {
     /// Client 0 hands over a lock that the store has lost. Client 1 has acquired the lock
     /// meanwhile, with a higher token.
     #[test]
-    fn a_stale_holder_may_have_a_lower_token() {
+    fn the_holder_of_a_lock_that_the_store_lost_may_have_a_lower_fencing_token() {
         let log = "900000010 start 1.1/1 x k\n900000020 step 1.1/1 x k\n900000030 start 0.2/2 x k\n900000040 step 0.2/2 x k\n";
         let of = |until: u64, at: u64| {
             let journal = format!(

@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_owner_is_a_violation_even_during_a_fault() {
+    fn a_lock_with_an_unknown_owner_is_a_violation_even_during_a_fault() {
         let seen = |owner| {
             is_wrong(&format!(
                 "1 7.1 call Tried 1\n2 - broken server 2 9\n5 - looked 4\n5 - stands x:1 t {owner} 9\n"
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_not_a_leftover_if_the_listing_was_requested_before_its_call_ended() {
+    fn a_lock_is_not_a_leftover_if_its_call_was_running_when_the_snapshot_was_requested() {
         assert!(is_listed_late(1_890, ""));
         assert!(!is_listed_late(40, ""));
     }
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grace_period_for_a_lock_on_an_at_most_once_mark_starts_when_it_is_first_seen() {
+    fn the_grace_period_for_a_lock_on_an_at_most_once_mark_starts_when_the_lock_appears() {
         let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }

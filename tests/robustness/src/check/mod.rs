@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_explains_a_delay_at_the_same_time_but_never_two_holders() {
+    fn a_stall_can_explain_a_late_release_but_never_two_overlapping_holders() {
         let stall = |from: u64| format!("{from} - stall {from} {}\n", from + 250_000_000);
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_token_matches_the_documented_example() {
+    fn the_token_derived_from_a_ticket_matches_the_documented_example() {
         let token = token_of("0f8fad5b-d9cb-469f-a165-70867728950e", "seat:12A");
         assert!(include_str!("../../../../FORMATS.md").contains(&token));
     }

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn fault_lines_round_trip() {
+    fn faults_written_to_the_journal_are_read_back_unchanged() {
         let loss = Loss {
             keys: vec!["x:1".to_owned(), "p:2".to_owned()],
             ..loss()
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_loss_affects_only_its_own_keys_and_only_locks_requested_before_it_ended() {
+    fn a_data_loss_affects_only_locks_on_the_lost_keys_requested_before_the_loss_ended() {
         let failed = |keys: &[&str]| {
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             Failed {
