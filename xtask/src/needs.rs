@@ -64,7 +64,7 @@ enum Source {
     Pip(&'static str),
 }
 
-/// One or more related packages, the stores or commands that need them, and their source.
+/// A dependency: its packages, the stores or commands that need it, and where to install it from.
 type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[

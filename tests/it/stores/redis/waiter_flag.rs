@@ -1,6 +1,8 @@
 //! Tests the waiter flag, which is a suffix of a lock's value that tells the holder that others are
 //! waiting.
 
+use distlock::store::Lock;
+
 use super::*;
 
 async fn value(server: &Server, key: &str) -> String {
@@ -41,6 +43,23 @@ async fn a_lock_with_a_waiter_is_renewed_and_then_handed_over(
         monitor.count(&[" lua]", "\"publish\""]).await > 0
     })
     .await;
+}
+
+/// A call with several keys acquires the locks that it already holds again, together with the rest.
+#[tokio::test]
+async fn acquiring_a_held_lock_again_with_other_keys_keeps_its_waiter_flag() {
+    let server = Server::start().await;
+    let store = connect(&server.url()).await.store();
+    let token = "0f8fad5b-d9cb-469f-a165-70867728950e";
+    let locks = ["a", "b"].map(|key| Lock::new(key, token, FOREVER));
+
+    store.acquire(&locks[..1]).await.unwrap();
+    let flagged = value(&server, "a").await + "+";
+    server.set(&redis_key("a"), &flagged).await;
+
+    store.acquire(&locks).await.unwrap();
+    assert_eq!(value(&server, "a").await, flagged);
+    assert!(value(&server, "b").await.ends_with('/'));
 }
 
 #[tokio::test]

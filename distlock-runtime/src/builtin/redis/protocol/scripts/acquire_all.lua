@@ -53,13 +53,18 @@ end
 local offset = fenced and 2 * n or n
 local reserves, now = #KEYS > offset, 0
 
+-- The stored values of the exclusive locks that are already ours. They may have the waiter flag,
+-- which must not be overwritten.
+local own = {}
+
 -- Returns nil if lock `i` can be acquired. Otherwise, returns the script's reply, and whether the
 -- lock is unavailable because callers of another mode share it.
 local function refusal(i)
   local lock, reservation, value = KEYS[i], KEYS[offset + i], ARGV[i + 6]
   if kind == '' then
     local holder = ask('GET', lock)
-    if holder == false or is_held_by(lock, kind, value, now) or holder and is_earlier(holder, value) then
+    own[i] = state_of(holder, value) == 'held' and holder
+    if holder == false or own[i] or holder and is_earlier(holder, value) then
       return nil
     end
     if holder then
@@ -111,7 +116,7 @@ for i = 1, n do
     use(KEYS[offset + i], kind)
   end
   if kind == '' then
-    redis.call('SET', KEYS[i], ARGV[i + 6], 'PX', ttl)
+    redis.call('SET', KEYS[i], own[i] or ARGV[i + 6], 'PX', ttl)
   else
     set_share(KEYS[i], kind, ARGV[i + 6], ttl, now)
   end
