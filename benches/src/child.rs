@@ -132,7 +132,10 @@ impl Child {
             });
         }
         let database = setting.database.then(Database::start).transpose()?;
-        urls.extend(database.iter().map(Database::url));
+        urls.extend(database.iter().map(|database| match setting.delay {
+            Some(delay) => database.url_with(Effect::Delay(delay)),
+            None => database.url(),
+        }));
         let start = |_| Process::start(contender, &urls, certificates.as_ref());
         let processes = (0..=setting.fellows).map(start).collect::<Result<_, _>>()?;
         Ok(Child {

@@ -3,6 +3,7 @@
 use harness::postgres::Postgres;
 use harness::runtime::runtime;
 
+use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
 
 /// Returns the id of the process that starts the others.
@@ -24,6 +25,12 @@ impl Database {
 
     pub(crate) fn url(&self) -> String {
         self.server.url()
+    }
+
+    /// Starts a forwarder in front of the server, and returns the URL that leads through it.
+    pub(crate) fn url_with(&self, effect: Effect) -> String {
+        let address = forwarder::before(self.server.address(), effect);
+        self.server.url_at(&address)
     }
 
     /// Counts the locks that have not expired.

@@ -1,25 +1,28 @@
 //! All contenders, each with its workloads.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use crate::contender::Contender;
 use crate::party::serve;
+use crate::peers::advisory_by_hand::AdvisoryByHand;
 use crate::peers::async_redis_lock::AsyncRedisLock;
 use crate::peers::at_most_once_by_hand::{AtMostOnceByHand, Begin};
 use crate::peers::by_hand::ByHand;
 use crate::peers::distkit::Distkit;
-use crate::peers::distlock::MODES;
+use crate::peers::distlock::{MODES, NESTED};
 use crate::peers::distributed_lock::DistributedLock;
 use crate::peers::idempotent_by_hand::IdempotentByHand;
 use crate::peers::majority::Majority;
+use crate::peers::polling_by_hand::PollingByHand;
 use crate::peers::postgres_by_hand::PostgresByHand;
 use crate::peers::renewing_by_hand::RenewingByHand;
 use crate::peers::rslock::Rslock;
 use crate::peers::sqlx::Sqlx;
 use crate::peers::two_keys_by_hand::TwoKeysByHand;
 use crate::workloads::kind::Workload::{
-    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
-    Shared, Tls, TwoKeys,
+    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended,
+    PostgresHeld, PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
 };
 
 /// In each workload, the others are compared with the first one that takes part.
@@ -40,17 +43,29 @@ const BY_HAND: &[Contender] = &[
         serve(TwoKeysByHand::connect(&urls[0]));
     }),
     Contender::new(
+        "hand-written, polling every 1 ms",
+        &[Contended, Transfers],
+        |urls| {
+            serve(PollingByHand::connect(&urls[0], Duration::from_millis(1)));
+        },
+    ),
+    Contender::new(
+        "hand-written, polling every 5 ms",
+        &[Contended, Transfers],
+        |urls| {
+            serve(PollingByHand::connect(&urls[0], Duration::from_millis(5)));
+        },
+    ),
+    Contender::new(
+        "hand-written, advisory locks",
+        &[PostgresContended, PostgresTransfers],
+        |urls| {
+            serve(async { AdvisoryByHand::new(&urls[0]) });
+        },
+    ),
+    Contender::new(
         "hand-written",
-        &[
-            Shared,
-            Network,
-            Tls,
-            Contended,
-            Held,
-            Redlock,
-            Postgres,
-            PostgresHeld,
-        ],
+        &[Shared, Network, Tls, Held, Redlock, Postgres, PostgresHeld],
         |urls| match urls {
             [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
             [url] => serve(ByHand::connect(url, false)),
@@ -67,8 +82,11 @@ pub(crate) const RENEWING_LOCK: Contender =
     });
 
 pub(crate) const LIBRARIES: &[Contender] = &[
-    Contender::new("rslock", &[Shared, Contended, Held, Redlock], |urls| {
+    Contender::new("rslock", &[Shared, Held, Redlock], |urls| {
         serve(Rslock::connect(urls));
+    }),
+    Contender::new("rslock, `TCP_NODELAY`", &[Contended, Transfers], |urls| {
+        serve(Rslock::connect_with_nodelay(&urls[0]));
     }),
     Contender::new("async-redis-lock", &[Shared, Contended, Held], |urls| {
         serve(AsyncRedisLock::connect(&urls[0]));
@@ -103,6 +121,7 @@ impl Contender {
             .iter()
             .chain(MODES)
             .chain(other_modes)
+            .chain(std::slice::from_ref(&NESTED))
             .chain(LIBRARIES)
     }
 

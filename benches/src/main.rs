@@ -38,6 +38,7 @@ const REPORTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/benchmarks
 const ABOUT: &str = "\
 A speed of 1 is that of hand-written code on the same store, and 2 is twice as fast. On Redis, that code sends `SET NX PX`, and then a \
 script that frees the lock. On PostgreSQL, it inserts a row, and then deletes it. It renews only in the tables of held locks. \
+For a hot key on PostgreSQL, it uses advisory locks instead. \
 Readers, writers and permits, \
 and idempotent calls on PostgreSQL, are compared with a plain lock, which does less.
 

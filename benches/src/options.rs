@@ -7,7 +7,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
 
   --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
-                     contended, held, redlock, postgres, postgresheld;
+                     contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, transactions;
                      for recipes.md: recipes; for jobs.md: jobs, jobstart, jobload;
                      for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
@@ -54,7 +54,7 @@ impl Options {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
                     let is_workload = Workload::ALL
                         .iter()
-                        .any(|workload| workload.name() == *name);
+                        .any(|workload| selects(name, &workload.name()));
                     if !is_workload && !scenarios.iter().any(|scenario| selects(name, scenario)) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
@@ -71,12 +71,17 @@ impl Options {
         Workload::ALL
             .iter()
             .copied()
-            .filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
+            .filter(|workload| self.only.is_empty() || self.names(&workload.name()))
     }
 
     /// A quick run has only the scenarios that it names.
     pub(crate) fn has(&self, scenario: &str) -> bool {
-        self.only.is_empty() && !self.quick || self.only.iter().any(|name| selects(name, scenario))
+        self.only.is_empty() && !self.quick || self.names(scenario)
+    }
+
+    /// Returns whether `--only` names a workload or its group.
+    fn names(&self, workload: &str) -> bool {
+        self.only.iter().any(|name| selects(name, workload))
     }
 
     /// A partial run must not take the place of a full one unasked.

@@ -6,7 +6,7 @@
 //! | line | answer |
 //! |---|---|
 //! | `calls <tasks> <calls>` | the nanoseconds in which each task took and freed so many locks, and the p99 of a call in µs |
-//! | `turns <tasks> <milliseconds> <key>` | how many microseconds the tasks waited for the key each time; below 0 if time was up before |
+//! | `turns <tasks> <milliseconds> <key> [<prefix of a second key>]` | how many microseconds the tasks waited each time; negative if the wait ended after the round |
 //! | `hold <count>` | how many are held now |
 //! | `cpu` | the seconds of processor time so far |
 //! | `drop` | nothing: all are released |
@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
+use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -85,12 +86,14 @@ impl<P: Peer> Party<P> {
                     quantile(&sorted(latencies.concat()), 0.99).unwrap_or(f64::NAN)
                 )
             }
-            ["turns", tasks, millis, key] => {
-                let end = Instant::now() + Duration::from_millis(number(millis) as u64);
-                let (taken, key) = (Arc::<AtomicBool>::default(), (*key).to_owned());
-                let waits = self.each(number(tasks), move |peer, _| {
-                    turns(peer, key.clone(), taken.clone(), end)
-                })?;
+            ["turns", tasks, millis, hot, other @ ..] => {
+                let contest = Arc::new(Contest {
+                    hot: (*hot).to_owned(),
+                    other: other.first().copied().map(str::to_owned),
+                    is_taken: AtomicBool::new(false),
+                    end: Instant::now() + Duration::from_millis(number(millis) as u64),
+                });
+                let waits = self.each(number(tasks), |peer, _| turns(peer, contest.clone()))?;
                 waits
                     .concat()
                     .iter()
@@ -163,26 +166,46 @@ impl<P: Peer> Party<P> {
     }
 }
 
-/// Takes one lock again and again, and returns the waits.
-async fn turns<P: Peer>(peer: P, key: String, taken: Arc<AtomicBool>, end: Instant) -> Vec<f64> {
+/// The keys that the tasks of one round compete for.
+struct Contest {
+    hot: String,
+    /// The prefix of a second key, which is new for each turn.
+    other: Option<String>,
+    /// Whether a task in this process holds the hot key.
+    is_taken: AtomicBool,
+    end: Instant,
+}
+
+/// Acquires the hot key repeatedly, and returns the waits.
+///
+/// The last wait isn't cancelled when the round ends, so that it is measured in full.
+async fn turns<P: Peer>(peer: P, contest: Arc<Contest>) -> Vec<f64> {
     let mut waits = Vec::new();
-    while Instant::now() < end {
+    loop {
         let asked = Instant::now();
-        let outcome = tokio::time::timeout_at(end.into(), peer.acquire(&key)).await;
-        let waited = asked.elapsed().as_secs_f64() * 1e6;
-        let Ok(held) = outcome else {
-            waits.push(-waited);
-            break;
+        let held = match &contest.other {
+            Some(prefix) => {
+                let other = format!("{prefix}:{}", fastrand::u64(..));
+                peer.acquire_pair(&contest.hot, &other).await
+            }
+            None => vec![peer.acquire(&contest.hot).await],
         };
-        waits.push(waited);
+        let waited = asked.elapsed().as_secs_f64() * 1e6;
+        let is_in_time = Instant::now() < contest.end;
+        waits.push(if is_in_time { waited } else { -waited });
+
         // A lock that lets in two at a time would be the fastest of all.
-        assert!(!taken.swap(true, Ordering::SeqCst), "two have the lock");
+        let was_taken = contest.is_taken.swap(true, Ordering::SeqCst);
+        assert!(!was_taken, "two have the lock");
         Delay::new(SECTION).await;
-        taken.store(false, Ordering::SeqCst);
-        P::release(held).await;
+        contest.is_taken.store(false, Ordering::SeqCst);
+        join_all(held.into_iter().map(P::release)).await;
+
         Delay::new(SECTION).await;
+        if Instant::now() >= contest.end {
+            return waits;
+        }
     }
-    waits
 }
 
 fn number(word: &str) -> usize {

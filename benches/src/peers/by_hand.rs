@@ -11,7 +11,7 @@ use redis::{Client, IntoConnectionInfo, RedisResult, cmd};
 
 use super::{Calls, Peer, Stay, TTL};
 
-const RELEASE: &str =
+pub(super) const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
 /// How many locks one script renews. Far more would keep the server from others for longer than a
@@ -36,9 +36,7 @@ pub(crate) struct Held {
 
 impl ByHand {
     pub(crate) async fn connect(url: &str, nodelay: bool) -> ByHand {
-        let tcp = TcpSettings::default().set_nodelay(nodelay);
-        let client =
-            Client::open(url.into_connection_info().unwrap().set_tcp_settings(tcp)).unwrap();
+        let client = client(url, nodelay);
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
         let script: String = cmd("SCRIPT")
             .arg("LOAD")
@@ -106,6 +104,12 @@ impl ByHand {
             }
         }
     }
+}
+
+/// Returns a client whose connections have `TCP_NODELAY` if `nodelay` is set.
+pub(super) fn client(url: &str, nodelay: bool) -> Client {
+    let tcp = TcpSettings::default().set_nodelay(nodelay);
+    Client::open(url.into_connection_info().unwrap().set_tcp_settings(tcp)).unwrap()
 }
 
 impl Peer for ByHand {

@@ -10,8 +10,8 @@ use super::{Calls, Peer, Stay};
 use crate::contender::Contender;
 use crate::party::serve;
 use crate::workloads::kind::Workload::{
-    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
-    TwoKeys,
+    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended, PostgresHeld,
+    PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
 };
 
 /// One more mode is one more entry here and one more function below.
@@ -36,7 +36,7 @@ pub(crate) const MODES: &[Contender] = &[
     }),
     Contender::new(
         "distlock, `wait`",
-        &[Shared, Network, Tls, Contended, Postgres],
+        &[Shared, Network, Tls, Contended, PostgresContended, Postgres],
         |urls| {
             run(urls, wait);
         },
@@ -72,9 +72,13 @@ pub(crate) const MODES: &[Contender] = &[
             Distlock::with(builder.build().await.unwrap(), calls(|_, id| wait(id))).await
         });
     }),
-    Contender::new("distlock, `wait`, two `keys`", &[TwoKeys], |urls| {
-        run(urls, transfer);
-    }),
+    Contender::new(
+        "distlock, `wait`, two `keys`",
+        &[TwoKeys, Transfers, PostgresTransfers],
+        |urls| {
+            run(urls, transfer);
+        },
+    ),
     Contender::new(
         "distlock, `wait`, `mode = read`",
         &[Shared, Postgres],
@@ -95,6 +99,20 @@ pub(crate) const MODES: &[Contender] = &[
         });
     }),
 ];
+
+/// Two calls with one key each, of which the inner call locks the hot key.
+pub(crate) const NESTED: Contender = Contender::new(
+    "distlock, `wait`, nested",
+    &[Transfers, PostgresTransfers],
+    |urls| {
+        serve(async {
+            Distlock {
+                is_nested: true,
+                ..Distlock::connect(urls, calls(|_, id| wait(id))).await
+            }
+        });
+    },
+);
 
 /// Installs a recorder as the monitoring guide does.
 #[cfg(feature = "metrics")]
@@ -208,6 +226,8 @@ struct Distlock {
     calls: Function,
     /// Whether the calls that hold a lock also have a mark.
     has_marks: bool,
+    /// Whether a pair of keys is locked by two calls instead of one.
+    is_nested: bool,
 }
 
 impl Distlock {
@@ -231,6 +251,7 @@ impl Distlock {
             locks,
             calls,
             has_marks: false,
+            is_nested: false,
         }
     }
 }
@@ -247,6 +268,22 @@ impl Peer for Distlock {
             .acquire()
             .await
             .unwrap()
+    }
+
+    async fn acquire_pair(&self, hot: &str, other: &str) -> Vec<LockGuard> {
+        if self.is_nested {
+            let outer = self.acquire(other).await;
+            return vec![self.acquire(hot).await, outer];
+        }
+
+        let request = self.locks.lock_all([hot, other]);
+        vec![
+            request
+                .wait(Duration::from_mins(1))
+                .acquire()
+                .await
+                .unwrap(),
+        ]
     }
 
     async fn release(held: LockGuard) {

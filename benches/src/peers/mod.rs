@@ -6,8 +6,10 @@ pub(crate) mod renewing_by_hand;
 pub(crate) mod idempotent_by_hand;
 pub(crate) mod at_most_once_by_hand;
 pub(crate) mod two_keys_by_hand;
+pub(crate) mod polling_by_hand;
 pub(crate) mod majority;
 pub(crate) mod postgres_by_hand;
+pub(crate) mod advisory_by_hand;
 pub(crate) mod distlock;
 pub(crate) mod rslock;
 pub(crate) mod async_redis_lock;
@@ -31,6 +33,14 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
 
     /// Waits until the lock is ours.
     fn acquire(&self, key: &str) -> impl Future<Output = Self::Held> + Send;
+
+    /// Waits until both locks are ours. By default, this acquires them one at a time, in key order.
+    fn acquire_pair(&self, hot: &str, other: &str) -> impl Future<Output = Vec<Self::Held>> + Send {
+        async move {
+            let first = self.acquire(hot.min(other)).await;
+            vec![first, self.acquire(hot.max(other)).await]
+        }
+    }
 
     /// Returns when the server has answered.
     fn release(held: Self::Held) -> impl Future<Output = ()> + Send;

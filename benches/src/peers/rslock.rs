@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rslock::{LockGuard, LockManager};
 
+use super::by_hand::client;
 use super::{Peer, Stay, TTL};
 
 #[derive(Clone)]
@@ -12,7 +13,15 @@ pub(crate) struct Rslock(LockManager);
 
 impl Rslock {
     pub(crate) async fn connect(urls: &[String]) -> Rslock {
-        let mut locks = LockManager::new(urls.iter().map(String::as_str).collect());
+        Rslock::with(LockManager::new(urls.iter().map(String::as_str).collect())).await
+    }
+
+    /// Connects with `TCP_NODELAY`, so that no request waits for the reply to an earlier one.
+    pub(crate) async fn connect_with_nodelay(url: &str) -> Rslock {
+        Rslock::with(LockManager::from_clients(vec![client(url, true)])).await
+    }
+
+    async fn with(mut locks: LockManager) -> Rslock {
         // rslock pauses for fewer milliseconds than this, so not at all. Under contention, that is
         // faster than longer pauses, though it costs the most commands.
         locks.set_retry(3, Duration::from_millis(1));

@@ -7,11 +7,11 @@ use redis::{Client, cmd};
 
 use super::{Calls, Peer, TTL};
 
-const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1], KEYS[2]) > 0 then return 0 end \
+pub(super) const ACQUIRE: &str = "if redis.call('EXISTS', KEYS[1], KEYS[2]) > 0 then return 0 end \
                        for i = 1, 2 do redis.call('SET', KEYS[i], ARGV[1], 'PX', ARGV[2]) end return 1";
 
 /// Returns how many of the keys were ours.
-const RELEASE: &str = "local freed = 0 for i = 1, 2 do if redis.call('GET', KEYS[i]) == ARGV[1] then \
+pub(super) const RELEASE: &str = "local freed = 0 for i = 1, 2 do if redis.call('GET', KEYS[i]) == ARGV[1] then \
                        freed = freed + redis.call('DEL', KEYS[i]) end end return freed";
 
 #[derive(Clone)]
@@ -64,7 +64,7 @@ impl TwoKeysByHand {
     }
 }
 
-async fn load(connection: &mut MultiplexedConnection, script: &str) -> Arc<str> {
+pub(super) async fn load(connection: &mut MultiplexedConnection, script: &str) -> Arc<str> {
     let hash: String = cmd("SCRIPT")
         .arg("LOAD")
         .arg(script)

@@ -9,7 +9,12 @@ pub(crate) enum Workload {
     TwoKeys,
     Tls,
     Network,
+    /// One hot key on Redis.
     Contended,
+    /// Pairs of keys on Redis, of which one is hot.
+    Transfers,
+    PostgresContended,
+    PostgresTransfers,
     Held,
     /// Free locks over several servers.
     Redlock,
@@ -19,8 +24,8 @@ pub(crate) enum Workload {
 }
 
 use Workload::{
-    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock, Shared, Tls,
-    TwoKeys,
+    AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended, PostgresHeld,
+    PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
 };
 
 impl Workload {
@@ -32,6 +37,9 @@ impl Workload {
         Tls,
         Network,
         Contended,
+        Transfers,
+        PostgresContended,
+        PostgresTransfers,
         Held,
         Redlock,
         Postgres,
@@ -39,6 +47,12 @@ impl Workload {
     ];
 
     pub(crate) fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
+        match self {
+            Contended => "contended/redis".to_owned(),
+            Transfers => "contended/redis-transfers".to_owned(),
+            PostgresContended => "contended/postgres".to_owned(),
+            PostgresTransfers => "contended/postgres-transfers".to_owned(),
+            _ => format!("{self:?}").to_lowercase(),
+        }
     }
 }

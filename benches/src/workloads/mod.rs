@@ -6,8 +6,8 @@ mod contended;
 mod held;
 
 use self::kind::Workload::{
-    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresHeld, Redlock,
-    Shared, Tls, TwoKeys,
+    self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended,
+    PostgresHeld, PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
 };
 use crate::report::Section;
 
@@ -17,7 +17,9 @@ impl Workload {
             Shared | Idempotent | AtMostOnce | TwoKeys | Tls | Network | Redlock | Postgres => {
                 free::run(self, quick)
             }
-            Contended => contended::run(quick),
+            Contended | Transfers | PostgresContended | PostgresTransfers => {
+                contended::run(self, quick)
+            }
             Held | PostgresHeld => held::run(self, quick),
         }
     }
