@@ -264,6 +264,7 @@ impl Store for Link {
     fn shard(&self, _: &str) -> Option<Shard> {
         Some(Shard {
             has_polling_standbys: true,
+            acquires_atomically: true,
             ..Shard::new(0, 4)
         })
     }

@@ -20,6 +20,7 @@ mod retry_after;
 mod crowds;
 #[cfg(feature = "idempotent")]
 mod saves;
+mod several_keys;
 mod shutdown;
 mod slow_store;
 #[cfg(feature = "idempotent")]

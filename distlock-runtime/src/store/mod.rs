@@ -500,7 +500,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// could lose the result but preserve the deletion, and the work could run again.
     ///
     /// The shard also tells distlock whether a restarted leader has to give the standbys time to
-    /// take over.
+    /// take over, and whether [`acquire`](Self::acquire) handles several keys in one atomic step. A
+    /// wrapper that forwards the shard should therefore forward each `acquire` call as a whole.
     fn shard(&self, key: &str) -> Option<Shard> {
         None
     }
@@ -632,6 +633,9 @@ pub struct Shard {
     pub(crate) has_bare_keys: bool,
     /// Whether standbys poll for a lock instead of joining the store's queue.
     pub(crate) has_polling_standbys: bool,
+    /// Whether the store acquires any set of keys in one atomic step. Other stores roll back a
+    /// refused acquisition, which also releases the locks that the caller already held.
+    pub(crate) acquires_atomically: bool,
 }
 
 impl Shard {
@@ -643,6 +647,7 @@ impl Shard {
             stream: Some(id),
             has_bare_keys: false,
             has_polling_standbys: false,
+            acquires_atomically: false,
         }
     }
 }

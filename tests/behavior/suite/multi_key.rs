@@ -5,6 +5,7 @@ use super::*;
 tests![
     all_are_held,
     busy_key_leaves_the_others_free,
+    waiter_keeps_its_earlier_keys,
     opposite_orders_do_not_deadlock,
     lost_answer_is_retried
 ];
@@ -64,6 +65,28 @@ async fn busy_key_leaves_the_others_free(cx: &Context) {
         })
         .await;
         guard.release().await.unwrap();
+    }
+}
+
+/// Some stores release all the keys of a refused request, even those that the caller already held.
+async fn waiter_keeps_its_earlier_keys(cx: &Context) {
+    for mode in cx.modes() {
+        let (locks, spy) = cx.spied().await;
+        let first = hold(cx.other.lock("a").wait(LONG)).await;
+        let last = hold(cx.other.lock("c").wait(LONG)).await;
+        let call = waiter(mode.of(locks.lock_all(["a", "b", "c"]))).await;
+        until("the first refusal", async || spy.request_count() > 1).await;
+
+        first.release().await.unwrap();
+        cx.until_holders("b", 1).await;
+        cx.until_holders("a", 1).await;
+        assert!(!call.is_finished());
+
+        last.release().await.unwrap();
+        let guard = call.await.unwrap();
+        cx.until_holders("c", 1).await;
+        guard.release().await.unwrap();
+        until("the releases", async || holders(cx).await == [0; 3]).await;
     }
 }
 

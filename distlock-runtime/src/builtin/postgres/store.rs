@@ -98,6 +98,7 @@ impl Store for PostgresStore {
         // Admit enough requests to fill two batches: one in flight and one waiting.
         Some(Shard {
             has_polling_standbys: true,
+            acquires_atomically: true,
             ..Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN))
         })
     }

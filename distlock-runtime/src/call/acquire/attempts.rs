@@ -17,7 +17,7 @@ use crate::request::Acquisition;
 use crate::store::WILL_QUEUE;
 
 /// The maximum pause between two attempts of a call with `wait`.
-const MAX_PAUSE: Duration = Duration::from_millis(300);
+pub(super) const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 /// How long a polling call asks the store to reserve the lock. This covers a pause and its jitter.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
@@ -65,22 +65,22 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Makes one plain attempt to acquire the locks. Returns `None` if the call has to queue.
+    /// Makes one plain attempt to acquire the locks. Returns the refusal if the call has to queue.
     ///
     /// When the locks are available, a plain attempt is much cheaper for the store than queueing.
     /// The store grants a released lock to the first waiter, so a plain attempt can only jump the
     /// queue after a holder has crashed.
-    pub(super) async fn try_first(&mut self) -> Result<Option<Lease>, NoLock> {
+    pub(super) async fn try_first(&mut self) -> Result<Result<Lease, Refused>, NoLock> {
         let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
 
         match self.claim.acquire(admitted, timeout, WILL_QUEUE).await {
-            Ok(lease) => Ok(Some(lease)),
+            Ok(lease) => Ok(Ok(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
             Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
-            Err(refused) => Ok(self.must_wait(&refused)),
+            Err(refused) => Ok(Err(self.must_wait(refused))),
         }
     }
 
@@ -101,7 +101,7 @@ impl Acquiring<'_> {
     async fn repeat_until_answered(
         &mut self,
         mut failure: Refused,
-    ) -> Result<Option<Lease>, NoLock> {
+    ) -> Result<Result<Lease, Refused>, NoLock> {
         // Retry at least once, even if the deadline has passed. The first attempt may have timed
         // out only because this process stalled.
         let until = self.deadline_for_an_answer();
@@ -119,11 +119,11 @@ impl Acquiring<'_> {
             pause = (2 * pause).clamp(RETRY_PAUSE, MAX_PAUSE);
 
             match self.try_acquire(until, WILL_QUEUE).await? {
-                Some(Ok(lease)) => return Ok(Some(lease)),
+                Some(Ok(lease)) => return Ok(Ok(lease)),
                 Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => {
                     failure = refused;
                 }
-                Some(Err(refused)) => return Ok(self.must_wait(&refused)),
+                Some(Err(refused)) => return Ok(Err(self.must_wait(refused))),
                 None => {
                     return Err(failure.into_no_lock(
                         &self.call.engine,
@@ -137,13 +137,13 @@ impl Acquiring<'_> {
         Err(self.give_up(failure))
     }
 
-    /// Cleans up after a refused first attempt, and returns `None`.
+    /// Cleans up after a refused first attempt, and returns the refusal.
     ///
     /// The refusal isn't reported, because the store will repeat it when the call joins the queue.
-    fn must_wait(&mut self, refused: &Refused) -> Option<Lease> {
+    fn must_wait(&mut self, refused: Refused) -> Refused {
         self.claim.undo();
-        self.share(refused);
-        None
+        self.share(&refused);
+        refused
     }
 
     /// Polls a store that has no queue, with backoff, until the call acquires the lock or the

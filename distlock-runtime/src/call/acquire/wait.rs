@@ -137,7 +137,7 @@ impl Acquiring<'_> {
         // attempt waits for the connection.
         let is_connected = self.call.engine.admission().preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
-            if let Some(lease) = self.try_first().await? {
+            if let Ok(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::uncontended()));
             }
             // The deadline might already have passed if this call was polled late. Extend it if

@@ -6,14 +6,22 @@
 //! 3. Once the call holds all the locks, it acquires them again in one request, using their
 //!    existing tokens. This gives them a single lease and a single fencing token.
 //!
-//! If a lock is lost before step 3, the call releases the others and starts again from step 2.
+//! Other callers are probably waiting for the lock that was busy, so each request that follows its
+//! acquisition delays all of them. If the store allows it, the call therefore tries step 3 as soon
+//! as it holds that lock, with a new token for the remaining locks. If one of those is busy too,
+//! the call keeps its locks and continues with step 2.
+//!
+//! If a lock is lost before step 3, the call releases the others, pauses, and starts again from
+//! step 2.
 
+use std::iter::repeat;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select;
 
 use super::acquiring::Acquiring;
+use super::attempts::MAX_PAUSE;
 use super::claim::{NoLock, Refused};
 use super::result_poll::poll_for_result;
 use crate::admission::Lane;
@@ -23,6 +31,16 @@ use crate::call::engine::RETRY_PAUSE;
 use crate::call::release::guard::LockGuard;
 use crate::lease::Lease;
 use crate::request::Acquisition;
+use crate::types::key::Key;
+
+/// The outcome of a request for all the locks, by a call that already holds some of them.
+enum Together {
+    Granted(Lease),
+    /// The lock at this index is busy, and the call still holds its earlier locks.
+    Busy(usize),
+    /// The call can't rely on its earlier locks, for example after a failover.
+    StartOver,
+}
 
 impl Acquiring<'_> {
     /// Waits for several locks. An idempotent call also polls for its result while it waits.
@@ -47,69 +65,107 @@ impl Acquiring<'_> {
 
     /// Acquires the locks, following the steps in the module documentation.
     async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
-        if let Some(lease) = self.try_first().await? {
-            return Ok(lease);
-        }
+        let busy = match self.try_first().await? {
+            Ok(lease) => return Ok(lease),
+            Err(Refused::Held(refusal)) => refusal.index,
+            Err(_) => 0,
+        };
 
-        let request = self.request();
         self.call.lane = Lane::Waiter;
         // Stop counting this call against `max_waiters`, because the wait for each key is counted
         // separately.
         self.call.waiting = None;
 
+        let mut pauses = self.request().settings.backoff.pauses();
         loop {
-            let mut parts = Vec::with_capacity(request.keys.len());
-            for key in request.keys.iter() {
-                // Allow at least 1 ms, so that the call can acquire an available lock even after
-                // its deadline.
-                let left = self.deadline.remaining().max(Duration::from_millis(1));
-                let acquisition = Acquisition::new(Arc::new(request.for_key(key)));
-                let mut part =
-                    Acquiring::new(self.call.engine.clone().enter()?, &acquisition, Some(left));
-                let (lease, _front) = boxed(part.wait_for_one()).await?;
+            if let Some(lease) = self.acquire_in_order(busy).await? {
+                return Ok(lease);
+            }
 
-                // Create the guard without `_front`, so that this lock is never handed over to a
-                // local waiter.
-                let part = LockGuard::new(part.call, lease, None);
+            // A store can keep granting each lock while it refuses them together, for example if
+            // two Redlock servers each have a leftover copy of a different key.
+            let pause = pauses.next(None).min(MAX_PAUSE + pauses.jitter());
+            let remaining = self.deadline.remaining();
+            self.call.engine.pause(pause.min(remaining)).await?;
+        }
+    }
 
-                // Stop renewing at the call's deadline. If the call is no longer being polled, its
-                // locks then expire one `ttl` later.
-                self.call
-                    .engine
-                    .watchdog
-                    .renew_until(part.lease(), self.deadline);
-                parts.push(part);
+    /// Runs steps 2 and 3 once. `busy` is the index of the lock that the store refused.
+    ///
+    /// Returns `None`, and releases the locks, if the call has to start over.
+    async fn acquire_in_order(&mut self, mut busy: usize) -> Result<Option<Lease>, NoLock> {
+        let keys = &self.request().keys;
+        let mut parts = Vec::with_capacity(keys.len());
+        for key in keys.iter() {
+            parts.push(self.wait_for_part(key).await?);
+
+            let tries_early = parts.len() > busy && self.may_try_early();
+            if parts.len() < keys.len() && !tries_early {
+                continue;
             }
 
             let together = self.acquire_together(&parts).await;
             self.claim.undo();
-            if let Some(lease) = together? {
-                for part in parts {
-                    part.merge();
+            match together? {
+                Together::Granted(lease) => {
+                    parts.into_iter().for_each(LockGuard::merge);
+                    return Ok(Some(lease));
                 }
-                return Ok(lease);
+                Together::Busy(index) => busy = index,
+                Together::StartOver => break,
             }
         }
+        Ok(None)
     }
 
-    /// Reacquires the `parts` that the call already holds, in one request. This gives them a single
-    /// fencing token and a single lease, which starts now.
-    ///
-    /// Returns `None` if another caller has acquired one of the locks in the meantime, for example
-    /// after a failover.
-    async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Option<Lease>, NoLock> {
-        let all = Acquisition::of_parts(
-            self.request().clone(),
-            parts.iter().map(|part| part.lease().acquisition()),
-        );
-        self.claim.replace(all);
+    /// Waits for one of the call's locks.
+    async fn wait_for_part(&self, key: &Key) -> Result<LockGuard, NoLock> {
+        let engine = &self.call.engine;
+        // Allow at least 1 ms, so that the call can acquire an available lock even after its
+        // deadline.
+        let left = self.deadline.remaining().max(Duration::from_millis(1));
+        let acquisition = Acquisition::new(Arc::new(self.request().for_key(key)));
+        let mut part = Acquiring::new(engine.clone().enter()?, &acquisition, Some(left));
+        let (lease, _front) = boxed(part.wait_for_one()).await?;
 
+        // Create the guard without `_front`, so that this lock is never handed over to a local
+        // waiter.
+        let part = LockGuard::new(part.call, lease, None);
+
+        // Stop renewing at the call's deadline. If the call is no longer being polled, its locks
+        // then expire one `ttl` later.
+        engine.watchdog.renew_until(part.lease(), self.deadline);
+        Ok(part)
+    }
+
+    /// Returns whether the call may request all its locks while it holds only some of them.
+    ///
+    /// A refusal must not release those that it holds. The store also needs a queue, which bare
+    /// keys don't have, because the request bypasses the local queues of the remaining keys.
+    fn may_try_early(&self) -> bool {
+        let key = self.request().keys.first();
+        let shard = self.call.engine.store.shard(key.as_str());
+        shard.is_some_and(|shard| shard.acquires_atomically && !shard.has_bare_keys)
+    }
+
+    /// Acquires all the locks in one request, including the `parts` that the call already holds.
+    /// This gives them a single fencing token and a single lease, which starts now.
+    async fn acquire_together(&mut self, parts: &[LockGuard]) -> Result<Together, NoLock> {
+        let request = self.request();
+        let mut rest = Acquisition::new(request.clone());
+        rest.note_time();
+        let held = parts.iter().map(|part| part.lease().acquisition());
+        let all = held.chain(repeat(&rest)).take(request.keys.len());
+        self.claim
+            .replace(Acquisition::of_parts(request.clone(), all));
+
+        let mut has_failed = false;
         loop {
             let refused = match self
                 .try_acquire(self.deadline_for_an_answer(), None)
                 .await?
             {
-                Some(Ok(lease)) => return Ok(Some(lease)),
+                Some(Ok(lease)) => return Ok(Together::Granted(lease)),
                 Some(Err(refused)) => refused,
                 None => Refused::out_of_time(),
             };
@@ -118,11 +174,23 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            refused.report(self.acquisition);
-            if let Refused::Held(_) = refused {
-                return Ok(None);
+            // The cleanup after a failed or unsettled request releases the parts too. Check the
+            // store again, because it may have discovered during the request that it has shards.
+            let keeps_parts = !has_failed && !self.claim.is_unsettled && self.may_try_early();
+            if let Refused::Held(refusal) = &refused
+                && keeps_parts
+                && refusal.index >= parts.len()
+            {
+                // Don't report this refusal, because the lock's queue will repeat it.
+                return Ok(Together::Busy(refusal.index));
             }
 
+            refused.report(self.acquisition);
+            if let Refused::Held(_) = refused {
+                return Ok(Together::StartOver);
+            }
+
+            has_failed = true;
             self.call.engine.pause(RETRY_PAUSE).await?;
         }
     }

@@ -294,6 +294,8 @@ impl<S: Servers> Store for RedisStore<S> {
             stream,
             has_bare_keys: self.setup.identity.is_bare(),
             has_polling_standbys: true,
+            // With `replica_acks`, an acquisition that isn't confirmed is rolled back.
+            acquires_atomically: self.setup.has_one_shard() && self.setup.config.replica_acks == 0,
             ..Shard::new(node, MAX_IN_FLIGHT)
         })
     }

@@ -1,0 +1,244 @@
+//! Calls that wait for several keys: the requests that they send, and the locks that they keep.
+
+use std::slice::from_ref;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use super::*;
+use crate::LockRequest;
+use crate::store::{
+    Acquired, Answer, Boxed, Lock, OnWaitEvent, Refusal, Released, Renewed, Reply, Shard, Store,
+    Unsupported, one_by_one,
+};
+
+/// A store that records each request to acquire locks.
+#[derive(Debug)]
+struct Recorder {
+    inner: TestStore,
+    /// If this is `false`, the store acquires one key at a time, and rolls back after a refusal.
+    is_atomic: bool,
+    /// Whether the store refuses every request for several keys.
+    refuses_several: AtomicBool,
+    requests: Mutex<Vec<String>>,
+}
+
+impl Recorder {
+    async fn start(inner: &TestStore, is_atomic: bool) -> (LockManager, Arc<Recorder>) {
+        let recorder = Arc::new(Recorder {
+            inner: inner.clone(),
+            is_atomic,
+            refuses_several: AtomicBool::new(false),
+            requests: Mutex::default(),
+        });
+        let builder = LockManager::builder().store(recorder.clone());
+        (builder.build().await.unwrap(), recorder)
+    }
+
+    /// Returns the keys of each request. `wait a` means that the call joined the queue for `a`.
+    fn requests(&self) -> String {
+        self.requests.lock().unwrap().join(", ")
+    }
+}
+
+impl Store for Recorder {
+    fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
+        Ok(())
+    }
+
+    fn shard(&self, _: &str) -> Option<Shard> {
+        Some(Shard {
+            acquires_atomically: self.is_atomic,
+            ..Shard::new(0, 64)
+        })
+    }
+
+    fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
+        let keys = locks.iter().map(|lock| lock.key).collect();
+        self.requests.lock().unwrap().push(keys);
+
+        if locks.len() > 1 && self.refuses_several.load(Ordering::Relaxed) {
+            let refusal = Refusal::by("leftover", ms(30_000));
+            return Box::pin(async { Ok(Acquired::Refused(refusal)) });
+        }
+        if self.is_atomic {
+            return self.inner.acquire(locks);
+        }
+        one_by_one(self, locks, move |lock| self.inner.acquire(from_ref(lock)))
+    }
+
+    fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
+        let request = format!("wait {}", lock.key);
+        self.requests.lock().unwrap().push(request);
+        self.inner.wait(lock, report)
+    }
+
+    fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+        self.inner.renew(locks, answer)
+    }
+
+    fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
+        self.inner.release(locks, answer)
+    }
+}
+
+fn all_keys(locks: &LockManager) -> LockRequest {
+    locks.lock_all(["a", "b", "c"]).wait(ms(5_000))
+}
+
+/// Acquires `key` now, and returns a future that releases it at `millis`.
+async fn hold_until(
+    locks: &LockManager,
+    key: &str,
+    millis: u64,
+) -> impl Future<Output = ()> + use<> {
+    let guard = locks.lock(key).acquire().await.unwrap();
+    async move {
+        sleep(ms(millis).saturating_sub(age())).await;
+        guard.release().await.unwrap();
+    }
+}
+
+#[test]
+fn one_request_follows_the_busy_key() {
+    for (is_atomic, busy, expected) in [
+        (true, "a", "abc, a, wait a, abc"),
+        (true, "b", "abc, a, b, wait b, abc"),
+        (true, "c", "abc, a, b, c, wait c, abc"),
+        (false, "a", "abc, a, wait a, b, c, abc"),
+    ] {
+        scenario(async |other, store| {
+            let (locks, recorder) = Recorder::start(&store, is_atomic).await;
+            let holder = hold_until(&other, busy, 10).await;
+            let (guard, ()) = tokio::join!(all_keys(&locks).acquire(), holder);
+            assert_eq!(recorder.requests(), expected);
+            assert_eq!(age(), ms(10), "the first round must not pause");
+
+            // The single lease renews and releases every key, whichever token the key has.
+            sleep(ms(60_000)).await;
+            guard.unwrap().release().await.unwrap();
+            drop(other.lock_all(["a", "b", "c"]).acquire().await.unwrap());
+        });
+    }
+}
+
+#[test]
+fn the_fencing_token_exceeds_that_of_a_skipped_key() {
+    scenario(async |other, store| {
+        let (locks, _) = Recorder::start(&store, true).await;
+        let first = other.lock("a").acquire().await.unwrap();
+        let others = async {
+            sleep(ms(10)).await;
+            let last = other.lock("c").fencing_token(true).acquire().await.unwrap();
+            let token = last.lease().fencing_token().unwrap();
+            last.release().await.unwrap();
+            first.release().await.unwrap();
+            token
+        };
+
+        let call = all_keys(&locks).fencing_token(true).acquire();
+        let (guard, earlier) = tokio::join!(call, others);
+        assert!(guard.unwrap().lease().fencing_token().unwrap() > earlier);
+    });
+}
+
+#[test]
+fn a_refusal_keeps_the_held_keys() {
+    for (is_atomic, expected) in [
+        (true, "abc, a, wait a, abc, b, c, wait c, abc"),
+        (false, "abc, a, wait a, b, c, wait c, abc"),
+    ] {
+        scenario(async |other, store| {
+            let (locks, recorder) = Recorder::start(&store, is_atomic).await;
+            let first = hold_until(&other, "a", 10).await;
+            let last = hold_until(&other, "c", 1_000).await;
+            let rival = async {
+                sleep(ms(500)).await;
+                other.lock("a").acquire().await
+            };
+
+            let (guard, rival, (), ()) =
+                tokio::join!(all_keys(&locks).acquire(), rival, first, last);
+            assert!(guard.is_ok() && rival.unwrap_err().is_busy());
+            assert_eq!(recorder.requests(), expected);
+        });
+    }
+}
+
+#[test]
+fn an_unanswered_request_leaves_no_locks() {
+    scenario(async |other, store| {
+        let (locks, recorder) = Recorder::start(&store, true).await;
+        let holder = hold_until(&other, "a", 10).await;
+        let lose_reply = async {
+            holder.await;
+            store.drop_replies(1);
+            sleep(ms(100)).await;
+            assert!(other.lock("c").acquire().await.unwrap_err().is_busy());
+        };
+
+        let (call, ()) = tokio::join!(timeout(ms(500), all_keys(&locks).acquire()), lose_reply);
+        assert!(call.is_err());
+        assert_eq!(recorder.requests(), "abc, a, wait a, abc");
+
+        sleep(ms(10)).await;
+        drop(other.lock_all(["a", "b", "c"]).acquire().await.unwrap());
+    });
+}
+
+/// The cleanup after the lost reply releases `a`, so the call must not use that token again.
+#[test]
+fn a_refusal_after_a_lost_reply_starts_over() {
+    scenario(async |other, store| {
+        let (locks, recorder) = Recorder::start(&store, true).await;
+        let first = hold_until(&other, "a", 10).await;
+        let last = hold_until(&other, "c", 4_000).await;
+        let lose_reply = async {
+            first.await;
+            store.drop_replies(1);
+        };
+
+        let (guard, (), ()) = tokio::join!(all_keys(&locks).acquire(), lose_reply, last);
+        drop(guard.unwrap());
+        let expected = "abc, a, wait a, abc, abc, a, abc, b, c, wait c, abc";
+        assert_eq!(recorder.requests(), expected);
+    });
+}
+
+/// Plays a process that locks `keys` in a loop, and fails if any call has to wait for long.
+async fn keep_calling(store: &TestStore, keys: &[&str]) {
+    let (locks, _) = Recorder::start(store, true).await;
+    while age() < ms(2_000) {
+        let request = locks.lock_all(keys.iter().copied()).wait(ms(500));
+        request.run(work(ms(10))).await.unwrap();
+    }
+}
+
+/// The rivals keep every key busy, so the keys are never free at the same time.
+#[test]
+fn no_caller_starves() {
+    scenario(async |_, store| {
+        store.delay(ms(1));
+        let callers: [&[&str]; 4] = [&["a"], &["b"], &["a", "b"], &["a", "c"]];
+        let twice = callers.into_iter().chain(callers);
+        join_all(twice.map(|keys| keep_calling(&store, keys))).await;
+    });
+}
+
+#[test]
+fn later_rounds_pause_until_the_deadline() {
+    scenario(async |_, store| {
+        let (locks, recorder) = Recorder::start(&store, true).await;
+        recorder.refuses_several.store(true, Ordering::Relaxed);
+
+        // The delay lets virtual time pass, so that a loop without a pause fails instead of hanging.
+        store.delay(ms(1));
+        assert!(all_keys(&locks).acquire().await.unwrap_err().is_busy());
+        assert!((ms(5_000)..ms(5_010)).contains(&age()), "{:?}", age());
+
+        let rounds = recorder.requests().matches("abc").count();
+        assert!((10..30).contains(&rounds), "{rounds} rounds");
+    });
+}
