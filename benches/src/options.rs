@@ -13,7 +13,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
                      for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
                      for records.md: records;
                      for marks.md: marks, trips, bytes;
-                     weight, without any other option: what distlock adds to a build and a binary
+                     weight or size, without any other option: what distlock adds to a build and a binary
   --against <path>   also measure distlock in another build of this program, in the same rounds;
                      this applies to the workloads from shared to postgresheld
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";

@@ -65,6 +65,8 @@ Usage: cargo xtask <command>
             target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
   compare --only weight
             what distlock and rslock add to the build and the binary of a small service: about ten minutes
+  compare --only size
+            what the two settings for a smaller binary save
   compare --only charts
             draws the charts in docs/pictures from the tables in docs/benchmarks.md
   book      builds the manual and the API reference into target/book, and checks their links
@@ -99,6 +101,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         }
         ["compare", "--only", "charts"] => charts::draw()?,
         ["compare", "--only", "weight"] => weight::compare()?,
+        ["compare", "--only", "size"] => weight::compare_settings()?,
         ["compare", options @ ..] => {
             needs::install(&[STORES, &["compare"]].concat())?;
             let line =

@@ -19,8 +19,26 @@ const IR_FLAGS: &str = "--emit=llvm-ir -Copt-level=3 -Ccodegen-units=16 -Cdebugi
 /// Each lock's name, the features that add it to the service, and the prefix of its own crates.
 const LOCKS: [[&str; 3]; 3] = [
     ["rslock", "rslock", "rslock"],
-    ["distlock", "distlock", "distlock"],
-    ["distlock with `postgres`", "distlock,postgres", "distlock"],
+    ["distlock", "distlock,defaults", "distlock"],
+    [
+        "distlock with `postgres`",
+        "distlock,defaults,postgres",
+        "distlock",
+    ],
+];
+
+/// The profile that the manual recommends for a smaller binary.
+const SMALL_PROFILE: &[&str] = &[
+    "--config=profile.release.package.distlock-runtime.codegen-units=1",
+    "--config=profile.release.package.distlock-runtime.opt-level='s'",
+];
+
+/// Each combination of the two settings for size: its name, its features and Cargo's options.
+const SIZE_SETTINGS: [(&str, &str, &[&str]); 4] = [
+    ("Neither", "distlock,defaults", &[]),
+    ("The profile", "distlock,defaults", SMALL_PROFILE),
+    ("No default features", "distlock", &[]),
+    ("Both", "distlock", SMALL_PROFILE),
 ];
 
 /// Fails if the runtime's IR exceeds its budget by a tenth.
@@ -88,11 +106,11 @@ pub(crate) fn compare() -> Result<(), String> {
     println!("| Profile | Lock | MB added, stripped | Its own crates, s | Times Tokio's |");
     println!("|---|---|--:|--:|--:|");
     for (profile, output) in [("release", "release"), ("dev", "debug")] {
-        let plain = build_service(profile, output, "")?;
+        let plain = build_service(profile, output, "", &[])?;
         let tokio = plain.seconds_of(|package| package == "tokio");
 
         for [name, features, prefix] in LOCKS {
-            let build = build_service(profile, output, features)?;
+            let build = build_service(profile, output, features, &[])?;
             let added = build.megabytes - plain.megabytes;
             let seconds = build.seconds_of(|package| package.starts_with(prefix));
             println!(
@@ -104,6 +122,23 @@ pub(crate) fn compare() -> Result<(), String> {
             "| {profile} | the service itself, and Tokio | {:.2} | {tokio:.0} | 1 |",
             plain.megabytes
         );
+    }
+    Ok(())
+}
+
+/// Prints what distlock adds to a release build with each of the settings for size.
+pub(crate) fn compare_settings() -> Result<(), String> {
+    // Cargo would otherwise reuse crates whose time is to be measured.
+    let _ = fs::remove_dir_all(service_folder());
+    let plain = build_service("release", "release", "", &[])?;
+
+    println!("| Settings | MB added, stripped | distlock's crates, s |");
+    println!("|---|--:|--:|");
+    for (name, features, options) in SIZE_SETTINGS {
+        let build = build_service("release", "release", features, options)?;
+        let added = build.megabytes - plain.megabytes;
+        let seconds = build.seconds_of(|package| package.starts_with("distlock"));
+        println!("| {name} | {added:.2} | {seconds:.0} |");
     }
     Ok(())
 }
@@ -126,8 +161,13 @@ impl Build {
     }
 }
 
-/// Builds the service with a default `profile` of Cargo, whose folder is `output`.
-fn build_service(profile: &str, output: &str, features: &str) -> Result<Build, String> {
+/// Builds the service with a `profile` of Cargo, whose folder is `output`.
+fn build_service(
+    profile: &str,
+    output: &str,
+    features: &str,
+    options: &[&str],
+) -> Result<Build, String> {
     let (source, folder) = (Path::new(ROOT).join("benches/weight"), service_folder());
     let times = folder.join("times");
     let failed = |why| format!("{}: {why}", folder.display());
@@ -137,6 +177,7 @@ fn build_service(profile: &str, output: &str, features: &str) -> Result<Build, S
     // Incremental compilation stays off, as it is for a crate from a registry.
     let cargo = |arguments: &str| {
         let mut cargo = command(&format!("cargo {arguments} --quiet --profile {profile}"));
+        cargo.args(options);
         cargo.current_dir(&source).env("CARGO_TARGET_DIR", &folder);
         cargo
             .env_remove(BUILD_DIR)
