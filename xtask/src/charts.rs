@@ -23,12 +23,34 @@ pub(crate) fn draw() -> Result<(), String> {
     Ok(())
 }
 
-fn charts() -> Result<[(&'static str, String); 2], String> {
+fn charts() -> Result<[(&'static str, String); 3], String> {
     let page = read(PAGE)?;
     Ok([
+        ("docs/pictures/contention.svg", contention(&page)?),
         ("docs/pictures/speed.svg", speed(&page)?),
         ("docs/pictures/weight.svg", weight(&page)?),
     ])
+}
+
+/// A row without a workload continues the group above it. All groups have the same scale.
+fn contention(page: &str) -> Result<String, String> {
+    let (_, rows) = table::<5>(page, "## Contention")?;
+    let mut chart = Chart::new("Calls per second on one hot key");
+    chart.note("Longer is better. A round trip to the store takes 1 ms, and each call holds its locks for 1 ms.");
+
+    let mut largest = 0.0;
+    for [_, _, calls, ..] in &rows {
+        largest = number(calls)?.max(largest);
+    }
+
+    for [workload, lock, calls, ..] in &rows {
+        if !workload.is_empty() {
+            chart.heading(workload);
+        }
+        let length = number(calls)? / largest * LONGEST_BAR;
+        chart.bar(lock, calls, ZERO_X, length, color_of(lock));
+    }
+    Ok(chart.finish())
 }
 
 /// The scale is logarithmic, so that a loss looks as large as a win by the same factor.
@@ -79,15 +101,18 @@ fn weight(page: &str) -> Result<String, String> {
         chart.heading(heading);
         for ([lock, ..], cell) in rows.iter().zip(cells) {
             let length = number(cell)? / largest * LONGEST_BAR;
-            let color = if lock.starts_with("distlock") {
-                BLUE
-            } else {
-                GRAY
-            };
-            chart.bar(lock, cell, ZERO_X, length, color);
+            chart.bar(lock, cell, ZERO_X, length, color_of(lock));
         }
     }
     Ok(chart.finish())
+}
+
+fn color_of(lock: &str) -> &'static str {
+    if lock.starts_with("distlock") {
+        BLUE
+    } else {
+        GRAY
+    }
 }
 
 /// Returns the header and the rows of the first table under a heading, as plain text.
