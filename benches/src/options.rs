@@ -7,13 +7,13 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
 
   --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
-                     contended, held, redlock, postgres, postgresheld;
+                     contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
                      for resilience.md: outage, overload, waiters, poolers, transactions;
                      for recipes.md: recipes; for jobs.md: jobs, jobstart, jobload;
                      for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
                      for records.md: records;
                      for marks.md: marks, trips, bytes;
-                     weight, without any other option: what distlock adds to a build and a binary
+                     weight or size, without any other option: what distlock adds to a build and a binary
   --against <path>   also measure distlock in another build of this program, in the same rounds;
                      this applies to the workloads from shared to postgresheld
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
@@ -55,7 +55,7 @@ impl Options {
                     let name = arguments.next().ok_or("`--only` needs a workload")?;
                     let is_workload = Workload::ALL
                         .iter()
-                        .any(|workload| workload.name() == *name);
+                        .any(|workload| selects(name, &workload.name()));
                     if !is_workload && !scenarios.iter().any(|scenario| selects(name, scenario)) {
                         return Err(format!("there is no workload `{name}`\n\n{HELP}"));
                     }
@@ -72,13 +72,18 @@ impl Options {
         Workload::ALL
             .iter()
             .copied()
-            .filter(|workload| self.only.is_empty() || self.only.contains(&workload.name()))
+            .filter(|workload| self.only.is_empty() || self.names(&workload.name()))
     }
 
     /// Returns whether to run a scenario. A quick run only includes the scenarios named with
     /// `--only`.
     pub(crate) fn has(&self, scenario: &str) -> bool {
-        self.only.is_empty() && !self.quick || self.only.iter().any(|name| selects(name, scenario))
+        self.only.is_empty() && !self.quick || self.names(scenario)
+    }
+
+    /// Returns whether `--only` names a workload or its group.
+    fn names(&self, workload: &str) -> bool {
+        self.only.iter().any(|name| selects(name, workload))
     }
 
     /// Returns whether to write the reports. A partial run only overwrites a full run's reports if
