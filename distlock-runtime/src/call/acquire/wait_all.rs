@@ -159,7 +159,7 @@ impl Acquiring<'_> {
         self.claim
             .replace(Acquisition::of_parts(request.clone(), all));
 
-        let mut has_failed = false;
+        let mut is_rolled_back = false;
         loop {
             let refused = match self
                 .try_acquire(self.deadline_for_an_answer(), None)
@@ -174,9 +174,9 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // The cleanup after a failed or unsettled request releases the parts too. Check the
+            // The cleanup after an unanswered or unsettled request releases the parts too. Check the
             // store again, because it may have discovered during the request that it has shards.
-            let keeps_parts = !has_failed && !self.claim.is_unsettled && self.may_try_early();
+            let keeps_parts = !is_rolled_back && !self.claim.is_unsettled && self.may_try_early();
             if let Refused::Held(refusal) = &refused
                 && keeps_parts
                 && refusal.index >= parts.len()
@@ -190,7 +190,7 @@ impl Acquiring<'_> {
                 return Ok(Together::StartOver);
             }
 
-            has_failed = true;
+            is_rolled_back |= matches!(&refused, Refused::Failed(error) if error.is_unsettled());
             self.call.engine.pause(RETRY_PAUSE).await?;
         }
     }
