@@ -16,8 +16,8 @@ use crate::database::Database;
 use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
 
-/// How long to wait for a reply. Running a round or acquiring all locks takes a few seconds at
-/// most.
+/// How long to wait for a reply from a contender's process. Even the slow commands, which run a
+/// round or acquire all locks, take a few seconds at most.
 const PATIENCE: Duration = Duration::from_mins(1);
 
 /// A Redis server that is stopped when this program exits.
@@ -67,7 +67,7 @@ impl Server {
             if begin.elapsed() > Duration::from_secs(10) {
                 return Err(format!("no answer from the redis-server on port {port}").into());
             }
-            // Pause before polling again.
+            // Wait before polling again.
             std::thread::sleep(Duration::from_millis(2));
         }
         Ok(server)
@@ -105,7 +105,8 @@ pub(crate) struct Setting {
 
 /// A contender's process, with its own fresh servers.
 pub(crate) struct Child {
-    /// This field comes first, so that the processes are dropped before their servers.
+    /// The contender's processes. This field comes first, so that they are dropped before their
+    /// servers.
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
     pub(crate) database: Option<Database>,

@@ -23,8 +23,8 @@ pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
     Ok(of_process(id)? + running + ended as f64 * 1e6 / clock_ticks_per_second() as f64)
 }
 
-/// Returns the sum of `cutime` and `cstime` from `/proc/<id>/stat`. The program name comes before
-/// them, and may contain spaces.
+/// Returns the CPU ticks used by a process's exited children, which is the sum of `cutime` and
+/// `cstime` in `/proc/<id>/stat`. These fields follow the program name, which may contain spaces.
 fn ticks_of_ended_children(stat: &str) -> Result<u64, Failure> {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let times = fields.split(' ').skip(13).take(2).map(str::parse::<u64>);
@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_including_child_processes_is_at_least_that_of_the_parent_alone() {
+    fn total_cpu_time_includes_the_parent_process() {
         let id = std::process::id();
         let first = of_process(id).unwrap();
         assert!(first > 0.0 && of_family(id).unwrap() >= first);

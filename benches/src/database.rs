@@ -27,7 +27,7 @@ impl Database {
         self.server.url()
     }
 
-    /// Starts a forwarder in front of the server, and returns the URL that leads through it.
+    /// Starts a forwarder in front of the server, and returns the URL for connecting through it.
     pub(crate) fn url_with(&self, effect: Effect) -> String {
         let address = forwarder::before(self.server.address(), effect);
         self.server.url_at(&address)
@@ -35,7 +35,8 @@ impl Database {
 
     /// Counts the locks that have not expired.
     pub(crate) fn locks(&self) -> Result<u32, Failure> {
-        // The hand-written code and distlock use different tables.
+        // Check which table exists, because the hand-written code and distlock use different
+        // tables.
         let table = "SELECT count(*) FROM pg_class WHERE relname = 'distlock_locks'";
         let table = if number(&self.server, table)? == 1 {
             "distlock_locks"

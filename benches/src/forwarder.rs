@@ -54,8 +54,8 @@ pub(crate) fn before(server: String, effect: Effect) -> String {
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // Ignore errors. The server only stops once its contender is done, and then the client
-            // is gone too.
+            // Ignore connection errors. The server only stops after its contender has finished, and
+            // by then the client has exited too.
             let _ = TcpStream::connect(&server).and_then(|server| join(&client, &server, effect));
         }
     });

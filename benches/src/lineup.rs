@@ -25,8 +25,8 @@ use crate::workloads::kind::Workload::{
     PostgresHeld, PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
 };
 
-/// The hand-written locks. In each workload, the first one that takes part is the baseline for all
-/// other contenders.
+/// The hand-written locks. A workload's baseline is the first lock in this list that takes part in
+/// that workload.
 const BY_HAND: &[Contender] = &[
     Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
         serve(ByHand::connect(&urls[0], true));
@@ -100,11 +100,13 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("distributed-lock", &[Shared, Held, Redlock], |urls| {
         serve(DistributedLock::connect(urls));
     }),
-    // Each advisory lock occupies a connection while it is held, so it can't hold 1,000 locks.
+    // Advisory locks skip the workload that holds 1,000 locks, because each held lock occupies a
+    // connection.
     ADVISORY_LOCK,
 ];
 
-/// The lock that most users of PostgreSQL would pick, so the report uses it as a second baseline.
+/// PostgreSQL's advisory lock. Most PostgreSQL users would choose this lock, so the report uses it
+/// as a second baseline.
 pub(crate) const ADVISORY_LOCK: Contender =
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 

@@ -67,7 +67,8 @@ pub(crate) fn description() -> String {
     lines.extend(
         LIBRARIES
             .iter()
-            // A name with a comma is another configuration of a library that is already listed.
+            // Skip names with a comma, which are other configurations of a library that is already
+            // listed.
             .filter(|contender| !contender.name.contains(','))
             .map(|contender| format!("- {}: {}", contender.name, version(contender))),
     );

@@ -28,8 +28,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Parses the arguments, and returns `None` if the user asked for help. `scenarios` are the
-    /// additional names that `--only` accepts.
+    /// Parses the arguments, and returns `None` if the user asked for help. `scenarios` lists the
+    /// names that `--only` accepts in addition to the workload names.
     pub(crate) fn parse(
         arguments: &[String],
         scenarios: &[&str],

@@ -1,7 +1,7 @@
 //! Runs a contender in its own process, so that the other contenders' background work can't disturb
 //! it.
 //!
-//! The process prints `ready`, and then answers each line with one line:
+//! The process prints `ready`, and then reads one command per line and prints a one-line answer:
 //!
 //! | line | answer |
 //! |---|---|
@@ -34,7 +34,7 @@ const SECTION: Duration = Duration::from_millis(1);
 
 /// Connects, and then answers commands until standard input is closed.
 pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
-    // This is the same runtime that `#[tokio::main]` creates.
+    // Use the same kind of runtime that `#[tokio::main]` creates.
     let runtime = Runtime::new().unwrap();
     let mut party = Party {
         peer: runtime.block_on(connect),
@@ -42,7 +42,8 @@ pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
         holding: None,
     };
     answer("ready");
-    // Silence panics, because we report a contender's failure in the answer instead.
+    // Silence panic messages, because a contender's failure is reported to the parent process in
+    // the reply to its command.
     std::panic::set_hook(Box::new(|_| {}));
     for line in std::io::stdin().lock().lines() {
         let line = line.unwrap();
@@ -103,7 +104,7 @@ impl<P: Peer> Party<P> {
             }
             ["hold", count] => self.hold(number(count)),
             ["cpu"] => {
-                // This includes the user and system time of all threads in the process.
+                // This clock includes the user and system time of all threads in the process.
                 let time = clock_gettime(ClockId::ProcessCPUTime);
                 format!("{}.{:09}", time.tv_sec, time.tv_nsec)
             }
@@ -171,14 +172,14 @@ impl<P: Peer> Party<P> {
 /// The keys that the tasks of one round compete for.
 struct Contest {
     hot: String,
-    /// The prefix of a second key, which is new for each turn.
+    /// The prefix of the second key, if there is one. Each acquisition uses a new second key.
     other: Option<String>,
     /// Whether a task in this process holds the hot key.
     is_taken: AtomicBool,
     end: Instant,
 }
 
-/// Acquires the hot key repeatedly, and returns the waits.
+/// Acquires the contended key repeatedly, and returns the waiting time of each acquisition.
 ///
 /// The last wait isn't cancelled when the round ends, so that it is measured in full.
 async fn turns<P: Peer>(peer: P, contest: Arc<Contest>) -> Vec<f64> {
@@ -196,7 +197,8 @@ async fn turns<P: Peer>(peer: P, contest: Arc<Contest>) -> Vec<f64> {
         let is_in_time = Instant::now() < contest.end;
         waits.push(if is_in_time { waited } else { -waited });
 
-        // Check mutual exclusion, because a lock that admits two holders would look the fastest.
+        // Check mutual exclusion, because a broken lock that allows two holders would otherwise
+        // appear to be the fastest.
         let was_taken = contest.is_taken.swap(true, Ordering::SeqCst);
         assert!(!was_taken, "two have the lock");
         Delay::new(SECTION).await;

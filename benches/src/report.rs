@@ -11,8 +11,8 @@ pub(crate) struct Section {
     pub(crate) title: &'static str,
     /// A description of what was measured.
     pub(crate) about: String,
-    /// The name of each figure that a round measures, and which quantile to show. For all figures,
-    /// lower is better.
+    /// The name of each metric that a round measures, and the quantile to show for it. Lower is
+    /// better for all metrics.
     pub(crate) figures: &'static [(&'static str, Shown)],
     pub(crate) cases: Vec<Case>,
 }
@@ -38,8 +38,8 @@ impl Case {
         rounds.as_deref().map_err(String::as_str)
     }
 
-    /// Returns a contender's speed relative to the first contender in the same rounds, where 2
-    /// means twice as fast.
+    /// Returns a contender's speed relative to the first contender, compared round by round. A
+    /// value of 2 means twice as fast.
     pub(crate) fn speed(&self, contender: &Contender) -> Option<Spread> {
         self.speed_against(self.measured.first()?.0, contender)
     }
@@ -71,8 +71,8 @@ impl Case {
 }
 
 impl Section {
-    /// Returns an error message if the hand-written code or distlock failed, because there is
-    /// nothing to compare without them.
+    /// Returns an error message if the hand-written code or distlock failed, because the comparison
+    /// needs both.
     pub(crate) fn failure(&self) -> Option<String> {
         let mut measured = self.cases.iter().flat_map(|case| &case.measured);
         measured.find_map(|(who, rounds)| {

@@ -36,7 +36,7 @@ This page measures outages and overload. Unless a section says otherwise, calls 
 `ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
 Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
 
-/// Each page's file name, introduction and scenarios.
+/// The file name, introduction and scenarios of each report page.
 const PAGES: [(&str, &str, &[Scenario]); 6] = [
     (
         "resilience.md",
@@ -81,7 +81,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 
 pub(crate) struct Scenario {
     /// The scenario's name. A name like `fleet/sweep` means that the scenario belongs to a group.
-    /// Such scenarios measure counts rather than times, so their cases run concurrently.
+    /// Grouped scenarios measure counts rather than times, so their cases can run concurrently.
     pub(crate) name: &'static str,
     title: &'static str,
     about: &'static str,
@@ -168,12 +168,12 @@ fn run_cases(scenario: &Scenario, options: &Options) -> io::Result<Vec<Output>> 
     }
 }
 
-/// Returns whether this process should run the short form of its case.
+/// Returns whether this process should run a shortened version of its benchmark case.
 fn is_quick() -> bool {
     std::env::args().any(|argument| argument == "--quick")
 }
 
-/// Returns the numbers in the name of a case.
+/// Parses the numbers that appear in the name of a benchmark case.
 fn numbers(case: &str) -> Vec<usize> {
     let words = case.split([' ', ',']);
     words.filter_map(|word| word.parse().ok()).collect()

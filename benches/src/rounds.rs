@@ -58,8 +58,8 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
     child.ask(&format!("calls {tasks} 1"))?;
     child.calls = 1;
     loop {
-        // A single trial may be slow by chance, for example if it opens a connection. The rounds
-        // would then consist of only a few cold calls, so we use the faster of two trials.
+        // Use the faster of two trials. A single trial may be slow by chance, for example if it
+        // opens a connection, and each round would then consist of only a few cold calls.
         let mut took = Duration::MAX;
         for _ in 0..2 {
             let begin = Instant::now();

@@ -11,7 +11,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// Returns `None` if there are no measurements.
+    /// Computes the median and quartiles of `values`. Returns `None` if there are no values.
     pub(crate) fn of(values: impl IntoIterator<Item = f64>) -> Option<Spread> {
         let values = sorted(values);
         let at = |part| quantile(&values, part);

@@ -38,8 +38,8 @@ pub(crate) fn build(run: &Run) {
         return;
     };
 
-    // The link checker is optional for someone who only wants to read the book. The lint checks
-    // always install it.
+    // Skip the link check if the checker is missing and can't be installed, because it isn't needed
+    // just to read the book. The lint checks always install it.
     let checks_links = runs("micromamba", "--version") || !needs::is_missing("links");
     if checks_links && !needs::provide(run, &["links"]) {
         return;
@@ -136,8 +136,8 @@ fn add_api_reference() -> Result<(), String> {
 /// Checks the site's links. This also catches a page that is linked to but missing from
 /// `SUMMARY.md`.
 fn check_links() -> Result<(), String> {
-    // Links to rustdoc's pages are left out, because some of their anchors exist only in its
-    // scripts.
+    // Exclude links to rustdoc's pages, because some of their anchors are only handled by rustdoc's
+    // JavaScript.
     quietly(&mut command(&format!(
         "{} --offline --include-fragments --no-progress --exclude /{SITE}/api/ {SITE}/**/*.html",
         tool("lychee")

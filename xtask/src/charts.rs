@@ -8,11 +8,12 @@ use crate::files::{read, write};
 
 const PAGE: &str = "docs/benchmarks.md";
 
-/// The x position of speed 1, and the bar length that represents twice or half that speed.
+/// The x position that represents the baseline's speed. `DOUBLING` is the length of a bar for twice
+/// or half that speed.
 const BASELINE_X: f64 = 265.0;
 const DOUBLING: f64 = 70.0;
 
-/// The x position where the size and time bars start, and the length of the longest bar.
+/// The x position where the bars for size and time start. `LONGEST_BAR` is their maximum length.
 const ZERO_X: f64 = 190.0;
 const LONGEST_BAR: f64 = 190.0;
 
@@ -33,7 +34,8 @@ fn charts() -> Result<[(&'static str, String); 3], String> {
     ])
 }
 
-/// A row without a workload continues the group above it. All groups have the same scale.
+/// Draws the contention chart, with one group of bars for each workload and the same scale for all
+/// groups. A row with an empty workload cell belongs to the group above it.
 fn contention(page: &str) -> Result<String, String> {
     let (_, rows) = table::<5>(page, "## Contention")?;
     let mut chart = Chart::new("Calls per second on one hot key");
@@ -54,8 +56,8 @@ fn contention(page: &str) -> Result<String, String> {
     Ok(chart.finish())
 }
 
-/// Draws the speed chart. The scale is logarithmic, so that a loss looks as large as a win by the
-/// same factor.
+/// Draws the speed chart. The scale is logarithmic, so a slowdown and a speedup by the same factor
+/// have bars of equal length.
 fn speed(page: &str) -> Result<String, String> {
     let (header, rows) = table(page, "## Each store")?;
     let [_, _, _, few_tasks, many_tasks] = &header;
@@ -70,7 +72,8 @@ fn speed(page: &str) -> Result<String, String> {
         chart.note(&format!("Baseline: {baseline}"));
 
         for (load, cell) in loads.into_iter().zip([few, many]) {
-            // A cell such as "0.70 (16 tasks)" overrides the column's load.
+            // A cell such as "0.70 (16 tasks)" specifies its own load, which overrides the load in
+            // the column header.
             let (figure, load) = cell.split_once(" (").unwrap_or((cell, load));
             let length = number(figure)?.log2() * DOUBLING;
             let color = if length < 0.0 { ORANGE } else { BLUE };
@@ -135,7 +138,7 @@ fn table<const N: usize>(
             cells.try_into().map_err(|_| missing())
         });
 
-    // A line of dashes follows the header.
+    // Read the header, and skip the line of dashes that follows it.
     let header = rows.next().ok_or_else(missing)??;
     Ok((header, rows.skip(1).collect::<Result<_, _>>()?))
 }

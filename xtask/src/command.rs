@@ -12,7 +12,7 @@ pub(crate) const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target"
 /// information, which makes a first build quicker and far smaller.
 ///
 /// We don't use `CARGO_INCREMENTAL=0`, because it would also override the manifest's settings for
-/// the libraries. Cargo would then rebuild what the quickstart has already built.
+/// our libraries. Cargo would then rebuild crates that were already built for the quickstart.
 const DEFAULTS: [(&str, &str); 2] = [
     ("CARGO_PROFILE_DEV_INCREMENTAL", "false"),
     ("CARGO_PROFILE_DEV_DEBUG", "0"),
@@ -53,8 +53,9 @@ pub(crate) fn program(path: impl AsRef<Path>) -> Command {
     let mut command = Command::new(path.as_ref());
     command.envs(build_variables());
 
-    // Remove the variables that Cargo has set to describe xtask itself. Build scripts watch these
-    // variables, so they would trigger a rebuild of what a plain `cargo test` has already built.
+    // Remove the variables that Cargo set when it started xtask. Build scripts watch these
+    // variables, so passing them on would rebuild crates that a plain `cargo test` has already
+    // built.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
         if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {

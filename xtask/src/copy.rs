@@ -12,7 +12,8 @@ pub(crate) fn of_repository(name: &str) -> Result<PathBuf, String> {
     let copy = Path::new(TARGET).join(name);
     mirror(Path::new(ROOT), &copy).map_err(|why| format!("can't copy the repository: {why}"))?;
 
-    // The harness looks for the conda-forge servers under the copy's own `target` folder.
+    // Share the installed tools with the copy, because the harness looks for the conda-forge
+    // servers under the copy's own `target` folder.
     let tools = copy.join("target/tools");
     if tools.symlink_metadata().is_err() {
         fs::create_dir_all(copy.join("target"))

@@ -331,7 +331,7 @@ fn faulty_stores(run: &Run) {
 }
 
 #[test]
-fn each_test_excluded_from_ci_names_an_existing_xtask_command() -> Result<(), String> {
+fn tests_excluded_from_ci_are_assigned_to_an_existing_xtask_command() -> Result<(), String> {
     for exception in skips::EXCEPTIONS {
         part(exception.tier.trim_start_matches("full "))?;
     }

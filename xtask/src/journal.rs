@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) seconds: f64,
-    /// The commands that reproduce the step's failures. This is empty if the step passed.
+    /// The commands that reproduce this build or test step's failures. The list is empty if the
+    /// step passed.
     pub(crate) repeats: Vec<String>,
     pub(crate) tested: Vec<Tested>,
 }
@@ -97,7 +98,7 @@ fn decode(line: &str) -> serde_json::Result<Step> {
 }
 
 #[test]
-fn a_journal_entry_is_unchanged_after_encoding_and_decoding() -> serde_json::Result<()> {
+fn a_journal_entry_survives_a_json_round_trip() -> serde_json::Result<()> {
     let step = Step {
         name: "tests".into(),
         seconds: 1.5,

@@ -30,7 +30,7 @@ pub(crate) const MACOS_RUST: &str = "1.94";
 /// The compiler that builds the standard library for the tests under Wine.
 pub(crate) const WINDOWS_RUST: &str = "1.95";
 
-/// The version that the settings and scripts in `xtask/book` are written for.
+/// The mdBook version that the settings and scripts in `xtask/book` are written for.
 pub(crate) const MDBOOK: &str = "0.5";
 
 /// The folder below `target` in which `tests/macro_parity` looks for its tools.
@@ -53,8 +53,8 @@ enum Source {
     /// A file from Debian packages. The packages are only unpacked into [`UNPACKED`], because
     /// Debian's Rust tools conflict with its `rustup`.
     Unpacked(&'static str),
-    /// A conda-forge package, which is installed under `target/tools`. The fields are a version
-    /// that Debian doesn't have, and the name of one of the package's programs.
+    /// A conda-forge package, which is installed under `target/tools`. The first field is a version
+    /// that Debian doesn't provide, and the second is the name of a program in the package.
     Conda(&'static str, &'static str),
     /// The version of a program that is installed with `cargo install`.
     Cargo(&'static str),
@@ -262,7 +262,8 @@ const NEEDS: &[Need] = &[
         Debian(|| runs("x86_64-w64-mingw32-gcc", "--version")),
     ),
     ("rust rust-src", &["windows"], Conda(WINDOWS_RUST, "rustc")),
-    // This version must be able to read the profiles that the pinned compiler's LLVM writes.
+    // This LLVM version must be able to read the coverage profiles that our pinned Rust compiler
+    // produces.
     (
         "llvm-22",
         &["coverage"],
@@ -273,7 +274,7 @@ const NEEDS: &[Need] = &[
         &["editor"],
         Unpacked("usr/bin/rust-analyzer"),
     ),
-    // This version can read the rustdoc JSON of our oldest supported Rust.
+    // This version of cargo-semver-checks can read the rustdoc JSON of our oldest supported Rust.
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
 
@@ -290,7 +291,7 @@ pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
 pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     let mut wanted = missing(users);
 
-    // An installed Redis may be in use, so we leave upgrading it to the user.
+    // Report an outdated Redis instead of upgrading it, because the installed server may be in use.
     let is_redis = |need: &&Need| matches!(need, ("redis-server", _, Debian(_)));
     if wanted.iter().any(is_redis)
         && let Some(version) = redis_version()
@@ -343,8 +344,8 @@ pub(crate) fn install(users: &[&str]) -> Result<(), String> {
     }
 }
 
-/// Installs one package. Debian packages are skipped, because a single command installs all of
-/// them.
+/// Installs one package. Debian packages are skipped, because the caller installs all of those with
+/// a single command.
 fn install_one(package: &str, source: &Source) -> Result<(), String> {
     match source {
         Debian(_) => {}
@@ -379,8 +380,8 @@ fn install_one(package: &str, source: &Source) -> Result<(), String> {
                 .arg(prefix(package, version))
                 .arg(format!("{package}=={version}.*")),
         )?,
-        // Use a debug build, because optimizing would take longer than all runs of the program
-        // combined.
+        // Use a debug build, because an optimized build would take more time than it could ever
+        // save.
         Cargo(version) => {
             let install = [
                 "install",

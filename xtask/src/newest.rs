@@ -40,7 +40,7 @@ pub(crate) fn test(run: &Run) {
         return;
     };
 
-    // The copy's xtask treats the copy as the repository, and prints its own summary.
+    // Run xtask inside the copy. It treats the copy as its repository, and prints its own summary.
     run.step("newest: the quick tier", REPEAT, || {
         succeed(command_in(&copy, "cargo xtask test").env_remove(JOURNAL))
             .map_err(|why| format!("{why}; the commands above repeat that in target/newest"))

@@ -45,7 +45,7 @@ pub(crate) fn all(run: &Run, filter: &str) {
     }
 }
 
-/// Returns the faults that contain `filter`, and a copy of the repository to plant them in.
+/// Returns the mutations that match `filter`, and a copy of the repository to apply them to.
 fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
     let mut faults = faults()?;
     faults.retain(|lines| lines.iter().any(|line| line.contains(filter)));
@@ -53,7 +53,8 @@ fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
         return Err(format!("no fault contains `{filter}`"));
     }
 
-    // Only some faults need all servers. The others are detected by tests that need at most Redis.
+    // Only install all servers if one of the selected tests needs them. The other tests need Redis
+    // at most.
     let needs_all = faults
         .iter()
         .any(|[.., test]| test.contains("--all-features"));
@@ -101,8 +102,7 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
 }
 
 #[test]
-fn the_code_that_each_planted_fault_replaces_occurs_exactly_once_in_its_file()
--> Result<(), Box<dyn std::error::Error>> {
+fn each_mutation_matches_exactly_one_place_in_its_file() -> Result<(), Box<dyn std::error::Error>> {
     for [file, text, ..] in faults()? {
         let code = fs::read_to_string(Path::new(crate::command::ROOT).join(file))?;
         assert_eq!(

@@ -1,8 +1,8 @@
 //! Builds test programs, runs them, and records which tests they have run.
 //!
-//! `cargo test` would run the programs one after another, and each program ends with a few tests
-//! that mostly sleep. To avoid that idle time, we only use Cargo to build the programs, and run
-//! them ourselves.
+//! `cargo test` would run the programs sequentially, which leaves the CPU idle because the last few
+//! tests of each program mostly sleep. To avoid that, we only use Cargo to build the programs, and
+//! run them ourselves.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -179,7 +179,8 @@ impl Program {
             .into_iter()
             .partition(|name| is_wanted(name) && !ignored.contains(name));
 
-        // The behaviour suite accepts only one filter, but any number of `--skip` arguments.
+        // Select the tests by skipping all others, because the behaviour suite accepts only one
+        // filter but any number of `--skip` arguments.
         let mut command = self.command();
         command.args(["--color", "never", "--exact"]);
         for name in &left_out {
@@ -198,8 +199,8 @@ impl Program {
             tested.passed = wanted;
         }
 
-        // The behaviour suite ignores a test if the store doesn't have the capabilities that it
-        // needs.
+        // Don't report the behaviour suite's ignored tests as skipped. The suite ignores a test on
+        // purpose if the store doesn't have a capability that the test needs.
         if self.name == "behavior" {
             left_out.retain(|name| !ignored.contains(name));
         }

@@ -1,5 +1,6 @@
-//! Checks that distlock builds on all supported compilers and platforms, stays lightweight,
-//! preserves the API of its last release, and still compiles the programs written for all releases.
+//! Checks that distlock builds on all supported compilers and platforms, and that it stays
+//! lightweight. Also checks that the last release's API is preserved, and that programs written for
+//! earlier releases still compile.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,8 +37,8 @@ const REPEAT: &str = "cargo xtask test promises";
 pub(crate) fn all(run: &Run) {
     let has_compilers = needs::provide(run, &["promises"]);
 
-    // Checking our own crates mostly uses a single core, so we run checks in parallel. Each
-    // compiler has its own build folder.
+    // Run the checks in parallel, because each one mostly uses a single core. Each compiler has its
+    // own build folder.
     std::thread::scope(|scope| {
         if has_compilers {
             scope.spawn(|| {
@@ -104,8 +105,8 @@ pub(crate) fn extract(commit: &str, to: &Path) -> Result<(), String> {
             .arg(&archive)
             .current_dir(ROOT),
     )?;
-    // Give the files the current time, so that Cargo doesn't mistake another version's output for
-    // this one's.
+    // Set the files' modification times to now, so that Cargo doesn't reuse the build output of
+    // another version.
     succeed(
         Command::new("tar")
             .args(["--touch", "-xf"])
@@ -153,7 +154,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         ),
         "cc",
     );
-    // Allow unstable features, because rustdoc's JSON output is one.
+    // Allow unstable features, because rustdoc's JSON output is still unstable.
     cargo.env("RUSTC_BOOTSTRAP", "distlock,distlock_runtime");
     cargo.env(
         "RUSTDOCFLAGS",

@@ -28,8 +28,8 @@ pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
     let test_one = |topology: &&str| test_topology(run, topology, options);
 
-    // Each of these servers needs two cores. Running another topology at the same time would make
-    // both stall.
+    // Run the Kubernetes and ZooKeeper topologies alone. Each needs two cores, so running another
+    // topology at the same time would make both stall.
     let is_heavy = |topology: &&str| ["kubernetes", "zookeeper"].contains(topology);
     let (heavy, light): (Vec<_>, Vec<_>) = topologies.iter().copied().partition(is_heavy);
 
@@ -55,8 +55,8 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     run.detailed_step(&name, &line, |step| {
         let (has_passed, output) = logged(&mut command(&line), &name)?;
         if has_passed {
-            // Print the notes, because nobody reads CI's log files. The notes show how often work
-            // was repeated or a violation was tolerated because of a fault, and high counts may
+            // Print the `NOTE` lines in CI, where nobody reads the log files. They show how often
+            // an injected fault caused repeated work or a tolerated violation, and high counts may
             // hide a bug.
             if needs::is_ci() {
                 for note in output.lines().filter(|line| line.starts_with("NOTE ")) {

@@ -20,7 +20,7 @@ pub(crate) struct Run {
     /// own.
     pub(crate) invocation: String,
     journal: Option<PathBuf>,
-    /// The steps of the run's earlier commands.
+    /// The steps recorded by earlier xtask commands in the same run.
     earlier: Vec<Step>,
     steps: Mutex<Vec<Step>>,
 }
@@ -63,8 +63,8 @@ impl Run {
         self.detailed_step(name, repeat, |_| work())
     }
 
-    /// Like [`Run::step`], but `work` may record its tests, and may add reproduction commands that
-    /// are more specific than `repeat`.
+    /// Like [`Run::step`], but `work` can also record which tests it ran, and can provide more
+    /// specific commands than `repeat` for reproducing a failure.
     pub(crate) fn detailed_step<T>(
         &self,
         name: &str,
@@ -130,7 +130,8 @@ impl Run {
 }
 
 /// Processes two items at a time, one from each end of the list. If the list is sorted by load, a
-/// heavy item runs alongside a light one. More than two would starve each other on two cores.
+/// heavy item runs alongside a light one. We only have two cores, so more items would starve each
+/// other.
 pub(crate) fn two_at_a_time<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
     let queue = Mutex::new(items.iter().collect::<VecDeque<_>>());
     let from_front = std::iter::from_fn(|| lock(&queue).pop_front());

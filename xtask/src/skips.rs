@@ -178,7 +178,7 @@ fn items<'a>(object: &'a Value, key: &str) -> impl Iterator<Item = &'a Value> {
 fn has_tests(file: &str) -> Result<bool, String> {
     const BEGINNINGS: [&str; 4] = ["#[test]", "#[tokio::test", "#[rstest", "tests!["];
 
-    // These programs are only inputs that `macro_parity` passes to the compiler.
+    // Ignore these files, because they are only inputs that `macro_parity` passes to the compiler.
     if file.starts_with("tests/macro_parity/accepted/") {
         return Ok(false);
     }
@@ -189,8 +189,8 @@ fn has_tests(file: &str) -> Result<bool, String> {
     Ok(lines.any(|line| BEGINNINGS.iter().any(|it| line.starts_with(it))))
 }
 
-/// Returns a line for each violation of the rules. If there are no violations, it returns a line
-/// for each stale exception.
+/// Returns a message for each test, file or target that was wrongly skipped. If there are none,
+/// returns a message for each exception that is no longer needed.
 fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
     let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
     for program in tested.iter().filter(|it| it.names().next().is_some()) {
@@ -234,7 +234,8 @@ fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// Returns the problems for a simulated run of this repository that skipped one target or file.
+    /// Simulates a test run in which one target or file was skipped, and returns the problems that
+    /// the check reports.
     fn problems_without(lost: &str) -> Result<Vec<String>, String> {
         let expected = Expected::find()?;
         let has_run = |name: &&String| *name != lost;
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_with_all_tests_filtered_out_is_reported_as_not_run() {
+    fn a_test_program_that_ran_no_tests_is_reported() {
         let expected = Expected {
             targets: ["main.rs".to_owned()].into(),
             ..Expected::default()
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_test_that_is_skipped_in_every_test_run_is_reported() {
+    fn a_test_that_is_always_skipped_is_reported() {
         let step = |passed: &str, left_out: [&str; 2]| Tested {
             target: "main.rs".to_owned(),
             passed: vec![passed.to_owned()],
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_exception_is_reported() {
+    fn an_unused_entry_in_the_exception_list_is_reported() {
         assert_eq!(
             problems(&Expected::default(), &[], EXCEPTIONS).len(),
             EXCEPTIONS.len()

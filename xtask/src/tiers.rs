@@ -94,7 +94,7 @@ fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool
     });
 }
 
-/// How much of the behaviour suite runs on the variants of a store.
+/// Whether the variants of a store run the whole behaviour suite or only a sample of it.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Suite {
     Sample,
@@ -216,7 +216,8 @@ impl Phase {
 }
 
 fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
-    // The longest program of each phase starts first, and the small ones run alongside it.
+    // Start the longest-running program of each phase first, so that the shorter ones run alongside
+    // it.
     programs.sort_by_key(|program| {
         let rank = match &*program.name {
             "distlock_runtime" | "behavior" => 0,

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use crate::command::{BUILD_DIR, ROOT, TARGET, command, quietly, succeed};
 use crate::run::Run;
 
-/// The budget for the runtime's lines of LLVM IR, with the default features. The count depends only
-/// on the source, the lock file and the compiler.
+/// The budget for the number of LLVM IR lines that the runtime crate generates with its default
+/// features. The count depends only on the source, the lock file and the compiler.
 const BUDGET: usize = 1_669_924;
 
 /// These flags produce the IR that a release build passes to LLVM, including the duplicates in each
@@ -16,7 +16,8 @@ const BUDGET: usize = 1_669_924;
 const IR_FLAGS: &str = "--emit=llvm-ir -Copt-level=3 -Ccodegen-units=16 -Cdebuginfo=0 \
     -Cdebug-assertions=off -Cno-prepopulate-passes -Clinker-plugin-lto";
 
-/// Each lock's name, the features that add it to the service, and the prefix of its own crates.
+/// For each lock library: its name, the Cargo features that add it to the test service, and the
+/// name prefix of its crates.
 const LOCKS: [[&str; 3]; 3] = [
     ["rslock", "rslock", "rslock"],
     ["distlock", "distlock,defaults", "distlock"],
@@ -33,7 +34,8 @@ const SMALL_PROFILE: &[&str] = &[
     "--config=profile.release.package.distlock-runtime.opt-level='s'",
 ];
 
-/// Each combination of the two settings for size: its name, its features and Cargo's options.
+/// All combinations of the two settings that reduce the binary size. Each entry has a name, a
+/// feature list and additional Cargo options.
 const SIZE_SETTINGS: [(&str, &str, &[&str]); 4] = [
     ("Neither", "distlock,defaults", &[]),
     ("The profile", "distlock,defaults", SMALL_PROFILE),
@@ -101,7 +103,8 @@ fn take_ir(folder: &Path) -> io::Result<usize> {
 
 /// Builds the service of `benches/weight` with each lock, and prints what the lock adds.
 pub(crate) fn compare() -> Result<(), String> {
-    // Otherwise Cargo would reuse the crates whose compile time we want to measure.
+    // Delete the build folder, or Cargo would reuse the crates whose compile time we want to
+    // measure.
     let _ = fs::remove_dir_all(service_folder());
 
     println!("| Profile | Lock | MB added, stripped | Its own crates, s | Times Tokio's |");
@@ -127,9 +130,10 @@ pub(crate) fn compare() -> Result<(), String> {
     Ok(())
 }
 
-/// Prints what distlock adds to a release build with each of the settings for size.
+/// Prints what distlock adds to a release build for each entry in [`SIZE_SETTINGS`].
 pub(crate) fn compare_settings() -> Result<(), String> {
-    // Cargo would otherwise reuse crates whose time is to be measured.
+    // Delete the build folder, or Cargo would reuse the crates whose compile time we want to
+    // measure.
     let _ = fs::remove_dir_all(service_folder());
     let plain = build_service("release", "release", "", &[])?;
 
@@ -162,7 +166,8 @@ impl Build {
     }
 }
 
-/// Builds the service with a `profile` of Cargo, whose folder is `output`.
+/// Builds the service with the given Cargo `profile`. `output` is the name of that profile's output
+/// folder.
 fn build_service(
     profile: &str,
     output: &str,

@@ -14,11 +14,11 @@ use crate::run::Run;
 
 const TRIPLE: &str = "x86_64-pc-windows-gnu";
 
-/// Both packages are always selected, so that they share one build.
+/// The packages to build. We always select both, so that they share one build.
 const PACKAGES: &str = "--package distlock-examples --package distlock-portable";
 
-/// The standard library imports this function from `bcryptprimitives.dll`, which Wine 8 doesn't
-/// provide.
+/// C source for a replacement `ProcessPrng`. The standard library imports this function from
+/// `bcryptprimitives.dll`, which Wine 8 doesn't provide.
 const PROCESS_PRNG: &str = "#include <windows.h>
 BOOLEAN NTAPI SystemFunction036(PVOID buffer, ULONG length);
 __declspec(dllexport) BOOL WINAPI ProcessPrng(PBYTE data, SIZE_T length) {

@@ -150,7 +150,8 @@ async fn runs_of_duplicates(address: SocketAddr, cookies: &[String]) -> usize {
     RUNS.load(Ordering::Relaxed) - before
 }
 
-/// Compares two servers. They take turns, and each goes first in every other round.
+/// Compares the throughput of two servers. They are measured alternately, and the order is swapped
+/// in each round.
 async fn compare(addresses: [SocketAddr; 2], count: usize, load: Load, cookies: &[String]) {
     let mut connections = [
         Connection::open(addresses[0], count).await,

@@ -1,6 +1,6 @@
-//! Hand-written code for an at-most-once call on Redis. This is an idempotent call that first
-//! writes a mark, which records that the work has started. It deletes the mark when it saves the
-//! result.
+//! Hand-written code for an at-most-once call on Redis. It works like an idempotent call, but first
+//! writes an in-progress marker to record that the work has started. The marker is deleted when the
+//! result is saved.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,11 +10,11 @@ use redis::{Client, cmd, pipe};
 
 use super::{Peer, TTL};
 
-/// How long a result or a mark is retained, in milliseconds.
+/// How long a result or an in-progress marker is retained, in milliseconds.
 const KEEP: u64 = 86_400_000;
 
-/// The script that starts a call. Its keys are those of the lock, the result and the mark. Its
-/// arguments are the token, the ttl, the mark and `KEEP`.
+/// The script that starts a call. `KEYS` holds the keys of the lock, the result and the in-progress
+/// marker. `ARGV` holds the token, the ttl, the marker's value and `KEEP`.
 const BEGIN: &str = "local result = redis.call('GET', KEYS[2]) if result then return {'done', result} end \
                      if not redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return {'busy'} end \
                      if redis.call('SET', KEYS[3], ARGV[3], 'NX', 'PX', ARGV[4]) then return {'begun'} end \
@@ -25,10 +25,11 @@ const BEGIN: &str = "local result = redis.call('GET', KEYS[2]) if result then re
 const SAVE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[3]) \
                     return redis.call('DEL', KEYS[1], KEYS[3]) end return 0";
 
-/// How a call acquires its lock and sets its mark.
+/// How a call acquires its lock and sets its in-progress marker.
 #[derive(Clone, Copy)]
 pub(crate) enum Begin {
-    /// Uses two round trips: one to acquire the lock and read the result, and one to set the mark.
+    /// Uses two round trips: one to acquire the lock and read the result, and one to set the
+    /// in-progress marker.
     InSteps,
     /// Uses a script, which takes one round trip.
     ByScript,
@@ -114,7 +115,7 @@ impl AtMostOnceByHand {
         assert_eq!(answer, ["begun"], "the order is new");
     }
 
-    /// Returns the value of the at-most-once mark, which says who began the attempt and when.
+    /// Returns the value of the in-progress marker, which records who began the attempt and when.
     fn mark(&self) -> String {
         format!(
             "{} {}",

@@ -1,5 +1,5 @@
-//! A hand-written Redis lock, as you would write it if you only needed an expiry, a release that
-//! checks the token, and renewal of all held locks.
+//! A minimal hand-written Redis lock. Its only features are expiry, a token check on release, and
+//! renewal of all held locks.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -139,7 +139,7 @@ impl Peer for ByHand {
         assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
     }
 
-    /// Does as little as possible for each call: it only has to create a key and a token.
+    /// Keeps the overhead to a minimum, so that each call only has to create a key and a token.
     async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
         for id in orders {

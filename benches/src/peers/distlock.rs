@@ -100,7 +100,7 @@ pub(crate) const MODES: &[Contender] = &[
     }),
 ];
 
-/// Two calls with one key each, of which the inner call locks the hot key.
+/// A contender that locks two keys with two nested calls. The inner call locks the contended key.
 pub(crate) const NESTED: Contender = Contender::new(
     "distlock, `wait`, nested",
     &[Transfers, PostgresTransfers],
@@ -156,8 +156,8 @@ async fn save(id: u64) -> Result<u64, LockError> {
     Ok(id)
 }
 
-/// Simulates a payment. `cents` isn't part of the key, so each call has to fingerprint it, as in a
-/// real payment.
+/// Simulates a payment. `cents` isn't part of the key, so distlock has to compute a fingerprint of
+/// it on each call, as it would for a real payment.
 #[distlock::once(key = "order:<id>")]
 async fn pay(id: u64, cents: u64) -> Result<u64, LockError> {
     Ok(id ^ cents)
@@ -207,7 +207,7 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
 /// the benchmark's commands is compiled only once for all modes.
 type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
 
-/// Wraps `call`, which receives its task's number and the ID of a new order.
+/// Wraps `call` in a boxed closure. `call` receives the task's number and a new order ID.
 fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
     call: impl Fn(u64, u64) -> F + Copy + Send + Sync + 'static,
 ) -> Function {
@@ -260,8 +260,8 @@ impl Distlock {
 impl Peer for Distlock {
     type Held = LockGuard;
 
-    /// This is equivalent to `wait = "60s"` in the attribute, and sends the same requests. We use a
-    /// guard so that we can measure the waiting time separately from the holding time.
+    /// Acquires the lock with the same requests as the attribute's `wait = "60s"` option. We use a
+    /// guard instead of the attribute, so that we can measure waiting and holding separately.
     async fn acquire(&self, key: &str) -> LockGuard {
         self.locks
             .lock(key)

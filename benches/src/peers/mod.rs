@@ -35,7 +35,8 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     /// Waits until the lock is acquired.
     fn acquire(&self, key: &str) -> impl Future<Output = Self::Held> + Send;
 
-    /// Waits until both locks are ours. By default, this acquires them one at a time, in key order.
+    /// Waits until both locks are acquired. By default, this acquires them one at a time, in key
+    /// order.
     fn acquire_pair(&self, hot: &str, other: &str) -> impl Future<Output = Vec<Self::Held>> + Send {
         async move {
             let first = self.acquire(hot.min(other)).await;
@@ -119,8 +120,8 @@ impl Stay {
         )
     }
 
-    /// Counts the caller's lock as held, and waits for the signal. Also returns if the sender is
-    /// dropped.
+    /// Counts the caller's lock as held, and waits until the release signal arrives or its sender
+    /// is dropped.
     pub(crate) async fn until_the_end(mut self) {
         self.held.fetch_add(1, Ordering::SeqCst);
         let _ = self.end.wait_for(|over| *over).await;

@@ -41,7 +41,7 @@ impl PollingByHand {
         }
     }
 
-    /// Polls until it has acquired one key or two.
+    /// Polls until it has acquired all of `keys`, which contains one or two keys.
     async fn poll(&self, keys: Vec<String>) -> Held {
         let token = uuid::Uuid::new_v4().to_string();
         let mut attempt = cmd(if keys.len() == 1 { "SET" } else { "EVALSHA" });
@@ -62,7 +62,7 @@ impl PollingByHand {
                 return Held { hand, keys, token };
             }
 
-            // The jitter keeps the callers from polling in step.
+            // Add jitter, so that the callers don't poll in lockstep.
             tokio::time::sleep(self.pause.mul_f64(0.5 + fastrand::f64())).await;
         }
     }

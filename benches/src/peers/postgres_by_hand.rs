@@ -144,8 +144,8 @@ impl PostgresByHand {
         let renewed: HashSet<&str> = rows.iter().map(|row| row.get(0)).collect();
         let mut renewals = self.renewals.lock().unwrap();
         for token in tokens {
-            // A lock that was released in the meantime also isn't renewed. It isn't reported as
-            // lost, because it has already been removed from `renewals`.
+            // Report a lock as lost if it wasn't renewed and is still in `renewals`. A lock that
+            // was released in the meantime has already been removed from that map.
             if !renewed.contains(token.as_str())
                 && let Some(renewal) = renewals.remove(token)
             {
@@ -197,7 +197,7 @@ impl Peer for PostgresByHand {
             .insert(held.token.clone(), renewal);
         let end = pin!(stay.until_the_end());
         if let Either::Right(_) = select(end, was_lost).await {
-            // There is nothing to report here, because lost locks are counted on the server.
+            // Don't report the lost lock here, because lost locks are counted on the server.
             return;
         }
         self.renewals.lock().unwrap().remove(&held.token);

@@ -1,5 +1,5 @@
 //! The `rslock` crate, used as its documentation describes. All tasks share one manager, and
-//! long-held locks go through `using`.
+//! long-held locks are acquired with its `using` method.
 
 use std::time::Duration;
 
@@ -22,9 +22,9 @@ impl Rslock {
     }
 
     async fn with(mut locks: LockManager) -> Rslock {
-        // rslock's retry delay is a whole number of milliseconds below this limit, so a limit of 1
-        // ms means no delay. Under contention, that is faster than longer delays, although it sends
-        // the most commands.
+        // Retry without a delay. rslock picks a whole number of milliseconds below this limit, so a
+        // 1 ms limit always gives zero. Under contention, this is the fastest setting, although it
+        // sends the most commands.
         locks.set_retry(3, Duration::from_millis(1));
         // rslock connects lazily, so acquire one lock to open its connections.
         locks.acquire("first", TTL).await.unwrap().release().await;

@@ -90,7 +90,8 @@ impl Peer for TwoKeysByHand {
         held.hand.free(&held.keys, &held.token).await;
     }
 
-    /// Uses the same keys as distlock's function, and clones the connection only once.
+    /// Locks the same keys as the distlock contender, and clones the connection only once for all
+    /// calls.
     async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
         for id in orders {

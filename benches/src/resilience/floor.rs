@@ -31,8 +31,8 @@ impl Floor {
     }
 
     /// Makes calls on OS threads for `time`, and returns the number of calls. Plain locks use two
-    /// threads, one for each core. Calls that save results use more: as many as distlock allows to
-    /// wait for the disk at the same time.
+    /// threads, one for each core. Calls that save results use 32 threads, which matches distlock's
+    /// limit on concurrent waits for the disk.
     pub(super) fn load(&self, tasks: usize, time: Duration) -> f64 {
         let (begin, threads) = (Instant::now(), if self.saves_results { 32 } else { 2 });
         let calls = || {

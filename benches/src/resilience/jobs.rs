@@ -99,8 +99,8 @@ struct Registered(Arc<AtomicUsize>);
 impl Registered {
     fn install() -> Registered {
         let registered = Registered::default();
-        // Select that log line by its `next_due` field, which no other line has. All other log
-        // lines stay disabled, so they add no overhead.
+        // Recognize the "job is scheduled" line by its `next_due` field, which no other line has.
+        // All other log lines stay disabled, so they add no overhead.
         let filter = filter_fn(|line| line.fields().field("next_due").is_some());
         let subscriber =
             tracing_subscriber::registry().with(registered.clone().with_filter(filter));

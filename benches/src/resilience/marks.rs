@@ -117,7 +117,7 @@ async fn pay_many(
     results.into_iter().filter_map(Result::err).collect()
 }
 
-/// Connects through a forwarder in front of each of the store's servers.
+/// Connects to the store through forwarders, which add latency to each of its servers.
 async fn connect_from_afar(store: &Store, round_trip: Duration) -> LockManager {
     let addresses: Vec<_> = store
         .address()

@@ -1,4 +1,4 @@
-//! A Redis or PostgreSQL server that measures the load from its clients.
+//! Runs a Redis or PostgreSQL server, and measures the load that clients put on it.
 
 use harness::postgres::Postgres;
 use harness::server::Server;
@@ -27,7 +27,7 @@ pub(super) struct Cost {
 }
 
 impl Meter {
-    /// Starts the store that is named at the start of `case`. The store doesn't wait for disk
+    /// Starts the store whose name `case` begins with. The store is configured not to wait for disk
     /// writes.
     pub(super) async fn start(case: &str) -> Meter {
         let (store, effect) = if case.starts_with("Redis") {
@@ -65,7 +65,8 @@ impl Meter {
                 let mut connection = client.get_connection().unwrap();
                 let before = commands(&mut connection);
                 let traffic = traffic_of(work).await;
-                // Subtract one, because the first `INFO` is counted as a command too.
+                // Subtract one, because our own first `INFO` request is included in the command
+                // count.
                 let commands = Some(commands(&mut connection) - before - 1);
                 Cost {
                     commands,

@@ -167,8 +167,8 @@ impl Contender {
                     )
                     .await
                     .unwrap();
-                // Delete the node ourselves and forget the guard. Dropping the guard wouldn't wait
-                // for the reply, and would delete the node a second time.
+                // Delete the znode explicitly and leak the guard. Dropping the guard wouldn't wait
+                // for the server's reply, and would delete the znode a second time.
                 client.delete(held.lock_path(), None).await.unwrap();
                 std::mem::forget(held);
             }

@@ -24,7 +24,7 @@ pub(super) enum Store {
 }
 
 impl Store {
-    /// Starts the store that is named at the start of `case`.
+    /// Starts the store whose name `case` begins with.
     pub(super) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(
@@ -158,8 +158,8 @@ pub(super) async fn lock_only(id: u64, work: Duration) -> Result<u64, LockError>
     Ok(id)
 }
 
-/// Starts calls at a fixed rate, no matter how slow they are. `start` receives the time at which
-/// its call was due.
+/// Starts calls at a fixed rate, even if earlier calls haven't finished. `start` receives the time
+/// at which its call was scheduled to begin.
 pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(Instant)) {
     let begin = Instant::now();
     for offset in (0_u32..)

@@ -1,4 +1,5 @@
-//! Many tasks that take turns on one key, either alone or together with a key of their own.
+//! Measures many tasks that compete for one key. In some workloads, each call also locks a second,
+//! uncontended key.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -20,7 +21,7 @@ struct Load {
     processes: usize,
     /// The number of tasks in each process.
     tasks: usize,
-    /// Whether a round trip to the store takes 1 ms longer.
+    /// Whether to add 1 ms of latency to each round trip to the store.
     is_remote: bool,
     /// The prefix of each call's second key, if it has one. The hot key starts with `merchant`.
     other: Option<&'static str>,
@@ -135,8 +136,8 @@ fn turns(child: &mut Child, load: &Load, length: Duration) -> Result<Vec<f64>, F
         .map(str::parse)
         .collect::<Result<Vec<f64>, _>>()?;
 
-    // A negative wait ended after the round. Its turn doesn't count for the throughput, because
-    // there was less contention by then.
+    // A negative value represents a wait that finished after the end of the round. Leave those
+    // acquisitions out of the throughput, because there was less contention by then.
     let turns = waits.iter().filter(|wait| wait.is_sign_positive()).count();
     let p99 = quantile(&sorted(waits.iter().map(|wait| wait.abs())), 0.99).unwrap_or_default();
     Ok(vec![

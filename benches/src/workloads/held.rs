@@ -134,8 +134,9 @@ fn count(child: &Child) -> Result<u32, Failure> {
     if let Some(database) = &child.database {
         return database.locks();
     }
-    // Count only keys with a short ttl, because at-most-once marks and results last much longer
-    // than a lock. We can't use `DBSIZE`, because it would also count expired keys.
+    // Count only keys with a short ttl, to exclude the much longer-lived results and in-progress
+    // markers of at-most-once calls. We can't use `DBSIZE`, because it would also count expired
+    // keys.
     let script = "local locks = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                   local left = redis.call('PTTL', key) \
                   if left >= 0 and left <= tonumber(ARGV[1]) then locks = locks + 1 end end \

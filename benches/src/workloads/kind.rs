@@ -11,7 +11,7 @@ pub(crate) enum Workload {
     Network,
     /// One hot key on Redis.
     Contended,
-    /// Pairs of keys on Redis, of which one is hot.
+    /// Pairs of keys on Redis. One key of each pair is contended.
     Transfers,
     PostgresContended,
     PostgresTransfers,

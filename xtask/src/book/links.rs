@@ -42,7 +42,8 @@ pub(super) fn chapter(path: &str) -> String {
         return format!("attributes/{name}.md");
     }
 
-    // mdBook would rename a README automatically, but wouldn't update the links to it.
+    // Rename READMEs ourselves. mdBook would do it automatically, but wouldn't update the links to
+    // them.
     let mut path = path.replace("README.md", "index.md");
     if path.ends_with('/') {
         path += "index.md";

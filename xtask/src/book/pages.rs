@@ -7,8 +7,8 @@ use regex_lite::{Captures, Regex};
 use super::links::{chapter, is_in_manual, resolve, to_root};
 use crate::files::extension;
 
-/// Matches a fenced code block. The patterns for prose try this first, so that they don't match
-/// inside code.
+/// Matches a fenced code block. The regexes that search prose try this pattern first, so that they
+/// don't match inside code.
 const FENCED: &str = r"(?ms:^(?<indent> *)```(?<tags>[^\n]*)(?<code>.*?^ *```))";
 
 /// Matches a link or an image. Its text may contain brackets, as attribute names do.
@@ -71,8 +71,8 @@ pub(super) fn attribute(name: &str, path: &str, text: &str) -> String {
     format!("# `#[{name}]`\n\n{}", markdown(path, &text, |_| true))
 }
 
-/// Turns a file outside the manual, such as an example, into a chapter. The files that it links to
-/// don't become chapters, because that would pull in the whole repository.
+/// Turns a file outside the manual, such as an example, into a chapter. Its links aren't followed
+/// to create more chapters, because that would pull in the whole repository.
 pub(super) fn linked_file(path: &str, text: &str, linked: &BTreeSet<String>) -> String {
     match extension(path) {
         "md" => markdown(path, text, |file| {

@@ -1,5 +1,5 @@
-//! A bar chart that grows downwards. It fits on a phone screen, and draws its own background so
-//! that it is readable in dark themes.
+//! An SVG bar chart whose height grows as rows are added. It fits on a phone screen, and draws its
+//! own background so that it is readable in dark themes.
 
 pub(super) const BLUE: &str = "#2563b0";
 pub(super) const ORANGE: &str = "#c9660a";

@@ -1,5 +1,5 @@
-//! Measures an elected leader and the service instances on standby while PostgreSQL can't remove
-//! old row versions.
+//! Measures a leader election while a long-running backup prevents PostgreSQL from removing old row
+//! versions.
 
 use tokio::time::sleep;
 

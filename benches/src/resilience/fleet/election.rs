@@ -37,7 +37,8 @@ impl Election {
 
     /// Shuts the leader down, and returns how many seconds it takes until a new leader is elected.
     pub(super) async fn hand_over(&mut self) -> f64 {
-        // The leader may have changed, because an overloaded store can make a leader lose its lock.
+        // Find the current leader first. It may have changed, because a leader can lose its lock
+        // when the store is overloaded.
         while let Ok(leader) = self.terms.try_recv() {
             self.leader = leader;
         }

@@ -92,8 +92,8 @@ impl ByHand {
         match self {
             ByHand::Redis(connection) => cmd("FLUSHDB").exec_async(connection).await.unwrap(),
             ByHand::Postgres(pool) => {
-                // Vacuum the table, because with a realistic schedule autovacuum would have time to
-                // do so between runs.
+                // Also vacuum the table. With a realistic schedule, autovacuum would have time to
+                // do that between runs.
                 for statement in ["UPDATE by_hand SET until = now()", "VACUUM by_hand"] {
                     sqlx::raw_sql(statement).execute(&*pool).await.unwrap();
                 }

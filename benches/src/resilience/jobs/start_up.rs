@@ -72,7 +72,7 @@ async fn start_up(
     let (begin, mut tasks) = (Instant::now(), JoinSet::new());
     schedule(&locks, jobs, YEAR, &Starts::default(), &mut tasks);
 
-    // This job comes last, so that all others are ahead of it in any queue.
+    // Schedule the frequent job last, so that all other jobs are ahead of it in any queue.
     let mut due = next_due(PERIOD);
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     let frequent = locks

@@ -24,7 +24,8 @@ pub struct MovingName {
 }
 
 impl MovingName {
-    /// Creates a name for two servers' addresses. It initially resolves to the first server.
+    /// Creates a host name that can point to either of two servers. It initially resolves to the
+    /// first server.
     pub async fn new(first: String, second: String) -> MovingName {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
         let name = MovingName {

@@ -24,9 +24,10 @@ impl FakeClock {
         Self::with_library(|folder| preload::compile(folder, include_str!("clock.c")))
     }
 
-    /// `library` is called with the clock's folder, and returns the library to preload.
+    /// Creates a clock. The `library` callback receives the clock's folder, and returns the path of
+    /// the library to preload.
     fn with_library(library: impl FnOnce(&Path) -> PathBuf) -> Self {
-        // The child may run as a different user.
+        // Make the folder readable by everyone, because the child may run as a different user.
         let everybody = Permissions::from_mode(0o755);
         let folder = tempfile::Builder::new()
             .prefix("distlock-it-clock-")
@@ -49,13 +50,14 @@ impl FakeClock {
                 "FAKETIME_TIMESTAMP_FILE",
                 self.file().to_str().unwrap().to_owned(),
             ),
-            // Without this, libfaketime rereads the file only every ten seconds.
+            // Disable the cache, or libfaketime would only reread the file every ten seconds.
             ("FAKETIME_NO_CACHE", "1".to_owned()),
             ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ]
     }
 
-    /// Sets the offset of the child's wall clock from the real time. It applies from the next read.
+    /// Sets the offset between the child's wall clock and the real time. The offset takes effect
+    /// the next time that the child reads the clock.
     pub fn jump_to(&self, seconds: i64) {
         // Write a temporary file and rename it, so that the child never reads a partial value.
         let draft = self.folder.path().join("draft");

@@ -47,8 +47,8 @@ struct Namespace {
 }
 
 impl Network {
-    /// Creates an empty network. If the machine doesn't allow that, skips the test and returns
-    /// `None`.
+    /// Creates an empty network. This requires root and network namespaces. If either is
+    /// unavailable, it skips the test and returns `None`.
     pub async fn create() -> Option<Network> {
         admit();
 
@@ -98,8 +98,8 @@ impl Network {
     /// Silently drops all packets between `side` and the other hosts. The hosts in `side` can still
     /// reach each other.
     ///
-    /// To make a host vanish, isolate it and then kill its processes. Its peers never learn that
-    /// the connections were closed.
+    /// To simulate a host that disappears without warning, isolate it and then kill its processes.
+    /// Its peers then never learn that its connections were closed.
     pub async fn isolate(&self, side: &[&Host]) {
         let ports: Vec<_> = side.iter().map(|host| host.port.as_str()).collect();
         let ports = ports.join(" , ");
@@ -118,7 +118,8 @@ impl Network {
     /// Drops all packets on `client`'s open connections, like a firewall that has lost its state.
     /// New connections still work.
     pub async fn forget_connections(&self, client: &Host) {
-        // Each line has two queue lengths, the local address and the peer's address.
+        // Each line of `ss` output contains two queue lengths, the local address and the peer's
+        // address.
         let connections = client.run("ss --no-header -tn state established").await;
         let local_ports: Vec<_> = connections
             .lines()

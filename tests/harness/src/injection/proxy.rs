@@ -100,9 +100,9 @@ impl Proxy {
         }
     }
 
-    /// Returns a second proxy at the same address, which handles the new connections whose first
-    /// bytes contain `text`, such as a user name. Each proxy has its own faults. The exception is
-    /// [`Self::refuse`], which only the original proxy controls.
+    /// Returns a second proxy at the same address. It handles new connections whose first bytes
+    /// contain `text`, such as a user name. Faults are injected into each proxy separately, except
+    /// that [`Self::refuse`] only works on the original proxy.
     pub fn split(&self, text: &str) -> Self {
         let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
         self.link
@@ -203,8 +203,8 @@ impl Proxy {
         *self.acceptor.lock().unwrap() = Some(acceptor);
     }
 
-    /// Sets up a fault that triggers once. The proxy forwards the first `to_pass` commands that
-    /// contain `text` (ignoring case), and applies the fault `trip` to the next such command.
+    /// Sets up a one-time fault. The proxy forwards the first `to_pass` commands that contain
+    /// `text` (ignoring case), and then applies `trip` to the next matching command.
     pub fn arm(&self, text: &str, to_pass: u32, trip: Trip) {
         let text = text.to_lowercase();
         let matches =

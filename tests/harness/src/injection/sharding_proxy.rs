@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 const HELLO: &str = "%2\r\n$6\r\nserver\r\n$5\r\nproxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
-/// Records the keys of each script whose keys belong to more than one shard.
+/// The key lists of all scripts that tried to access more than one shard.
 pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
 /// The newest protocol that the proxy speaks.
@@ -63,7 +63,7 @@ where
     address
 }
 
-/// Picks a shard by hashing the key's hash tag. As in Envoy, the choice is unrelated to the key's
+/// Picks a shard based on the key's hash tag. As in Envoy, the choice is unrelated to the key's
 /// Redis Cluster slot.
 pub fn shard_of(name: &str) -> usize {
     let tag = name.split(['{', '}']).nth(1).unwrap_or(name);

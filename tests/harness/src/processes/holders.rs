@@ -8,8 +8,9 @@
 //! holder's token, its [`Kind`] and its key.
 //!
 //! A holder is considered to hold its key from its first step to its last. The `end` line is
-//! ignored, because a paused process only drops the locked code when it resumes, long after another
-//! process has taken the lock. The late drop is safe as long as that code does no work in between.
+//! ignored, because a paused process only drops the locked function's future when it resumes, long
+//! after another process has acquired the lock. This late drop is safe as long as the function does
+//! no more work before it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -127,10 +128,11 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// Records that the holder has done one step of its work. Returns `false` if the process was
-    /// paused during the step, in which case the step doesn't count.
+    /// Records that the holder has done one step (a small unit of work). Returns `false` if the
+    /// process was paused during the step, in which case the step is ignored.
     pub fn step(&self) -> bool {
-        // Read the clock first, so that a slow write doesn't make the step look late.
+        // Read the clock before writing to the log, so that a slow write doesn't delay the
+        // timestamp.
         let stamp = now();
         let counts = !interrupted(stamp);
         self.write(stamp, if counts { "step" } else { "interrupted" });
@@ -153,14 +155,15 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// A step is treated as interrupted if it is recorded more than this long after the current poll
-/// began. The limit is longer than a normal step takes. It is shorter than any injected pause, and
-/// shorter than the clock drift allowance of a 500 ms lease.
+/// The time limit for a step (a unit of locked work), measured from the start of the current poll.
+/// A step that is logged later than this is treated as interrupted. The limit is longer than a
+/// normal step, but shorter than any injected pause and than the clock drift allowance of a 500 ms
+/// lease.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
-/// Returns whether the process was paused during the current poll, after the lease was checked but
-/// before the step was recorded. Only a fencing token can protect against such a pause, so an
-/// interrupted step doesn't count.
+/// Returns whether the process was paused during the current poll, between checking the lease and
+/// logging its work. Only a fencing token can protect against such a pause, so the checker ignores
+/// that work.
 fn interrupted(stamp: u64) -> bool {
     POLL_BEGAN
         .get()
@@ -223,8 +226,8 @@ pub fn holds(log: &str) -> Vec<Hold> {
         });
         let counts = match what {
             "start" | "step" => true,
-            // Neither line extends the hold. A paused process writes them late, after it has
-            // resumed.
+            // `end` and `interrupted` lines don't extend the time for which the key was held,
+            // because a paused process only writes them after it has resumed.
             "end" | "interrupted" => false,
             _ => panic!("not an act: `{line}`"),
         };
@@ -235,7 +238,7 @@ pub fn holds(log: &str) -> Vec<Hold> {
             hold.to = hold.to.max(stamp);
         }
     }
-    // Drop the holders whose steps were all interrupted.
+    // Leave out any holder whose only logged work was interrupted by a pause.
     let mut holds: Vec<Hold> = holds
         .into_values()
         .filter(|hold| hold.from <= hold.to)
@@ -249,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_time_of_a_hold_is_taken_from_its_last_start_or_step_log_line() {
+    fn a_key_is_considered_held_until_the_last_logged_work() {
         let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
         let holds = holds(log);
         let found: Vec<_> = holds
@@ -259,8 +262,10 @@ mod tests {
         assert_eq!(found, [("a", 1, 3, 1), ("b", 6, 6, 0)]);
     }
 
+    /// Readers may overlap with other readers. Permit holders may overlap as long as their number
+    /// doesn't exceed the smallest of their limits.
     #[test]
-    fn only_readers_or_permit_holders_within_the_smallest_limit_may_overlap() {
+    fn only_compatible_lock_modes_may_overlap() {
         let go_together = |kinds: &str| {
             Kind::go_together(
                 &kinds

@@ -125,7 +125,7 @@ impl Child {
     pub async fn wait(&self) -> Ended {
         let begin = Instant::now();
         loop {
-            // Use a separate statement, so that the mutex isn't held while we wait.
+            // Lock the mutex in its own statement, so that it is released before we sleep.
             let ended = self.process.lock().unwrap().try_wait().unwrap();
             if let Some(status) = ended {
                 return Ended {

@@ -95,7 +95,8 @@ pub async fn finish(mut command: Command) -> String {
 
 /// Pauses a process with SIGSTOP, and waits until all its threads have stopped.
 ///
-/// The signal wakes only one thread, and the others keep running until that thread is scheduled.
+/// Waiting is necessary because the signal wakes only one thread, and the others keep running until
+/// that thread is scheduled.
 pub fn stop(process: &Child) {
     kill_process(id(process), Signal::STOP)
         .expect("the process is there, since we haven't waited for it yet");
@@ -115,9 +116,10 @@ fn id(process: &Child) -> Pid {
         .expect("a process id")
 }
 
-/// Kills a process with SIGKILL and reaps it. That takes milliseconds, even if it is paused.
+/// Kills a process with SIGKILL and reaps it. This only takes milliseconds, even if the process is
+/// paused.
 pub fn end(process: &mut Child) {
-    // An error means that the process has already exited.
+    // Ignore an error, which means that the process has already exited.
     let _ = process.kill();
     let _ = process.wait();
 }

@@ -18,7 +18,8 @@ use crate::waiting::eventually::soon;
 
 pub struct Etcd {
     quorum: Quorum,
-    /// Keeps the listening proxies alive, because the per-member proxies were split from them.
+    /// The proxies that own the listening sockets. They must stay alive, because the proxies
+    /// between members share those sockets.
     _listeners: Vec<Proxy>,
 }
 
@@ -34,11 +35,11 @@ pub struct Options {
     pub members: usize,
     /// Whether the members talk to each other through proxies, so that a test can isolate a member.
     pub has_links: bool,
-    /// How many milliseconds a leader may be unresponsive before it is replaced. If this is short,
-    /// a slow machine triggers elections.
+    /// The election timeout in milliseconds. If it is too short, a slow machine causes unwanted
+    /// elections.
     pub election_timeout: u32,
-    /// Whether writes are synced to disk. Without syncing, only a machine crash can lose data, and
-    /// a busy disk can't stall tests.
+    /// Whether writes are synced to disk. Turning this off keeps a busy disk from stalling tests,
+    /// and only risks data loss if the machine crashes.
     pub is_durable: bool,
     /// Extra command-line flags. `{client}` is replaced with the member's plain HTTP URL.
     pub flags: String,

@@ -104,8 +104,8 @@ impl Folder {
         contents
     }
 
-    /// Simulates the passing of `time` for each record that would expire within it, by moving the
-    /// record's timestamps back. No lock call may use these records while this method runs.
+    /// Simulates the passing of `time` by moving timestamps back. Only records that would expire
+    /// within `time` are changed. No lock call may use these records while this method runs.
     pub fn age(&self, below: &str, time: Duration) {
         for path in self.files(below) {
             let text = fs::read_to_string(&path).unwrap_or_default();

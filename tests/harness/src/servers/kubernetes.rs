@@ -165,8 +165,8 @@ impl Kubernetes {
             .await;
     }
 
-    /// Waits until a new Role allows `app` to send a request for Leases. `asked` specifies the
-    /// request's `namespace`, its `verb`, and optionally a `name`.
+    /// Waits until a new Role has taken effect, so that the user `app` may access Leases. `asked`
+    /// specifies the request's `namespace`, its `verb`, and optionally a `name`.
     pub async fn until_allowed(&self, mut asked: Value) {
         asked["group"] = json!("coordination.k8s.io");
         asked["resource"] = json!("leases");

@@ -294,7 +294,7 @@ async fn template() -> PathBuf {
     install.args(words(program.installer_flags));
     finish(install).await;
 
-    // MySQL keeps its UUID in this file, and each server needs its own.
+    // Remove the file that contains MySQL's server UUID, because each server needs a unique one.
     let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
     // Ignore errors, because the rename fails if another process has already created the template.
     let _ = std::fs::rename(folder.path().join("data"), &template);

@@ -109,7 +109,7 @@ impl Options {
         server
     }
 
-    /// Starts a server on the data in `folder`.
+    /// Starts a server that uses the existing data in `folder`.
     async fn start_in(self, folder: Folder) -> Postgres {
         folder.write("pg_hba.conf", self.hba_conf().as_bytes());
         for (name, text) in ["server.crt", "server.key"]

@@ -1,4 +1,5 @@
-//! A server shared by tests that don't disrupt it and only use their own keys.
+//! A server that several tests share. These tests must not disrupt it, and must only use their own
+//! keys.
 
 use std::sync::{Arc, Weak};
 

@@ -1,4 +1,4 @@
-//! A real ZooKeeper ensemble, from Debian's jars.
+//! Runs a real ZooKeeper ensemble, using the JAR files from Debian's packages.
 
 use std::fmt::Write;
 use std::fs;

@@ -4,9 +4,9 @@
 //! With too many threads, a server shared by several tests gets only a twentieth of a core, and
 //! their renewals all time out.
 //!
-//! Every harness function that gives a test a server calls [`admit`], so tests can't forget to. The
-//! load is measured for the whole machine, so test programs that run in parallel share the
-//! capacity.
+//! Every harness function that gives a test a server calls [`admit`], so tests don't have to call
+//! it themselves. The load is measured for the whole machine, so test programs that run in parallel
+//! share the capacity.
 
 use std::cell::OnceCell;
 use std::num::NonZero;
@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The number of tests that each program may always run, however high the load is. The load may be
-/// caused by other programs.
+/// The number of tests that each test program may run concurrently regardless of the load. This
+/// minimum is needed because the load may come from other programs.
 const MIN_TESTS: usize = 3;
 
 /// The maximum run queue length per core at which another test may start.
@@ -36,8 +36,8 @@ static RUNNING: AtomicUsize = AtomicUsize::new(0);
 pub fn admit() {
     thread_local!(static ADMITTED: OnceCell<Admitted> = const { OnceCell::new() });
 
-    // Don't block in a spawned task, because the task's test is already running, and the thread
-    // also has to run other tasks.
+    // Don't block if we are called from a spawned task. The test that spawned it is already
+    // running, and blocking would stall the thread's other tasks.
     if tokio::task::try_id().is_none() {
         ADMITTED.with(|admitted| _ = admitted.get_or_init(Admitted::wait));
     }

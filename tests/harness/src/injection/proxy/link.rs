@@ -32,7 +32,8 @@ pub(super) struct Link {
     /// Each open connection holds a clone of this `Arc`, so its reference count tells how many
     /// connections are open.
     pub(super) open: Arc<()>,
-    /// For each direction, the time until which earlier data occupies the throttled bandwidth.
+    /// For each direction, the time at which the data already sent will have passed through the
+    /// bandwidth limit.
     busy: Mutex<[Instant; 2]>,
     /// Separate links for connections whose first bytes contain a given string.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
@@ -86,7 +87,8 @@ pub(super) async fn listen(address: SocketAddr, link: Arc<Link>) -> (SocketAddr,
                 let resets = link.resets();
                 let link = link.clone();
                 tokio::spawn(async move {
-                    // An I/O error simply closes the connection on both sides.
+                    // Errors need no handling, because an I/O error just closes both sides of the
+                    // connection.
                     match link.branch(&client).await {
                         Some(branch) => branch.serve(client, branch.resets()).await,
                         None => link.serve(client, resets).await,
@@ -194,8 +196,8 @@ impl Link {
         W: AsyncWrite + Unpin,
     {
         let mut buffer = vec![0; 16 * 1024];
-        // This queue holds the data that arrives during a delay. Without reading ahead, a reply
-        // that spans two packets would be delayed twice.
+        // Keep reading during a delay, and queue the data here. Otherwise, a reply that spans two
+        // packets would be delayed twice.
         let mut early = VecDeque::<(Instant, Vec<u8>)>::new();
         loop {
             let (arrived, data) = if let Some(early) = early.pop_front() {
@@ -231,7 +233,7 @@ impl Link {
                 }
             }
             if !delay.is_zero() {
-                // This delay is the injected fault.
+                // Inject the configured latency.
                 let end = tokio::time::Instant::now() + delay.saturating_sub(arrived.elapsed());
                 while early.len() < 16
                     && !self.state.borrow().flow(way).delay.is_zero()
@@ -267,15 +269,15 @@ impl Link {
         delay + (*busy - now)
     }
 
-    /// Waits for as long as the traffic in this direction is held back, and returns whether a reset
-    /// has dropped the buffered data. The hold and the reset are checked together, so that no data
-    /// gets through if the hold ends right after a reset.
+    /// Waits while the traffic in this direction is held back. Returns `true` if the connection was
+    /// reset in the meantime, which drops the buffered data. Both conditions are checked together,
+    /// so that no data gets through if traffic resumes right after a reset.
     async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
         let mut state = self.state.subscribe();
         let passes = state
             .wait_for(|state| state.resets > resets || !state.flow(way).held)
             .await;
-        // An error means that the link has been dropped.
+        // `wait_for` only fails if the link has been dropped, which we treat as a reset.
         passes.map_or(true, |state| state.resets > resets)
     }
 
@@ -304,7 +306,7 @@ impl Link {
                 server.write_all(command).await?;
                 let _lost = server.read(&mut [0; 1024]).await?;
                 self.tripped.send_modify(|times| *times += 1);
-                // This silence is the injected fault.
+                // Simulate the lost reply by staying silent before the connection is closed.
                 tokio::time::sleep(silence).await;
             }
             Trip::Reset => {
@@ -314,7 +316,7 @@ impl Link {
             Trip::ResetThenLate(time) => {
                 reset_on_close(&client)?;
                 drop(client);
-                // This delay is the injected fault.
+                // Simulate a command that reaches the server some time after the reset.
                 tokio::time::sleep(time).await;
                 server.write_all(command).await?;
                 let _lost = server.read(&mut [0; 1024]).await?;

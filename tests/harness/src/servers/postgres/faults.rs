@@ -62,14 +62,14 @@ impl Postgres {
 
     fn signal_all(&self, signal: Signal) {
         for process in self.folder.processes() {
-            // An error means that the process has already exited.
+            // Ignore an error, which means that the process has already exited.
             let _ = kill_process(process, signal);
         }
     }
 }
 
-/// Returns whether a process is paused. In `stat`, the state comes after the name, as in
-/// `17 (postgres: a b) T 1 ..`.
+/// Returns whether a process is paused. In `/proc/<pid>/stat`, the state follows the process name,
+/// as in `17 (postgres: a b) T 1 ..`.
 fn is_stopped(process: Pid) -> bool {
     let path = format!("/proc/{}/stat", process.as_raw_nonzero());
     let stat = std::fs::read_to_string(path).unwrap_or_default();

@@ -106,13 +106,13 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // `wait` closes stdin first, which starts the cleanup.
+        // `wait` first closes the cleanup script's stdin, which makes the script start cleaning up.
         let _ = self.cleaner.wait();
     }
 }
 
-/// Returns a folder with a freshly initialized data directory. The first test on a machine creates
-/// it.
+/// Returns a template folder with a freshly initialized data directory. The first test to run on a
+/// machine creates the template.
 async fn template() -> PathBuf {
     let initdb = program("initdb");
     let mut version = Command::new(&initdb);

@@ -142,11 +142,11 @@ impl Node {
         format!("postgres://postgres@{}/postgres", self.address)
     }
 
-    /// Kills the agent and the server.
+    /// Kills this node's Patroni agent and its PostgreSQL server.
     pub fn crash(&self) {
         self.agent.kill();
         for process in self.folder.processes() {
-            // An error means that the process has already exited.
+            // Ignore an error, which means that the process has already exited.
             let _ = kill_process(process, Signal::KILL);
         }
     }

@@ -68,7 +68,8 @@ impl Postgres {
     async fn copy_to(&self, folder: &Folder, options: &Options) -> String {
         let name = format!("standby_{}", Uuid::new_v4().simple());
 
-        // On a network, the standby uses TCP, so that a partition cuts off its replication.
+        // In a test network, connect the standby over TCP instead of the Unix socket, so that a
+        // partition interrupts replication.
         let host = match &self.options.host {
             Some(host) => host.address.to_string(),
             None => self.folder.path().display().to_string(),
@@ -140,7 +141,7 @@ impl Postgres {
         eventually("the standby to be the primary", is_primary).await;
     }
 
-    /// Sets the synchronous standbys, for which each commit waits.
+    /// Sets the list of synchronous standbys that each commit must wait for.
     async fn wait_for(&self, standbys: &str) {
         self.run(&format!(
             "ALTER SYSTEM SET synchronous_standby_names = '{standbys}'"

@@ -85,7 +85,7 @@ impl Session {
 
 async fn connect(config: Config) -> Result<Client, Error> {
     let (client, connection) = config.connect(NoTls).await?;
-    // The task ends when the client is dropped.
+    // Drive the connection in a background task, which exits when the client is dropped.
     tokio::spawn(connection);
     Ok(client)
 }

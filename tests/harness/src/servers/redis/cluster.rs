@@ -20,7 +20,7 @@ pub struct Cluster {
 struct Bus {
     /// One proxy for each node that sends to this bus, indexed by the sending node.
     links: Vec<Proxy>,
-    /// The listening proxy that `links` were split from.
+    /// The proxy that owns the listening socket, which all proxies in `links` share.
     _proxy: Proxy,
 }
 
@@ -123,8 +123,9 @@ impl Cluster {
                 .contains("master_link_status:up\r")
         };
         eventually("the replica to follow", make_replica).await;
-        // Replication only starts with the replica's first acknowledgement, up to a second after
-        // the sync. To wait until it has started, replicate a write that doesn't create a key.
+        // Wait until replication has started, by sending a write that creates no key and waiting
+        // for the replica to apply it. Replication only starts with the replica's first
+        // acknowledgement, up to a second after the sync.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
         replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
@@ -275,8 +276,8 @@ impl Cluster {
             let slots = slots_of(from, self.primaries);
             cmd("CLUSTER").arg(what).arg(slots).clone()
         };
-        // Start with the old owner, because its gossip would otherwise restore its slots on the
-        // other nodes.
+        // Delete the slots on the old owner first, because its gossip would otherwise restore them
+        // on the other nodes.
         for node in std::iter::once(&self.nodes[from]).chain(&self.nodes) {
             // Ignore errors, because the loop visits the old owner twice, and it has no slots left
             // the second time.

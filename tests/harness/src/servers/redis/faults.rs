@@ -38,9 +38,9 @@ impl Server {
     /// [`Self::end_loading`], or for about ten seconds. Existing locks survive. Filler keys are
     /// added to prolong the load.
     pub async fn loading(&self) {
-        // Each of the 20,000 keys takes 0.5 ms to load. While loading, the server answers its
-        // clients after every 1,024 bytes, which is about 40 keys. Redis 6 has a fixed interval of
-        // 2 MB, so it needs large values.
+        // Add 20,000 filler keys, each of which takes 0.5 ms to load. While loading, the server
+        // replies to clients after every 1,024 bytes, or about 40 keys. Redis 6 only replies after
+        // every 2 MB, so we give it large values.
         let mut populate = cmd("DEBUG");
         populate.arg("POPULATE").arg(20_000).arg("loading");
         if self.is_redis_6() {
@@ -52,8 +52,8 @@ impl Server {
         }
         self.query::<()>(&populate).await.unwrap();
         self.config("key-load-delay", "500").await;
-        // Don't wait for the reply. It only arrives after the load, and the request may time out
-        // before then.
+        // Don't wait for the reply. It only arrives once the data is loaded, and the request may
+        // time out before then.
         runtime().spawn(query_at::<()>(
             self.url(),
             cmd("DEBUG").arg("RELOAD").clone(),
@@ -62,7 +62,8 @@ impl Server {
     }
 
     pub async fn end_loading(&self) {
-        // Redis 6 rejects `CONFIG SET` while it is loading, so it has to finish at the slow pace.
+        // Remove the delay, except on Redis 6. That version rejects `CONFIG SET` while loading, so
+        // it has to finish loading slowly.
         if !self.is_redis_6() {
             self.config("key-load-delay", "0").await;
         }

@@ -12,7 +12,7 @@ use crate::waiting::eventually::{SOON, eventually};
 impl Server {
     /// Sends one command on a new connection.
     ///
-    /// Using a new connection means that an earlier restart or `CLIENT KILL` can't affect it.
+    /// The connection is new, so that an earlier restart or `CLIENT KILL` can't affect the command.
     pub async fn query<T>(&self, command: &Cmd) -> RedisResult<T>
     where
         T: FromRedisValue + Send + 'static,

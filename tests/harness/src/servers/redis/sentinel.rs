@@ -119,8 +119,8 @@ impl Sentinel {
             .is_some_and(|flags| flags == "master")
     }
 
-    /// Sets the periods of the sentinel's `INFO` requests and hello messages, in milliseconds. An
-    /// old primary is demoted after four hello periods.
+    /// Sets the intervals between the sentinel's `INFO` requests and between its hello messages, in
+    /// milliseconds. An old primary is demoted after four hello intervals.
     async fn set_periods(&self, info: u32, publish: u32) {
         let mut set_periods = cmd("SENTINEL");
         set_periods
@@ -215,9 +215,9 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
         info.contains(&count) && info.matches("state=online").count() == replicas
     };
     eventually("the replicas to follow", online).await;
-    // Replication only starts with the replica's first acknowledgement, up to a second after the
-    // sync. To wait until it has started, publish a message, which is replicated but doesn't create
-    // a key.
+    // Wait until replication has started, by publishing a message, which is replicated but creates
+    // no key. Replication only starts with the replica's first acknowledgement, up to a second
+    // after the sync.
     servers[0]
         .query::<()>(cmd("PUBLISH").arg("followed").arg(""))
         .await
@@ -394,7 +394,8 @@ pub async fn behind(names: &Server, epoch: u64) -> String {
             runtime().spawn(async move {
                 let mut buffer = [0; 4096];
                 while let Ok(length @ 1..) = client.read(&mut buffer).await {
-                    // The client sends both queries in one packet, and sends nothing else.
+                    // The client sends its two sentinel queries in one packet and nothing else, so
+                    // we can answer every read with the same reply.
                     assert!(String::from_utf8_lossy(&buffer[..length]).contains("GET-MASTER-ADDR"));
                     client.write_all(answer.as_bytes()).await.unwrap();
                 }

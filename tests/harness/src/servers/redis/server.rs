@@ -187,8 +187,8 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Returns a free port. Redis 6 always uses that port plus 10,000 for its cluster bus. The bus
-    /// port can be in the ephemeral range, so this also checks that the bus port is free.
+    /// Returns a free port. For Redis 6, this also checks that the cluster bus port is free. That
+    /// version always adds 10,000 to get its bus port, which can then be in the ephemeral range.
     fn choose_port(&self) -> u16 {
         loop {
             let port = free_port();
@@ -386,8 +386,8 @@ impl Drop for Server {
     }
 }
 
-/// Returns a free port that no test server or proxy has used recently, because clients from
-/// finished tests may still be releasing locks and saving results on the old ports.
+/// Returns a free port that no test server or proxy has used recently. Recent ports are avoided
+/// because clients from finished tests may still be releasing locks and saving results there.
 ///
 /// The port is below the ephemeral range, which starts at 32768. An ephemeral port would be risky
 /// for two reasons: an outgoing connection could take the port of a server that is restarting, and
@@ -401,8 +401,8 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Increments a counter shared by all of this user's test processes, so that one test program
-/// doesn't take the port of a server that another is restarting.
+/// Increments a port counter that all of this user's test processes share. This keeps one test
+/// program from taking the port of a server that another program is restarting.
 fn next_port_offset() -> u16 {
     let name = format!("distlock-ports-{}", geteuid().as_raw());
     let counter = File::options()
@@ -412,7 +412,7 @@ fn next_port_offset() -> u16 {
         .open(std::env::temp_dir().join(name))
         .unwrap();
 
-    // The file's length is the counter.
+    // The counter's value is stored as the file's length.
     flock(&counter, FlockOperation::LockExclusive).unwrap();
     let offset = (counter.metadata().unwrap().len() + 1) % 20_000;
     counter.set_len(offset).unwrap();
