@@ -65,7 +65,7 @@ async fn ten_thousand_locks_are_renewed_and_released(
 }
 
 #[tokio::test]
-async fn the_smallest_of_many_permit_limits_applies() {
+async fn a_semaphore_enforces_the_smallest_limit_among_its_holders() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let _guards = acquire_all((501..=1_001).map(|permits| locks.lock("k").permits(permits))).await;
@@ -80,7 +80,8 @@ async fn the_smallest_of_many_permit_limits_applies() {
     );
 }
 
-/// A single release hands the lock to fewer than a hundred readers, so this takes several steps.
+/// A single release hands the lock to fewer than a hundred readers, so admitting all of them takes
+/// several rounds.
 #[tokio::test]
 async fn a_hundred_queued_readers_hold_the_lock_together() {
     let server = Server::start().await;

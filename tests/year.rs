@@ -20,8 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 const ORDERS_A_DAY: u32 = 8;
 
-/// The allowed growth in memory. It leaves room for a hash table to double in size, but is less
-/// than 8 bytes per order.
+/// The allowed growth in memory usage. This is enough for a hash table to double in size, but small
+/// enough to catch a leak of 8 bytes per order.
 const MAX_GROWTH_BYTES: i64 = 16_000;
 
 #[once(
@@ -66,8 +66,8 @@ async fn lock([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError
     Ok(())
 }
 
-/// Pays for an order whose first attempt times out, after clearing the in-doubt key in one of three
-/// ways.
+/// Makes a payment that times out and leaves its key in doubt. Then resolves the key in one of
+/// three ways, and retries the payment.
 async fn order([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError> {
     let key = format!("order:{id}");
     pay(ours.clone(), id, 100, true).await.unwrap_err();
@@ -119,8 +119,8 @@ fn memory_use_and_task_count_do_not_grow_over_a_simulated_year() {
             (bytes, runtime.metrics().num_alive_tasks())
         })
         .collect();
-    // Compare the lowest values of the two months, because the store deletes expired records in
-    // bursts.
+    // Compare the minimum values of an early and a late month, because the store deletes expired
+    // records in bursts.
     let [early, late] = [&days[60..90], &days[335..]].map(|month| {
         let (bytes, tasks): (Vec<_>, Vec<_>) = month.iter().copied().unzip();
         (

@@ -14,7 +14,8 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// Makes an at-most-once call that fails, so that a case has something to recover.
+    /// Leaves `key` in doubt by making an at-most-once call that fails. This gives the test case a
+    /// key to recover.
     pub(crate) async fn leave_in_doubt(&self, key: &str) {
         let request = self.locks.lock(key).idempotent(Duration::from_secs(60));
         let failure = async { Err::<String, _>(LockError::ShuttingDown) };

@@ -1,7 +1,7 @@
 //! Compiles each case with each client, and checks how much of the `recursion_limit` it needs.
 //!
-//! Every case is its own program. The compiler remembers which types it has proved to be `Send`, so
-//! in a shared program one case could hide the failure of another.
+//! Each case is compiled as a separate program. The compiler caches which types are `Send`, so in a
+//! shared program one case could hide the failure of another.
 
 use std::fs;
 use std::path::Path;
@@ -41,8 +41,8 @@ fn entry_points_add_little_recursion_depth(#[case] client: &str) {
     Compiler::new(WORKSPACE, client, &body).assert_few_levels();
 }
 
-/// This test only compiles the programs. Running them would make the cloud SDKs contact a metadata
-/// address.
+/// This test compiles the programs but doesn't run them, because the cloud SDKs would try to
+/// contact the instance metadata service.
 #[rstest]
 #[case("async_nats", "more/src/async_nats.rs")]
 #[case("aws_sdk_sqs aws_config", "more/src/aws_sdk_sqs.rs")]
@@ -111,7 +111,8 @@ impl<'a> Compiler<'a> {
         let out = tempfile::tempdir().unwrap();
         fs::write(out.path().join("main.rs"), program).unwrap();
 
-        // Use the `rustc` next to Cargo, because that one built the libraries.
+        // Use the `rustc` from Cargo's directory, because the libraries were built with that
+        // compiler.
         let output = Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
             .args(["--edition=2024", "--cap-lints=allow", "--emit=metadata"])
             .arg("--out-dir")

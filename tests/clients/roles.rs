@@ -4,7 +4,7 @@
 #[test]
 fn child_entry() {
     if let Some((_, arguments)) = harness::process::role() {
-        // Finish the line that libtest started with `test ... `.
+        // Print a newline to end libtest's unfinished `test ... ` line.
         println!();
         crate::replicas::serve(&arguments[0], arguments[1].clone());
     }

@@ -20,7 +20,7 @@ const STACK_BYTES: usize = 2 << 20;
 /// If a case overflows its stack, the whole test program aborts. The thread name in the error
 /// message tells you which case it was.
 #[tokio::test]
-async fn every_entry_point_runs_a_large_body_on_a_default_stack() {
+async fn every_entry_point_runs_a_large_future_without_overflowing_the_stack() {
     // The `credentials` case uses the server's reply as its password.
     let redis = Server::options().password(REPLY).start().await;
 

@@ -4,10 +4,11 @@
 mod socket {
     use distlock_interleavings::socket::{ReadEvent, Scenario, Size, WriteEvent};
 
-    /// The socket is never full, and the server does nothing.
+    /// The base scenario, in which the socket never fills up and the server stays silent.
     const SILENT: Scenario = Scenario {
-        // The first caller finds the connection idle, and writes its command whatever the size. One
-        // caller of each size therefore covers every combination.
+        // Two callers, one with a small command and one with a large one, cover every combination.
+        // The size of the first command doesn't matter, because it is always written immediately on
+        // an idle connection.
         callers: &[Size::Small, Size::Large],
         has_reader_started: true,
         room: usize::MAX,
@@ -43,8 +44,9 @@ mod socket {
     }
 
     #[test]
-    fn writing_resumes_after_a_full_socket() {
-        // The first write stops in the middle of a command.
+    fn writing_resumes_when_a_full_socket_has_room_again() {
+        // The socket has room for only five bytes, so the first write stops partway through a
+        // command.
         explore(Scenario {
             room: 5,
             write_event: Some(WriteEvent::Room),
@@ -52,9 +54,10 @@ mod socket {
         });
     }
 
-    /// A second caller would wake the reader, even if the first one had failed to do so.
+    /// This test uses a single caller, because a second caller would wake the reader task and hide
+    /// a missed wake-up by the first.
     #[test]
-    fn a_lone_command_gets_through_a_full_socket() {
+    fn a_single_command_is_sent_in_full_after_a_partial_write() {
         explore(Scenario {
             callers: &[Size::Small],
             room: 5,
@@ -72,7 +75,7 @@ mod socket {
     }
 
     #[test]
-    fn a_close_leaves_no_caller_waiting() {
+    fn a_closed_connection_leaves_no_caller_waiting() {
         explore(Scenario {
             read_event: Some(ReadEvent::Close),
             ..SILENT
@@ -88,7 +91,7 @@ mod fences {
     use loom::thread;
 
     #[test]
-    fn stopping_completes_after_a_concurrent_release() {
+    fn the_stopping_future_completes_after_a_concurrent_release() {
         let runs = explore(|| {
             let lease = Lease::held();
             let ending = lease.clone();
@@ -107,7 +110,7 @@ mod fences {
     }
 
     #[test]
-    fn a_lock_in_a_transaction_is_never_handed_over() {
+    fn a_lock_used_by_a_transaction_is_never_handed_over() {
         let runs = explore(|| {
             let lease = Lease::held();
             let ending = lease.clone();

@@ -149,10 +149,10 @@ fn the_fix_suggested_by_each_error_compiles() {
     }
 }
 
-/// A guess could easily be wrong. For example, `Etc/GMT+8` is eight hours behind UTC, and the only
-/// zone named `San_Juan` is in Argentina.
+/// The error doesn't suggest a zone, because a guess could easily be wrong. For example,
+/// `Etc/GMT+8` is eight hours behind UTC, and the only zone named `San_Juan` is in Argentina.
 #[test]
-fn an_ambiguous_time_zone_is_rejected_without_suggesting_a_specific_zone() {
+fn an_ambiguous_time_zone_is_rejected_with_advice_to_use_an_iana_name() {
     let job = |tz: &str| {
         let attribute =
             format!(r#"#[distlock::scheduled(key = "k", cron = "@daily", tz = "{tz}")]"#);
@@ -168,7 +168,7 @@ fn an_ambiguous_time_zone_is_rejected_without_suggesting_a_specific_zone() {
 }
 
 #[test]
-fn spawning_a_scheduled_method_that_borrows_self_suggests_an_arc_receiver() {
+fn the_error_for_spawning_a_job_that_borrows_self_suggests_arc() {
     let service = |receiver: &str, start: &str| {
         let code = format!(
             r#"{PRELUDE}

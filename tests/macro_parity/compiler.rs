@@ -25,8 +25,8 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The flags that tell the compiler where to find `CRATES`. They point to the libraries that the
-/// quick test run builds.
+/// The compiler flags for locating `CRATES`. They point to the libraries that the quick test suite
+/// has already built.
 static EXTERNS: LazyLock<Vec<String>> =
     LazyLock::new(|| harness::libraries::flags("--test macro_parity", CRATES));
 

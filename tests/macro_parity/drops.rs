@@ -1,8 +1,8 @@
 //! Tests that arguments are dropped in the same order as without the attribute, and before the lock
 //! is released.
 
-// These lints don't apply, because the functions only exist to show when their parameters are
-// dropped.
+// Allow these lints, because the functions in this file exist only to show when their parameters
+// are dropped.
 #![allow(
     unused_variables,
     unused_assignments,
@@ -90,14 +90,14 @@ impl Loud {
 
     async fn plain_by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // The temporary's lifetime depends on the edition.
+        // When this temporary is dropped depends on the Rust edition.
         Loud("temporary").len()
     }
 
     #[distributed_lock(key = "k", global)]
     async fn by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // The temporary's lifetime depends on the edition.
+        // When this temporary is dropped depends on the Rust edition.
         Loud("temporary").len()
     }
 }

@@ -164,7 +164,7 @@ const WRONG: &[&str] = &[
     "unsafe_one();\nunsafe fn unsafe_one() {}\nOk(id)",
 ];
 
-/// Bodies that are valid unless the caller requires `Send`.
+/// Function bodies that compile unless the caller requires the future to be `Send`.
 const NOT_SEND: &[&str] = &[
     "let shared = Rc::new(id);\nnext(id).await;\nOk(*shared)",
     "let pointer = &raw const id;\nnext(id).await;\nlet same = pointer;\nOk(id)",

@@ -38,8 +38,8 @@ async fn body_once<const N: usize>() -> Result<u8, LockError> {
     Ok(bytes.iter().copied().fold(0, u8::wrapping_add))
 }
 
-/// Only an upper bound is checked. A locked future stores the function's body on the heap, so it
-/// may even be smaller than the plain future.
+/// This test checks only an upper bound on the size. The attribute moves the function's body to the
+/// heap, so the future may even be smaller than without the attribute.
 #[test]
 fn the_attribute_adds_less_than_1500_bytes_to_small_and_large_futures() {
     let sizes = [
@@ -74,8 +74,8 @@ fn the_attribute_adds_less_than_1500_bytes_to_small_and_large_futures() {
 
 const ARGUMENT_BYTES: usize = 16 << 10;
 
-/// Defines a chain of functions. Each awaits the next and then uses a large argument. The last one
-/// returns a stack address.
+/// Defines a chain of nested async functions for measuring stack usage. Each one awaits the next
+/// and then uses its large argument. The innermost function returns an address on the stack.
 macro_rules! nested {
     ($(#[$attribute:meta])? $name:ident $(, $rest:ident)+) => {
         $(#[$attribute])?
@@ -199,7 +199,7 @@ async fn sent_if_its_argument_is<T>(value: T) -> Result<(), LockError> {
 }
 
 #[test]
-fn a_future_is_send_when_the_plain_one_is() {
+fn the_attribute_preserves_whether_a_future_is_send() {
     is_send(&sent(Cell::new(1), PhantomData));
     is_send(&key_with_a_temporary(1));
     is_send(&sent_if_its_argument_is(1));
@@ -223,7 +223,7 @@ fn unwound(id: u8) -> impl Future<Output = Result<u8, LockError>> {
 }
 
 #[test]
-fn a_future_is_unwind_safe_when_the_plain_one_is() {
+fn the_attribute_keeps_a_future_unwind_safe() {
     is_unwind_safe(&sent_if_its_argument_is(1));
     is_unwind_safe(&unwound(1));
 }

@@ -153,7 +153,7 @@ proptest! {
         refuse_same(&call)?;
     }
 
-    /// The two calls would collide if their values were concatenated without escaping.
+    /// The two lists of values would produce the same key if they were joined without escaping.
     #[test]
     fn moving_a_separator_between_values_gives_a_different_key(
         separator in text(TRICKY, 1..3), parts in vec(text(TRICKY, 1..4), 3..=3),

@@ -45,9 +45,9 @@ fn a_function_triggers_the_same_lints_with_and_without_the_attribute() {
     }
 }
 
-/// The lints that may differ, as listed in the attribute's documentation. They differ because a
-/// function that waits for its lock does need to be `async`, because patterns move out of the
-/// signature, and because the body is no longer the function's tail expression.
+/// The lints that the attribute is allowed to change, as listed in its documentation. With the
+/// attribute, a function really needs to be `async` in order to wait for its lock. In addition, its
+/// patterns move out of the signature, and its body is no longer the tail expression.
 const LIMITS: &[&str] = &[
     "clippy::unused_async",
     "clippy::toplevel_ref_arg",

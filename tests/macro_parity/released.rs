@@ -18,8 +18,8 @@ const LENIENT: Compiler<'_> = Compiler {
     ..RUSTC
 };
 
-/// Programs from the first release that the second one rejects, because their locks don't do what
-/// they appear to do.
+/// Programs written for the first release that have been rejected since the second release, because
+/// their locks don't do what they appear to do.
 const REFUSED_SINCE: &[&str] = &[
     "tests/ui/pass/futures_as_results.rs",
     "tests/ui/pass/twice.rs",
@@ -83,7 +83,7 @@ fn programs_written_for_earlier_releases_still_compile(#[case] commit: &str, #[c
 /// A warning that was added to the attribute must not break a program that used to compile under
 /// `#![deny(warnings)]`.
 #[test]
-fn warnings_about_an_incomplete_key_do_not_fail_a_build_that_denies_warnings() {
+fn the_incomplete_key_warning_does_not_break_a_build_with_deny_warnings() {
     let code = r#"
         #![deny(warnings)]
         #[distlock::distributed_lock(key = "order:<id>", idempotent = "24h")]

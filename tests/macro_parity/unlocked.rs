@@ -12,7 +12,8 @@ fn the_build_fails_if_the_macro_mistakes_the_compiler_for_rust_analyzer() {
     let rustc = Path::new(env!("CARGO")).with_file_name("rustc");
     let copy = folder.path().join("bin/rust-analyzer-proc-macro-srv");
 
-    // The compiler looks for its libraries in `../lib`, so the copy needs the same folder layout.
+    // Give the copy of `rustc` the same folder layout as the original, because it looks for its
+    // libraries in `../lib`.
     fs::create_dir(folder.path().join("bin")).unwrap();
     fs::copy(&rustc, &copy).unwrap();
     let libraries = rustc.parent().unwrap().with_file_name("lib");
@@ -21,8 +22,8 @@ fn the_build_fails_if_the_macro_mistakes_the_compiler_for_rust_analyzer() {
     let program = copy.to_str().unwrap();
     for code in [
         "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}",
-        // The error comes from evaluating a constant, which must happen even in a generic function
-        // that is never called.
+        // The build must also fail for a generic function that is never called. The error comes
+        // from evaluating a constant, so that constant must be evaluated even here.
         "#[distlock::distributed_lock(key = id)] async fn pay<T>(id: u64, _: T) {}",
     ] {
         let errors = Compiler { program, ..RUSTC }.library(code).rendered();

@@ -105,7 +105,8 @@ fn parse_term(line: &str) -> Term {
     }
 }
 
-/// Checks that each confirmed result was saved, and that the interrupted record is readable.
+/// Checks that every result that the worker reported was saved, and that the record it was writing
+/// when it was killed is still readable.
 #[tokio::main(flavor = "current_thread")]
 async fn check_results(name: u64, url: &str, paid: usize) {
     let locks = connect(url).await;

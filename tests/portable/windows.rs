@@ -74,7 +74,7 @@ async fn different_paths_to_the_same_folder_share_the_same_locks() {
 }
 
 #[tokio::test]
-async fn errors_explain_a_read_only_record_and_a_missing_drive() {
+async fn a_read_only_record_and_a_missing_drive_produce_clear_errors() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -96,7 +96,7 @@ async fn errors_explain_a_read_only_record_and_a_missing_drive() {
 }
 
 #[tokio::test]
-async fn errors_explain_a_damaged_record_and_a_deleted_folder() {
+async fn a_damaged_record_and_a_deleted_folder_produce_clear_errors() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -108,9 +108,10 @@ async fn errors_explain_a_damaged_record_and_a_deleted_folder() {
     assert!(error.to_string().contains("was deleted"), "{error}");
 }
 
-/// Windows may report a file as missing while it is being replaced.
+/// Windows may briefly report a file as missing while it is being replaced. A read must not
+/// conclude from this that the record doesn't exist.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_always_finds_a_record_whose_file_is_being_replaced() {
+async fn a_read_finds_a_record_even_while_its_file_is_being_replaced() {
     let (_folder, url) = folder();
     let (writer, reader) = (connect(&url).await, connect(&url).await);
     pay(&writer, "order", 1).await.unwrap();
@@ -149,13 +150,13 @@ async fn a_read_waits_for_a_record_that_a_writer_is_replacing() {
     };
     match tokio::join!(locks.status("order"), finish).0 {
         Ok(status) => assert!(status.result.is_some()),
-        // On a slow machine, the read gives up.
+        // On a slow machine, the read may give up before the file is restored.
         Err(error) => assert!(error.is_transient(), "{error}"),
     }
 }
 
 #[tokio::test]
-async fn a_sweep_deletes_only_abandoned_test_files() {
+async fn cleanup_deletes_old_temporary_files_but_keeps_recent_ones() {
     let (folder, url) = folder();
     let test_file = |subfolder: u8, age: Duration, last: char| {
         let subfolder = folder.path().join(format!("my locks/{subfolder:02x}"));
@@ -165,7 +166,7 @@ async fn a_sweep_deletes_only_abandoned_test_files() {
         file.set_modified(SystemTime::now() - age).unwrap();
         path
     };
-    // A sweep can start at any subfolder.
+    // Put files in every subfolder, because the store's cleanup can start at any of them.
     let old = (0..=255).map(|subfolder| test_file(subfolder, 24 * 60 * LONG, 'a'));
     let new = (0..=255).map(|subfolder| test_file(subfolder, Duration::ZERO, 'b'));
     let (old, new): (Vec<_>, Vec<_>) = (old.collect(), new.collect());

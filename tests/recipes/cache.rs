@@ -122,7 +122,7 @@ async fn a_price_change_cancelled_while_waiting_for_the_lock_has_no_effect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_price_change_cancelled_after_its_write_still_deletes_the_cache_entry() {
+async fn the_cache_is_invalidated_even_if_a_price_change_is_cancelled_midway() {
     let change = drop_at(until("write"), change_price(7, 200));
     assert_eq!(price_after(change).await, 200);
 }

@@ -12,7 +12,8 @@ sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
 sample!("send-an-email-once-3");
 
-/// The size of a burst. It is too large for the rate limit to serve every call within its `wait`.
+/// The number of sign-ups in a burst. There are so many that the rate limit can't admit every call
+/// before its `wait` runs out.
 const SIGN_UPS: u64 = 400;
 const REFUSED: u64 = 1_000;
 const UNANSWERED: u64 = 1_001;
@@ -158,7 +159,7 @@ async fn failing_to_get_a_permit_does_not_leave_the_key_in_doubt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancelling_a_call_that_waits_for_a_permit_does_not_leave_the_key_in_doubt() {
+async fn cancellation_while_waiting_for_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| drop_at(seconds(5), locks.scope(send_voucher(7))).await).await;
 }
 

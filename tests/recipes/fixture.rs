@@ -73,8 +73,8 @@ pub(crate) async fn crash_at(moment: impl Future, store: &TestStore, key: &str, 
     };
     drop_at(moment, store.crash(|_| call)).await;
 
-    // `TestStore::crash` frees the lock immediately, unlike a real crash. Acquire it again for the
-    // rest of its `ttl`.
+    // Acquire the lock again for the rest of its `ttl`, because `TestStore::crash` frees it
+    // immediately and a real crash wouldn't.
     let lock = locks.lock(key).ttl(remaining).watchdog(false);
     std::mem::forget(lock.acquire().await.unwrap());
 }

@@ -77,7 +77,7 @@ mod per_tenant {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_tenants_data_is_deleted_only_after_its_job_finishes_on_another_instance() {
+    async fn deleting_a_tenant_waits_for_its_job_on_another_instance() {
         let (store, locks) = start().await;
         add(&replica(&store).await, 7);
         until("data read").await;
@@ -127,8 +127,8 @@ mod following_a_table {
         tokio::spawn(async move { follow_table(&locks).await.unwrap() });
     }
 
-    /// Replaces the table of tenants, waits for it to be polled a few times, and returns the keys
-    /// of the jobs.
+    /// Replaces the contents of the tenants table, waits until the table has been polled a few
+    /// times, and returns the keys of the scheduled jobs.
     async fn jobs_with(locks: &LockManager, tenants: &[u64]) -> Vec<String> {
         database::TABLE.set(tenants.iter().map(|&tenant| (tenant, PERIOD)).collect());
         seconds(5).await;
@@ -137,7 +137,7 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn removing_a_running_job_waits_for_its_run_but_does_not_delay_adding_other_jobs() {
+    async fn waiting_to_remove_a_running_job_does_not_delay_new_jobs() {
         let (store, locks) = start().await;
         follow(locks.clone());
         follow(replica(&store).await);

@@ -82,7 +82,7 @@ mod rate {
     sample!("rate-limiting-1");
 
     #[tokio::test(start_paused = true)]
-    async fn ten_calls_start_per_second() {
+    async fn the_rate_limit_allows_ten_calls_per_second() {
         let (_, locks) = start().await;
         let begun = tokio::time::Instant::now();
         for call in 0..25 {
@@ -119,8 +119,8 @@ mod stacked {
         Ok(Instant::now())
     }
 
-    /// Makes calls for six customers while the first two are locked. Returns the highest number of
-    /// calls that started within one second.
+    /// Makes one call for each of six customers, while the locks of the first two customers are
+    /// held. Returns the highest number of calls that started within one second.
     async fn peak(call: impl AsyncFn(u64) -> Result<Instant, LockError>) -> usize {
         let (_, locks) = start().await;
         let first = locks.lock("customer:0").acquire().await.unwrap();
@@ -142,12 +142,12 @@ mod stacked {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_limit_in_the_last_attribute_is_enforced() {
+    async fn the_rate_limit_is_enforced_when_it_is_the_innermost_attribute() {
         assert_eq!(peak(limit_last).await, 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flawed_rate_limit_in_the_first_attribute_is_exceeded() {
+    async fn flawed_attribute_order_lets_calls_exceed_the_rate_limit() {
         assert!(peak(limit_first).await > 2);
     }
 }

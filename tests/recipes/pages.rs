@@ -10,12 +10,12 @@ const SERVICE_PAGE: &str = include_str!("../../docs/start/service.md");
 const MAIN: &str = include_str!("../../examples/service/src/main.rs");
 const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
 
-/// These recipes are skipped here, because `tests/services/existing_service` compares them with the
-/// example that they come from.
+/// Recipes that this file doesn't check, because `tests/services/existing_service` already compares
+/// them with the example that they are copied from.
 const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-types"];
 
-/// If a sample contains the first string of a pair, it needs the crate or feature that the second
-/// string names.
+/// Pairs of a code fragment and the crate or feature that a sample needs if it contains that
+/// fragment.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
     ("axum::", "axum"),

@@ -18,7 +18,7 @@ thread_local! {
     static SAVED: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Returns the tokens with this serial number. Only number 0 has expired.
+/// Returns the tokens with this serial number. Only the initial tokens (number 0) are expired.
 fn tokens(number: u32) -> Tokens {
     Tokens {
         access: format!("access-{number}"),
@@ -140,7 +140,7 @@ async fn a_request_succeeds_after_the_previous_lock_holder_crashed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_crash_between_refresh_and_save_loses_the_token() {
+async fn the_token_is_lost_only_if_a_crash_happens_between_refresh_and_save() {
     start().await;
     let mut outcomes = Vec::new();
     crash_at_each_await(async |store| {

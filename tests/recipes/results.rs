@@ -51,7 +51,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_payment_retried_after_a_crash_at_any_await_is_charged_once() {
+    async fn a_payment_is_charged_once_wherever_the_first_attempt_crashes() {
         start().await;
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {
@@ -102,8 +102,8 @@ mod searchable_payments {
         record_log();
         store.crash(|_| refund(4)).await;
 
-        // Wait a day, after which the job would clear this key if it looked it up and found no
-        // charge.
+        // Wait a day, so that the key is old enough for the job to clear it if the job mistook it
+        // for a payment and found no charge.
         seconds(86_400).await;
         let job = reconcile(locks.clone());
         store.fire("reconcile", job).await.unwrap();
@@ -147,7 +147,7 @@ mod list_of_keys {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_retry_that_lists_the_keys_in_another_order_does_not_repeat_the_work() {
+    async fn a_retry_with_reordered_keys_does_not_repeat_the_work() {
         let (_, locks) = start().await;
         for keys in [["stock:1", "stock:2"], ["stock:2", "stock:1"]] {
             locks.scope(reserve(7, keys)).await.unwrap();

@@ -103,7 +103,7 @@ mod without_a_global {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn finish_layer_lets_a_method_that_borrows_self_complete_after_a_disconnect() {
+    async fn finish_layer_keeps_a_method_running_after_the_client_disconnects() {
         let (_, locks) = start().await;
         let handler = async |State(app): State<Arc<App>>| app.send_invoice(42).await;
         let router = axum::Router::new()

@@ -23,7 +23,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Panels that may be empty, because the test can't reliably produce their data.
 const MAY_BE_EMPTY: &[&str] = &[
-    // Whether a release moves to the background or goes unanswered depends on timing.
+    // This panel only has data if a release continues in the background or gets no response, which
+    // depends on timing.
     "Background and failed releases",
 ];
 
@@ -106,7 +107,7 @@ impl Service {
         paid.unwrap().status().as_u16()
     }
 
-    /// Pays for one order from two devices concurrently. One of them finds the order busy.
+    /// Sends two concurrent payments for the same order, so that one of them finds the lock busy.
     async fn pay_twice(&self) {
         let order = self.create_order().await;
         let (one, other) = tokio::join!(self.pay(&order), self.pay(&order));
@@ -187,7 +188,7 @@ impl Prometheus {
                 "static_configs": [{ "targets": [target.strip_prefix("http://").unwrap()] }],
             }],
         });
-        // JSON is valid YAML.
+        // The configuration can be written as JSON, because JSON is valid YAML.
         let file = folder.join("prometheus.yml");
         std::fs::write(&file, config.to_string()).unwrap();
         let listen = format!("127.0.0.1:{}", free_port());
@@ -276,7 +277,8 @@ async fn each_query_of_the_dashboard_works_on_a_real_prometheus() {
                 Err(_) if begin.elapsed() > PATIENCE => break false,
                 Err(why) => last = Err(why),
             }
-            // The data only changes with the next scrape.
+            // Wait before retrying, because the query's result can only change after the next
+            // scrape.
             tokio::time::sleep(Duration::from_millis(250)).await;
         };
         assert!(answered, "panel `{panel}`, query `{query}`: {last:?}");

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-// Both types contain a lifetime on purpose. The compiler erases lifetimes when it checks that a
-// future is `Send`, which can make that check fail.
+// `Reply` and `Error` both contain the `'static` lifetime on purpose. The compiler erases lifetimes
+// when it checks that a future is `Send`, which can make that check fail.
 pub(crate) type Reply = Cow<'static, str>;
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 

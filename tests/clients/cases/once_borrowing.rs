@@ -1,5 +1,5 @@
-//! Tests `#[once]` on a function that borrows its argument. The future of such a function can't be
-//! spawned, so it isn't boxed for that purpose.
+//! Tests `#[once]` on a function that borrows its argument. Such a function's future can't be
+//! spawned, so the macro skips the boxing that spawning would need.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

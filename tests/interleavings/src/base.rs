@@ -58,8 +58,8 @@ pub(crate) mod sync {
         }
     }
 
-    /// Counts the calls to `notify_waiters`, as Tokio's `Notify` does. It wakes no task, so a test
-    /// has to poll again.
+    /// A stub for Tokio's `Notify`. Like the real one, it counts the calls to `notify_waiters`. It
+    /// doesn't wake any task, so a test has to poll again.
     #[derive(Default)]
     pub(crate) struct Notify(AtomicUsize);
 
@@ -101,7 +101,7 @@ pub(crate) mod erased {
         pub(crate) static TASKS: RefCell<Vec<BoxFuture<'static, ()>>> = RefCell::default();
     }
 
-    /// Diverts a task to [`TASKS`], so that the model polls it instead of Tokio.
+    /// Stores a task in [`TASKS`], so that the loom model polls the task and Tokio doesn't.
     pub(crate) fn boxed(task: impl Future<Output = ()> + Send + 'static) -> Pending<()> {
         TASKS.with_borrow_mut(|tasks| tasks.push(Box::pin(task)));
         pending()

@@ -7,7 +7,8 @@ pub(crate) mod redis {
         pub(crate) mod command;
         pub(crate) mod replies;
 
-        /// The model sends no batches, because they are assembled while the mutex is held.
+        /// Stubs for command batching. The loom model doesn't need to send batches, because a batch
+        /// is assembled while the socket's mutex is held.
         pub(crate) mod batches {
             use super::command::Command;
 

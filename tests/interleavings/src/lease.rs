@@ -1,4 +1,5 @@
-//! A lease that consists only of its real phase and the two real modules with memory fences.
+//! A minimal `Lease` for the loom models. It includes three of the runtime's real modules: `phase`,
+//! and the two that use memory fences (`stopping` and `transaction`).
 #![allow(dead_code, reason = "the models use only a part of the included files")]
 
 #[path = "../../../distlock-runtime/src/lease/phase.rs"]
@@ -52,8 +53,8 @@ impl Lease {
         self.wake_stopping();
     }
 
-    /// Returns whether a transaction may use the lock's token. The steps are those of `locks` in
-    /// `manager/transaction/statement.rs`.
+    /// Returns whether a transaction may use the lock's token. This follows the same steps as the
+    /// `locks` function in `manager/transaction/statement.rs`.
     pub fn use_in_transaction(&self) -> bool {
         self.hold_in_transaction();
         self.check().is_ok()

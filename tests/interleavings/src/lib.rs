@@ -12,7 +12,7 @@
     reason = "a panic is how a test reports a failure"
 )]
 
-// The included files find the stubs in `redis_stub.rs` under this name.
+// Alias this crate as `redis`, so that the included files import the stubs in `redis_stub.rs`.
 extern crate self as redis;
 
 mod base;

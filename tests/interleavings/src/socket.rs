@@ -46,7 +46,7 @@ pub struct Scenario {
     pub has_reader_started: bool,
     /// How many bytes the socket accepts before it is full.
     pub room: usize,
-    /// What happens to the writes, if anything.
+    /// The event that affects writes during the scenario, if there is one.
     pub write_event: Option<WriteEvent>,
     /// What the reader receives while the callers are running, if anything.
     pub read_event: Option<ReadEvent>,
@@ -59,7 +59,8 @@ pub struct Scenario {
     reason = "they are independent observations"
 )]
 struct Outcome {
-    /// The callers whose commands arrived in step 2, or `None` if the bytes were mixed up.
+    /// The callers whose commands reached the server before its final replies, or `None` if the
+    /// bytes of different commands were mixed up.
     received: Option<Vec<usize>>,
     replies: Vec<Poll<Result<Value, RedisError>>>,
     has_woken_under_mutex: bool,
@@ -74,13 +75,14 @@ struct Outcome {
 impl Scenario {
     /// Checks every interleaving, and returns how many there were.
     pub fn explore(self) -> usize {
-        // The socket needs a runtime to spawn its tasks on, although that runtime never runs.
+        // The socket needs a Tokio runtime to spawn its tasks on. This runtime is never driven.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
         let _context = runtime.enter();
 
-        // Delay the read event by one more read each time, until no interleaving has so many reads.
+        // Try the read event at each possible position: after zero reads, after one read, and so
+        // on. Stop when no interleaving reads often enough to see the event.
         let mut runs = 0;
         for reads in 0.. {
             let saw_read_event = Arc::new(AtomicBool::new(false));
@@ -96,8 +98,8 @@ impl Scenario {
         crate::explore(move || {
             let saw_read_event = saw_read_event.clone();
             let run_and_check = move || {
-                // Check only after the socket has been dropped. Its destructor locks a mutex, which
-                // loom can't do during a panic.
+                // Check the outcome only after the socket has been dropped. The socket's destructor
+                // locks a mutex, which loom can't do while a failed assertion is panicking.
                 let outcome = self.run(reads);
                 outcome.check(self);
                 saw_read_event.fetch_or(outcome.saw_read_event, Ordering::Relaxed);
@@ -114,7 +116,7 @@ impl Scenario {
         let broken = Arc::new(AtomicBool::new(false));
         let socket = server.stream().into_socket(broken.clone());
 
-        // The socket spawns the reader first, and then the timer.
+        // Take the reader task, which the socket spawns before its timer task.
         let mut reader = Task::new(TASKS.take().swap_remove(0));
         if self.has_reader_started {
             reader.run_until_idle();

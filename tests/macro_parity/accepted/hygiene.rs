@@ -72,8 +72,8 @@ fn boxed(key: u64, call: u64) -> ::std::pin::Pin<::std::boxed::Box<dyn ::core::f
     })
 }
 
-/// Defines items with names that the macro's generated variables might use. If the macro used one
-/// of these names in a pattern, it would resolve to the item.
+/// Defines items whose names could clash with variables that the macro generates. If the macro used
+/// one of these names in a pattern, the name would refer to the item instead of binding a variable.
 #[allow(non_upper_case_globals, non_camel_case_types)]
 mod items {
     use ::distlock::{LockError, distributed_lock};

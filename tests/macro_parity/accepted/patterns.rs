@@ -68,8 +68,8 @@ async fn unnamed(id: u64, _: String, _unused: String) -> Result {
     Ok(())
 }
 
-/// The guards must stay alive during the call. Dropping one immediately would be a bug, and Clippy
-/// would warn about it.
+/// The two `MutexGuard` parameters must stay alive during the call. Dropping a guard immediately
+/// would be a bug, and Clippy would warn about it.
 #[distributed_lock(key = "account:<id>")]
 async fn unnamed_guard(id: u64, _: MutexGuard<'_, u64>, _guard: MutexGuard<'_, u64>) -> Result {
     Ok(())

@@ -1,4 +1,5 @@
-// Calls each function in `shapes.rs`. With an argument, it also takes their `large` branches.
+// Calls each function in `shapes.rs`. If this program is given a command-line argument, it also
+// runs each function's `large` branch.
 
 mod shapes;
 

@@ -1,4 +1,5 @@
-// Each function has a branch that runs only if `large` is true. `coverage_main.rs` calls them.
+// Sample functions for the coverage tests, called by `coverage_main.rs`. Each has a branch that
+// runs only if `large` is true.
 
 use std::hint::black_box;
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-// The editor tests check that these functions have the same hovers without their attributes.
+// Sample functions for the editor tests, which check that rust-analyzer shows the same hover text
+// with and without our attributes.
 
 #[distributed_lock(key = "order:<order.number>", wait = CONSTANT_WAIT, on_lost = finish,)]
 async fn locked(order: Order, mut fee: u64) -> Result<u64, PayError> {

@@ -56,7 +56,7 @@ async fn fence_only_the_write() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn the_lease_has_the_current_token_after_a_nested_call() {
+async fn the_lease_returns_the_latest_fencing_token_after_a_nested_call() {
     #[distributed_lock(key = "wallet:1", fencing_token = token, lease = lease)]
     async fn outer() -> anyhow::Result<()> {
         inner().await?;
@@ -91,7 +91,7 @@ mod in_redis {
     sample!("fenced_writes");
 
     #[tokio::test]
-    async fn a_former_holders_write_is_rejected_once_the_next_holder_has_read_the_balance() {
+    async fn a_stale_write_is_rejected_after_the_new_holder_reads_the_balance() {
         let server = harness::server::Server::start().await;
         deposit_twice(&server.url()).await.unwrap();
         assert_eq!(server.get(BALANCE).await.unwrap(), "20");

@@ -1,5 +1,5 @@
-//! Tests that once a newer import has written anything, an older import can't write to any database
-//! row, not even to one that the newer import hasn't touched.
+//! Tests that an older import can't write to the database once a newer import has written to it.
+//! This applies even to rows that the newer import hasn't touched.
 #![allow(dead_code, reason = "`long_task.rs` tests the handler")]
 
 use crate::replica::{pool, run};

@@ -47,7 +47,7 @@ async fn new_intent() -> anyhow::Result<String> {
 }
 
 #[tokio::test]
-async fn a_tab_whose_card_was_declined_cannot_pay_after_another_tab_has_paid() {
+async fn a_second_browser_tab_cannot_pay_for_an_order_that_is_already_paid() {
     with_tables(SETUP, async {
         let first_tab = intent_for(42, 1200).await.unwrap();
         confirm(&first_tab, "declined").await.unwrap();

@@ -73,7 +73,7 @@ const CLAIMS: &[&str] = &[TABLES, tables!("if-you-cant-query-the-provider")];
 const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
 
 scenarios! {
-    // The manual lists the faults that these two recipes don't survive.
+    // The next two scenarios are expected to break under the faults that the manual warns about.
     with_search: Scenario {
         retry: Some(call!(pay_days_later())),
         ..payment(&[TABLES], call!(checkout(42, "good")))
@@ -130,13 +130,13 @@ async fn is_in_doubt(key: &str) -> bool {
 }
 
 #[tokio::test]
-async fn only_a_failure_after_sending_leaves_the_order_in_doubt() {
+async fn an_order_is_left_in_doubt_only_if_it_may_have_been_charged() {
     with_tables(&[TABLES], async {
         checkout(1, "declined").await.unwrap_err();
         checkout(2, "server error").await.unwrap_err();
 
-        // For order 2, the lookup fails inside `recover`. That says nothing about the earlier call,
-        // so the order must stay in doubt.
+        // Make the provider's search fail. For order 2, it fails inside `recover`, so the outcome
+        // of the earlier call is still unknown and the order must stay in doubt.
         run("UPDATE provider SET is_search_down = true")
             .await
             .unwrap();
@@ -151,7 +151,7 @@ async fn only_a_failure_after_sending_leaves_the_order_in_doubt() {
 }
 
 #[tokio::test]
-async fn the_job_recovers_in_doubt_payments_and_leaves_other_in_doubt_keys_alone() {
+async fn the_job_recovers_in_doubt_payments_but_ignores_unrelated_keys() {
     #[once(key = "order:<order>:refund")]
     async fn refund(order: u64) -> Result<(), PayError> {
         Err(PayError::Lookup)

@@ -114,7 +114,8 @@ async fn an_invalid_change_goes_to_the_dead_letter_table() {
 
 #[tokio::test]
 async fn a_database_error_is_retried() {
-    // The first write fails. A rollback doesn't reset a sequence, so the second write succeeds.
+    // Make only the first write fail. The trigger counts writes with a sequence, which a rollback
+    // doesn't reset.
     let (_store, database, _replica) = start(
         "UPDATE queue SET cents = 20;
          CREATE SEQUENCE writes;
@@ -148,7 +149,8 @@ mod queue {
         pub(super) cents: i64,
     }
 
-    /// Makes `apply_changes` return at the point where a real queue would wait for the next change.
+    /// An error that makes `apply_changes` return when the queue is empty. A real queue would wait
+    /// for the next change instead.
     #[derive(Debug, thiserror::Error)]
     #[error("the queue is empty")]
     pub(super) struct Empty;

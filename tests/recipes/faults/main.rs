@@ -2,8 +2,9 @@
 //! when a fault happens during any of its statements or requests. `scenario.rs` describes how the
 //! faults are injected.
 //!
-//! Each module runs a page's code and tables, along with flawed variants that the same checks must
-//! catch. Run it with `--show-output` to see what each fault does to them.
+//! Each module runs the code and the SQL from one page of the manual, along with deliberately
+//! flawed variants that the same checks must catch. Pass `--show-output` to see the effect of each
+//! fault.
 #![allow(
     clippy::unwrap_used,
     clippy::panic,
@@ -19,7 +20,7 @@ macro_rules! sample {
     };
 }
 
-/// Returns the SQL blocks of a recipe or page, which is named in the same way as for `sample!`.
+/// Returns the SQL blocks of a recipe or page. The name has the same form as in `sample!`.
 macro_rules! tables {
     ($name:literal) => {
         include_str!(concat!(std::env!("OUT_DIR"), "/", $name, ".sql"))

@@ -131,7 +131,7 @@ async fn while_sending(work: impl Future<Output = ()>) {
 }
 
 #[tokio::test]
-async fn the_lock_stops_concurrent_retries_from_using_one_idempotency_key_at_once() {
+async fn the_lock_prevents_concurrent_requests_with_the_same_idempotency_key() {
     with_tables(SLOW, async {
         let outcomes = join_all([(); 3].map(|()| checkout(1200, "good"))).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
@@ -168,7 +168,7 @@ async fn an_order_cannot_be_cancelled_while_its_payment_holds_the_lock() {
 }
 
 #[tokio::test]
-async fn a_caller_is_asked_to_retry_if_an_earlier_attempt_with_another_card_was_declined() {
+async fn a_decline_of_an_earlier_card_is_reported_as_try_again() {
     with_tables(SETUP, async {
         lose_answer(ORDER, "declined").await;
         let outcome = checkout(1200, "good").await;
@@ -182,7 +182,7 @@ async fn a_caller_is_asked_to_retry_if_an_earlier_attempt_with_another_card_was_
 }
 
 #[tokio::test]
-async fn a_stuck_attempt_stays_open_until_it_is_marked_refused() {
+async fn a_stuck_payment_attempt_stays_open_until_it_is_marked_as_refused() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "server error").await;
         let outcome = checkout(1200, "good").await;
@@ -196,7 +196,7 @@ async fn a_stuck_attempt_stays_open_until_it_is_marked_refused() {
 }
 
 #[tokio::test]
-async fn an_attempt_with_a_receipt_counts_as_paid_even_if_it_is_also_marked_refused() {
+async fn a_receipt_takes_precedence_over_a_recorded_refusal() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         shop::mark_refused(&attempt.id).await.unwrap();
@@ -210,7 +210,7 @@ async fn an_attempt_with_a_receipt_counts_as_paid_even_if_it_is_also_marked_refu
 }
 
 #[tokio::test]
-async fn an_attempt_is_not_resent_after_the_provider_forgets_its_key() {
+async fn a_payment_is_not_resent_after_its_idempotency_key_expires() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         let sql = "UPDATE clock SET now = now + 6 * 3600;
@@ -222,8 +222,8 @@ async fn an_attempt_is_not_resent_after_the_provider_forgets_its_key() {
         run_job("finish-payments", finish_payments()).await;
         assert_eq!(count("charges").await, 1);
 
-        // As the manual warns, a process that was paused after reading the attempt does charge the
-        // order again.
+        // Simulate a process that was paused after reading the payment attempt. As the manual
+        // warns, such a process does charge the order again.
         send(&attempt).await.unwrap();
         assert_eq!(count("charges").await, 2);
     })
@@ -247,7 +247,7 @@ async fn the_scheduled_job_resolves_unfinished_payment_attempts() {
 }
 
 #[tokio::test]
-async fn the_job_skips_an_attempt_that_was_refused_after_it_was_listed() {
+async fn the_job_skips_a_payment_attempt_that_was_refused_in_the_meantime() {
     with_tables(SETUP, async {
         shop::begin_attempt(DELAYED, 500, "declined").await.unwrap();
         let unsent = shop::begin_attempt(ORDER, 1200, "good").await.unwrap();
@@ -276,7 +276,7 @@ async fn an_operator_cannot_lock_a_payment_while_the_job_sends_it() {
 }
 
 #[tokio::test]
-async fn a_3d_secure_card_blocks_the_order_unless_the_provider_is_set_to_decline_it() {
+async fn a_3d_secure_card_blocks_the_order_unless_it_is_declined() {
     with_tables(SETUP, async {
         let outcome = checkout(1200, "3-D Secure").await;
         assert!(matches!(outcome, Err(PayError::Declined)), "{outcome:?}");

@@ -34,7 +34,7 @@ mod recipe {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask full rates`"]
-async fn permits_of_finished_calls_are_freed_before_their_ttl_even_after_a_crash() {
+async fn a_crash_after_a_call_does_not_block_its_permit_for_the_full_ttl() {
     measure_crashes("Redis", &Server::start().await.url()).await;
     measure_crashes("PostgreSQL", &Postgres::start().await.url()).await;
 }

@@ -48,8 +48,8 @@ impl Replica {
         self.locks.scope(call()).await
     }
 
-    /// Waits for running calls and statements to finish. Returns whether they left the pool's
-    /// connection inside a transaction.
+    /// Waits for running calls and statements to finish. Returns whether they left a transaction
+    /// open on the pool's connection.
     pub(crate) async fn close(&self) -> bool {
         self.locks.shutdown(SOON).await;
 

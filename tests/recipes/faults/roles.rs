@@ -14,7 +14,7 @@ async fn child_entry() {
     let Some((name, urls)) = role() else {
         return;
     };
-    // Finish the line that libtest started with `test ... `.
+    // Print a newline to end libtest's unfinished `test ... ` line.
     println!();
 
     let (sender, mut commands) = mpsc::unbounded_channel();

@@ -37,18 +37,20 @@ pub(crate) struct Scenario {
     pub(crate) state: &'static str,
     /// The result of `state` if all work was done exactly once.
     pub(crate) expected: &'static str,
-    /// Whether a dropped call keeps its lock and finishes, so that the rival can only run later.
+    /// Whether a dropped call keeps its lock and runs to completion. If so, the competing call can
+    /// only run afterwards.
     pub(crate) finishes_on_drop: bool,
-    /// If set, the holder resumes after the rival has run this many statements.
+    /// If set, the lock holder resumes after the competing call has run this many statements.
     pub(crate) rival_stops_after: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// The calls simply run one after the other.
+    /// No fault is injected, so the two competing calls run one after the other.
     Nothing,
     Disconnect,
-    /// The lease expires only in the store, so the holder doesn't stop when it resumes.
+    /// The lock holder is paused until its lease expires in the store. Its own clock doesn't show
+    /// the expiry, so it keeps working when it resumes.
     Pause,
     Crash,
     LostWrites,
@@ -109,8 +111,9 @@ fn steps(fault: Fault, statements: u32) -> Vec<Step> {
         );
     }
 
-    // Holding back a reply is normally the same as holding back the next request. Only a disconnect
-    // needs both, because the next request may then never be sent.
+    // Holding back a reply normally has the same effect as holding back the next request, so only
+    // requests are held back. A client disconnect needs both cases, because the next request may
+    // then never be sent.
     if fault == Fault::Disconnect {
         steps.extend((0..statements - 1).map(|number| Step(number, Way::Replies)));
     }
@@ -165,7 +168,8 @@ impl Stage {
             }
         }
 
-        // Keep polling a rival that has started, because the holder may need its row locks.
+        // If the competing call has started, keep polling it while the lock holder resumes, because
+        // the holder may be waiting for that call's row locks.
         let resume = async {
             let ended = finish_holder(fault, &holder, &gate).await;
             rival_gate.pass();
@@ -216,8 +220,9 @@ impl Stage {
                 self.let_time_pass().await;
             }
             Fault::LostWrites => {
-                // Pause the holder first. Otherwise, on a slow machine, it would have time to write
-                // its at-most-once mark again after the store is erased.
+                // Pause the lock holder before erasing the store. Otherwise, on a slow machine, the
+                // holder would have time to rewrite the in-progress marker of its at-most-once
+                // call.
                 holder.stop();
                 self.store.erase().await;
             }

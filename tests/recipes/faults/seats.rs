@@ -52,7 +52,7 @@ async fn book(buyer: i64) -> anyhow::Result<()> {
     }
 }
 
-/// Confirms the hold, and records whether the buyer was told that the seat is theirs.
+/// Confirms a seat reservation, and records whether the buyer was told that the seat is theirs.
 async fn check_out(buyer: i64, ticket: &str) -> anyhow::Result<()> {
     match confirm(&locks(), &pool(), SEAT, buyer, ticket).await {
         Ok(()) => {
@@ -101,7 +101,7 @@ async fn a_repeated_confirmation_succeeds_only_for_the_buyer() {
 }
 
 #[tokio::test]
-async fn a_cancelled_ticket_does_not_affect_the_next_hold() {
+async fn a_cancelled_ticket_does_not_affect_the_next_reservation() {
     with_tables(&[SALES], async {
         let (locks, database, first) = (locks(), pool(), new_ticket().await);
         cancel(&locks, SEAT, &first).await.unwrap();
@@ -117,7 +117,7 @@ async fn a_cancelled_ticket_does_not_affect_the_next_hold() {
 }
 
 #[tokio::test]
-async fn extending_a_hold_issues_a_new_ticket_and_invalidates_the_old_one() {
+async fn extending_a_reservation_replaces_its_ticket() {
     with_tables(&[SALES], async {
         let (locks, database, old) = (locks(), pool(), new_ticket().await);
         let new = extend(&locks, SEAT, &old).await.unwrap().to_string();
@@ -132,7 +132,7 @@ async fn extending_a_hold_issues_a_new_ticket_and_invalidates_the_old_one() {
 }
 
 #[tokio::test]
-async fn revoking_frees_a_seat_whose_ticket_was_lost() {
+async fn a_seat_whose_ticket_was_lost_can_be_freed_by_revoking_the_lock() {
     with_tables(&[SALES], async {
         new_ticket().await;
         locks().revoke("seat:12A").await.unwrap();

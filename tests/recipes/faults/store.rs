@@ -25,7 +25,7 @@ impl Store {
         Store::on(Server::Redis(Box::new(server)))
     }
 
-    /// Starts a Redis server that keeps all its data in a [crash](Self::crash).
+    /// Starts a Redis server whose data survives a [crash](Self::crash).
     pub(crate) async fn durable_redis() -> Store {
         let options = harness::server::Server::options()
             .own_clock()
@@ -54,8 +54,8 @@ impl Store {
         }
     }
 
-    /// Returns the store's URL with this key prefix. Two prefixes don't share locks or results, so
-    /// they can simulate two primaries.
+    /// Returns the store's URL with this key prefix. Clients with different prefixes don't share
+    /// locks or results, which lets a test simulate a split brain with two primaries.
     pub(crate) fn url(&self, prefix: &str) -> String {
         let url = match &self.server {
             Server::Redis(server) => server.url(),
@@ -64,7 +64,7 @@ impl Store {
         format!("{url}?prefix={prefix}")
     }
 
-    /// Deletes all locks, at-most-once marks and saved results.
+    /// Deletes all locks and saved results, and the in-progress markers of at-most-once calls.
     pub(crate) async fn erase(&self) {
         match &self.server {
             Server::Redis(server) => server.query::<()>(&redis::cmd("FLUSHALL")).await.unwrap(),

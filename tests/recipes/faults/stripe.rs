@@ -34,7 +34,7 @@ pub(crate) fn holder(address: &str) -> Call {
 /// The servers that one test uses.
 struct Shop {
     fake: Fake,
-    /// This process reaches the fake through this proxy.
+    /// The proxy through which the test process connects to the fake Stripe server.
     network: Proxy,
     store: Store,
     database: Database,

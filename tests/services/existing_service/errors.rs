@@ -64,8 +64,8 @@ works_everywhere!(actix_error, actix_web::Error, to_actix, cancel, |error| {
     response.status().as_u16() == 503 && response.headers().get("Retry-After").unwrap() == "1"
 });
 
-/// Checks plain, idempotent and at-most-once requests in the form that doesn't require their work
-/// to be `Send`.
+/// Checks plain, idempotent and at-most-once requests, using the builder methods that accept a
+/// future that isn't `Send`.
 async fn with_the_builder<E: Debug>(
     or_else: fn(LockError) -> Result<u32, E>,
     is_unavailable: fn(&E) -> bool,
@@ -92,7 +92,7 @@ async fn with_the_builder<E: Debug>(
 }
 
 #[tokio::test]
-async fn run_or_else_converts_only_lock_errors_when_on_drop_is_set_to_finish() {
+async fn run_or_else_with_on_drop_finish_converts_only_lock_errors() {
     let locks = LockManager::in_memory();
     let run_all = async || {
         let work = || async { Err::<u32, _>(Status::not_found("no such order")) };

@@ -12,7 +12,8 @@ use sqlx::PgPool;
 
 use crate::{BARE, LONG, connect};
 
-/// Code that appears only in the guide, and not in this package, would never be compiled or run.
+/// Every code block in the guide must also exist in this package, because it would otherwise never
+/// be compiled or run.
 #[test]
 fn the_guides_code_is_copied_from_this_package() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
@@ -49,7 +50,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn a_service_version_that_takes_both_locks_blocks_versions_that_take_only_one() {
+async fn taking_both_locks_during_a_migration_excludes_old_and_new_versions() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;
@@ -68,8 +69,8 @@ async fn a_service_version_that_takes_both_locks_blocks_versions_that_take_only_
     .await;
     assert_eq!(count("imports").await, 0);
 
-    // Block the import, so that it still holds both locks when the old and the next version try to
-    // acquire them.
+    // Block the import, so that it still holds both locks when the test tries to acquire them on
+    // behalf of the previous and the next version of the service.
     let mut blocker = pool.begin().await.unwrap();
     let block = sqlx::query("LOCK TABLE imports");
     block.execute(&mut *blocker).await.unwrap();
@@ -88,7 +89,7 @@ async fn a_service_version_that_takes_both_locks_blocks_versions_that_take_only_
 }
 
 #[tokio::test]
-async fn the_new_job_does_no_work_until_the_time_when_it_replaces_the_old_cron_job() {
+async fn the_new_job_does_nothing_before_the_cutover_time() {
     for (first_due, reports) in [
         (SystemTime::now() + 10 * LONG, None),
         (UNIX_EPOCH, Some("1")),
@@ -110,7 +111,7 @@ async fn the_new_job_does_no_work_until_the_time_when_it_replaces_the_old_cron_j
 }
 
 #[tokio::test]
-async fn the_refresh_runs_without_its_lock_during_an_outage_but_not_if_the_lock_is_busy() {
+async fn the_refresh_runs_without_its_lock_only_during_a_store_outage() {
     let (store, database) = (Server::start().await, Server::start().await);
     let locks = connect(&store.url()).await;
     let shop = Shop::connect(&database.url()).await.unwrap();

@@ -19,7 +19,7 @@ const CLIENTS: usize = 2;
 /// How many requests each replica has to serve before the next one is replaced.
 const REQUESTS: usize = 20;
 
-/// One of the load balancer's three targets.
+/// One of the three backends that the simulated load balancer sends requests to.
 struct Target {
     /// Each in-flight request holds a clone, which lets the test drain an old replica.
     replica: RefCell<Rc<Replica>>,

@@ -34,7 +34,7 @@ async fn a_hundred_concurrent_payments_return_the_same_receipt() {
 }
 
 #[tokio::test]
-async fn a_paid_order_rejects_another_amount_and_keeps_its_receipt_if_redis_is_flushed() {
+async fn a_paid_order_keeps_its_original_amount_and_receipt() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let order = customer.order(1_200).await;

@@ -86,8 +86,8 @@ async fn a_request_accepted_before_sigterm_can_still_acquire_its_lock() {
     assert!(response.contains("HTTP/1.1 200"), "{response}");
 }
 
-/// The shutdown waits for a client's incomplete request only as long as it would wait for the
-/// provider's response.
+/// During shutdown, the service waits for a client's incomplete request for no longer than it would
+/// wait for the payment provider's response.
 #[tokio::test]
 async fn shutdown_does_not_wait_forever_for_an_incomplete_request() {
     let world = World::new(Kind::Local, PROVIDER).await;
@@ -97,7 +97,8 @@ async fn shutdown_does_not_wait_forever_for_an_incomplete_request() {
     half.write_all(b"POST /orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n")
         .await
         .unwrap();
-    // Once a later request has been answered, the service must have accepted the incomplete one.
+    // Complete a second request, which proves that the service has accepted the earlier, incomplete
+    // one.
     customer.order(1_200).await;
     assert!(
         customer.service.terminate().await,

@@ -46,8 +46,8 @@ async fn a_cancelled_payment_does_not_block_the_order() {
     );
 }
 
-/// The first requests time out and are cancelled. The remaining requests fail sooner, because they
-/// can't get a database connection.
+/// While the database hangs, the first requests time out and are cancelled. The remaining requests
+/// fail sooner, because they can't get a database connection.
 #[tokio::test]
 async fn requests_return_503_and_release_their_lock_when_the_database_hangs() {
     let world = World::new(Kind::Servers, PROVIDER).await;

@@ -34,7 +34,7 @@ async fn reconciliation_is_skipped_while_another_instance_runs_it() {
 }
 
 #[tokio::test]
-async fn a_run_whose_lock_is_lost_is_repeated() {
+async fn reconciliation_runs_again_after_losing_its_lock() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
     // Use a short `ttl`, because the holder only notices a lost lock after a third of that time.

@@ -108,7 +108,8 @@ async fn read_request(client: &mut TcpStream) -> io::Result<String> {
     Ok(request.replacen("\r\n", "\r\nconnection: close\r\n", 1))
 }
 
-/// Returns a replica's response, which is empty if the replica has read the request and hung up.
+/// Returns a replica's response, which is empty if the replica read the request and then closed the
+/// connection.
 ///
 /// An error means that the replica hasn't read the request, because the kernel resets a connection
 /// that is closed with unread data. That happens to connections in a listener's backlog when the
@@ -120,8 +121,8 @@ async fn exchange(replica: &str, request: &str) -> io::Result<String> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     if response.is_empty() {
-        // Wait for a possible reset, which may still follow because the server shuts a socket down
-        // before it closes it.
+        // Wait in case the connection is still reset. The server shuts a socket down before closing
+        // it, so a reset can arrive after the end of the stream.
         sleep(Duration::from_millis(250)).await;
         if let Some(reset) = stream.take_error()? {
             return Err(reset);

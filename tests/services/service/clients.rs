@@ -43,8 +43,8 @@ pub(crate) fn start(deployment: &Deployment) -> Vec<Payment> {
 pub(crate) async fn start_charges(deployment: &Deployment) -> Vec<Payment> {
     let mut payments = Vec::new();
 
-    // Start Python first, because it can be so slow to start that curl's charge would already be
-    // over.
+    // Start the Python client first, because it can take so long to start that curl's charge would
+    // otherwise have finished by then.
     for (program, order) in [(Program::Urllib3, 300), (Program::Curl, 400)] {
         for payment in program.start_pair(deployment, order) {
             deployment.charged(payment.order).await;

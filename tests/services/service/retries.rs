@@ -34,7 +34,7 @@ async fn outage(store: Store, length: Duration, max_delay: Duration) {
 
     deployment.store.kill();
     payments.extend(clients::start(&deployment));
-    // This sleep determines how long the outage lasts.
+    // Keep the store down for the length of the outage.
     sleep(length).await;
     deployment.store.relaunch().await;
     let returned = Instant::now();
@@ -79,8 +79,8 @@ async fn retrying_clients_succeed_after_a_crash_during_the_charge(store: Store) 
             Duration::from_secs(15),
         );
 
-        // Require an interrupted first attempt only with `REPLICAS_FULL`, because on a slow machine
-        // a charge may finish before the crash.
+        // Check that the first attempt was interrupted only if `REPLICAS_FULL` is set, because on a
+        // slow machine a charge may finish before the crash.
         assert!(
             !is_full() || paid.first_status == 502,
             "{what}: not interrupted"

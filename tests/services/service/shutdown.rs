@@ -30,7 +30,8 @@ async fn no_request_fails_during_rolling_restarts(store: Store) {
 
     let restarts = if is_full() { 12 } else { 2 };
     for round in 0..restarts {
-        // A charge takes a second, so after this sleep the replica has payments in every phase.
+        // A charge takes one second, so after this sleep the replica has payments at every stage of
+        // processing.
         sleep(Duration::from_millis(1_200)).await;
         restart(&mut deployment, round).await;
     }

@@ -66,7 +66,7 @@ async fn assert_replicas_share_their_work(deployment: &Deployment) {
 }
 
 #[tokio::test]
-async fn the_service_requires_a_store_url_unless_it_is_started_by_cargo_run() {
+async fn the_service_requires_a_store_url_outside_of_cargo_run() {
     assert_refuses(&[]).await;
 }
 

@@ -59,7 +59,7 @@ pub(crate) fn client() -> Client {
 async fn send_until(url: String, mut stopped: oneshot::Receiver<()>) -> Vec<(Kind, u16)> {
     use Kind::{Health, Invoice, Payment, PaymentWithKey, Webhook};
 
-    // The number of kinds is odd, so that the round-robin balancer sends each kind of request to
+    // Use an odd number of request kinds, so that the round-robin load balancer sends each kind to
     // both instances of the service.
     let kinds = [Payment, Health, PaymentWithKey, Webhook, Invoice];
     let pause = Duration::from_millis(if crate::is_full() { 25 } else { 100 });

@@ -1,5 +1,5 @@
-//! Checks that the advice in distlock's error message works for connecting to a Redis server with a
-//! self-signed certificate.
+//! Checks that a user can connect to a Redis server with a self-signed certificate by following the
+//! advice in distlock's error message.
 
 use std::time::Duration;
 
@@ -12,12 +12,14 @@ use redis::{Client, TlsCertificates};
 #[tokio::main]
 async fn main() {
     let files = Certificates::new();
-    // Without extensions, OpenSSL 3.0 writes an X.509 v1 certificate, which rustls can't verify.
+    // Create an X.509 v1 certificate, which rustls can't verify. OpenSSL 3.0 writes that version if
+    // the certificate has no extensions.
     files.openssl("req -new -key stranger.key -subj /CN=old -out old.csr");
     files.openssl("x509 -req -in old.csr -signkey stranger.key -days 2 -out old.pem");
     let (_unknown, url) = redis_with_tls(&files.path("cert.pem"), &files.path("key.pem")).await;
 
-    // Run this first, before the process has detected what the `redis` crate supports.
+    // This connection must be the first one, so that distlock hasn't yet detected what the `redis`
+    // crate supports.
     refused(LockManager::builder().url(&url), "`cacert`").await;
     refused(with_client(&url), "UnknownIssuer").await;
     let trusting = format!("{url}?cacert={}", files.path("ca.pem"));

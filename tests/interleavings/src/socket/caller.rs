@@ -12,10 +12,11 @@ use crate::base::sync::is_any_mutex_locked;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::transport::socket::{Outgoing, Reply, Socket};
 
-/// The size of a command, which determines who writes it.
+/// The size of a command, which determines whether the caller or the reader task writes it.
 #[derive(Clone, Copy, Debug)]
 pub enum Size {
-    /// If the connection is busy, the caller leaves the command to the reader.
+    /// A short command. If the connection is busy, the caller leaves it for the reader task to
+    /// write.
     Small,
     /// The command exceeds `FLUSH_BYTES`, so the caller writes it even on a busy connection.
     Large,
@@ -41,7 +42,8 @@ impl Size {
 }
 
 impl Caller {
-    /// Sends a command. A small one is deferred, as a plain acquisition is.
+    /// Sends a command. A small command is sent as `Outgoing::Deferred`, like an ordinary request
+    /// to acquire a lock.
     pub(super) fn send(size: Size, socket: &Socket) -> Caller {
         let command = size.command();
         let outgoing = match size {

@@ -1,4 +1,4 @@
-//! The other end of the connection, which answers each command with its caller's number.
+//! A fake Redis server, which replies to each command with the index of the caller that sent it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use crate::base::sync::Mutex;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::transport::stream::Stream;
 
-/// A change that affects writes. It has its own thread, so it can happen at any time.
+/// An event that affects writes to the socket. It runs on its own thread, so it can happen at any
+/// time.
 #[derive(Clone, Copy, Debug)]
 pub enum WriteEvent {
     /// The socket accepts any number of bytes from now on.
@@ -20,13 +21,13 @@ pub enum WriteEvent {
     Error,
 }
 
-/// Something that arrives at the reader.
+/// An event that the socket's reader task receives.
 ///
-/// Only the reader can observe it, so all that matters is which read sees it first. The model tries
-/// each read in turn, which takes far fewer runs than a thread would.
+/// No other thread can observe the event, so all that matters is which read sees it first. The
+/// model tries each read in turn, which takes far fewer runs than giving the event its own thread.
 #[derive(Clone, Copy, Debug)]
 pub enum ReadEvent {
-    /// The replies to the commands that the server has received, up to this number.
+    /// The server replies to at most this many of the commands that it has received.
     Replies(usize),
     /// The end of the stream.
     Close,
@@ -37,27 +38,28 @@ pub(super) struct Server {
     /// Each caller's encoded command.
     commands: Arc<[Vec<u8>]>,
     requests: Arc<Mutex<Requests>>,
-    /// Only the reader's thread uses this, so loom doesn't need to see it.
+    /// This is a standard mutex rather than loom's, because only the reader's thread uses it.
     replies: Arc<std::sync::Mutex<Replies>>,
 }
 
-/// The direction from the client to the server.
+/// The state of the client-to-server half of the connection.
 #[derive(Default)]
 struct Requests {
     bytes: Vec<u8>,
     room: usize,
     fails_next_write: bool,
     has_failed: bool,
-    /// As in Tokio, only the latest write that returned `Pending` is woken.
+    /// The waker of the most recent write that returned `Pending`. As in Tokio, earlier wakers are
+    /// discarded.
     waker: Option<Waker>,
 }
 
-/// The direction from the server to the client.
+/// The state of the server-to-client half of the connection.
 #[derive(Default)]
 struct Replies {
     /// The number of commands that have been answered.
     count: usize,
-    /// An event, and the number of reads that come before it.
+    /// The upcoming read event, and how many reads happen before it arrives.
     planned: Option<(ReadEvent, usize)>,
     is_closed: bool,
     waker: Option<Waker>,
@@ -109,8 +111,8 @@ impl Server {
         self.wake_if_due();
     }
 
-    /// Wakes the reader if its next read will see the planned event. The wake-up comes as early as
-    /// possible, because loom can still delay the poll.
+    /// Wakes the reader task if its next read will see the planned event. Waking it as early as
+    /// possible misses no interleavings, because loom can still delay the poll.
     fn wake_if_due(&self) {
         let mut replies = self.replies();
         let is_due = matches!(replies.planned, Some((_, 0)));
@@ -121,7 +123,7 @@ impl Server {
         }
     }
 
-    /// Counts a read, and returns the event that it sees.
+    /// Records one read, and returns the planned event if it arrives with this read.
     fn next_event(&self) -> Option<ReadEvent> {
         let mut replies = self.replies();
         let (event, reads) = replies.planned?;

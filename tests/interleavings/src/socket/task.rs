@@ -10,14 +10,14 @@ use loom::thread::{self, Thread};
 use crate::base::sync::Mutex;
 
 pub(super) struct Task {
-    /// `None` after the task has finished.
+    /// The task's future, or `None` once it has finished.
     future: Option<BoxFuture<'static, ()>>,
     signal: Arc<Signal>,
 }
 
 /// The task's waker. As in Tokio, several wake-ups before a poll cause only one poll.
 ///
-/// Loom doesn't see the atomics, so they add no interleavings.
+/// The flags are standard atomics rather than loom's, so they add no interleavings.
 struct Signal {
     /// Guards changes to `is_woken`, so that loom tries each wake-up before and after each poll.
     order: Mutex<()>,
@@ -27,7 +27,7 @@ struct Signal {
 }
 
 impl Task {
-    /// Returns a task for the current thread, which is due for its first poll.
+    /// Creates a task that runs on the current thread and is ready for its first poll.
     pub(super) fn new(future: BoxFuture<'static, ()>) -> Task {
         let signal = Signal {
             order: Mutex::default(),

@@ -1,13 +1,14 @@
 //! Tests the seat recipe under load. Three instances (replicas) of the service sell 100 seats to
 //! 500 buyers, while both the instances and the store crash repeatedly.
 //!
-//! The sale has rounds. In each one, five buyers compete for every unsold seat. A buyer who gets a
-//! ticket abandons it, confirms it, or sends it to two replicas at the same time. After a round,
-//! every used ticket is sent again. The store's clock then jumps past the end of the remaining holds,
-//! and the abandoned tickets are sent too.
+//! The sale runs in rounds. In each round, five buyers compete for every unsold seat. A buyer who
+//! gets a ticket abandons it, confirms it, or sends it to two replicas at the same time. After a
+//! round, every used ticket is sent again. The test then advances the store's clock until the
+//! remaining reservations have expired, and sends the abandoned tickets too.
 //!
-//! Each ticket has its own order number, which the recipe receives as the buyer. A trigger records
-//! that number whenever the work starts, even if the sale is then rejected.
+//! Each ticket has its own order number, which is passed to the recipe as the buyer's ID. A
+//! database trigger records that number whenever the recipe tries to sell the seat, even if the
+//! sale is then rejected.
 
 pub(crate) mod replicas;
 
@@ -138,8 +139,8 @@ impl Sale {
         let visits = stream::iter(visits).for_each_concurrent(CONCURRENT_BUYERS, visit);
         Box::pin(visits).await;
 
-        // Send each used ticket again. If the store's crash had made one valid again, its work
-        // would start a second time here.
+        // Send each used ticket again. If a crash of the store had made a used ticket valid again,
+        // the recipe would try to sell its seat a second time here.
         for order in self.used.take() {
             self.confirm(&order, 2).await;
         }

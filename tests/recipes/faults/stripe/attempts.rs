@@ -62,7 +62,8 @@ async fn lose_reply(shop: &Shop, call: impl Future<Output = Result<String, PayEr
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
 async fn an_order_can_be_paid_with_a_valid_card_after_a_bad_card_fails() {
-    // The fake returns a 500 for an unknown one-time token, so use a saved card's token instead.
+    // Use an unknown saved card rather than an unknown one-time token, for which the fake Stripe
+    // server would return a 500.
     for (case, card) in [
         ("An unknown token", "card_unknown"),
         ("A declined card", "tok_chargeDeclined"),
@@ -82,7 +83,7 @@ async fn an_order_can_be_paid_with_a_valid_card_after_a_bad_card_fails() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_new_payment_does_not_change_the_idempotency_key_of_an_unfinished_one() {
+async fn an_unfinished_payment_keeps_its_idempotency_key_when_another_one_starts() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
@@ -243,7 +244,8 @@ async fn interrupt(shop: &Shop, fault: Fault, way: Way) {
     let receipt = checkout("tok_visa").await.unwrap();
     let time_to_paid = begin.elapsed();
 
-    // The first process is still alive, so its late request and its late write must be harmless.
+    // After these two faults, the child process is still alive. Let it continue, to check that its
+    // delayed request and database write do no harm.
     if matches!(fault, Fault::Pause | Fault::LostWrites) {
         gate.pass();
         eventually("both requests to arrive", async || shop.fake.posts() == 2).await;

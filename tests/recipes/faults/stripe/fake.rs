@@ -1,5 +1,5 @@
-//! Starts a fake of Stripe. The fakes' own commands listen on every interface, so we start them
-//! with these scripts instead.
+//! Starts a fake Stripe server. The fakes are launched with our own scripts, because their standard
+//! commands listen on every network interface.
 
 use std::path::Path;
 

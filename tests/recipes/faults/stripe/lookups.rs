@@ -44,7 +44,8 @@ mod shop {
         Ok(found.map(|charge| client::text(&charge["id"])))
     }
 
-    /// Simulates the outage and the rate limit, because the fake has neither.
+    /// Returns whether a lookup may proceed. This simulates an outage and a rate limit, because the
+    /// fake Stripe server has neither.
     fn is_allowed() -> bool {
         RECENT_LOOKUPS.with_borrow_mut(|recent| {
             recent.retain(|lookup| lookup.elapsed().as_secs() == 0);

@@ -43,7 +43,8 @@ impl Gate {
         .await;
     }
 
-    /// Terminates the waiting connections, as a server does when it shuts down.
+    /// Terminates the database connections that are blocked at the gate, as Postgres does when it
+    /// shuts down.
     pub(crate) async fn cut_off(&self) {
         sqlx::raw_sql(&format!("SELECT pg_terminate_backend(pid) {WAITING}"))
             .execute(&self.0)

@@ -12,8 +12,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-/// Forwards every request to the provider, but replaces the response to the first charge. The
-/// provider makes that charge, but the service never hears about it.
+/// A proxy that forwards every request to the payment provider, but replaces the response to the
+/// first charge. The provider makes that charge, but the service never receives the confirmation.
 pub(crate) struct Gateway {
     pub(crate) url: String,
     posts: Arc<AtomicUsize>,
@@ -59,7 +59,7 @@ async fn answer_first(
 ) -> Response {
     let reply = pass_on(&to, &method, &uri, body).await;
     if method == Method::POST && posts.fetch_add(1, Ordering::Relaxed) == 0 {
-        // A client that follows this redirect would charge again.
+        // Include a `Location` header, so that a client that follows redirects would charge again.
         return (
             StatusCode::from_u16(own.status).unwrap(),
             [("location", "/charge")],
@@ -70,8 +70,8 @@ async fn answer_first(
     reply
 }
 
-/// Forwards every request to the provider, but holds back the list of all charges until `let_go` is
-/// called. The list may be out of date by then.
+/// A proxy that forwards every request to the payment provider, but holds back the response that
+/// lists all charges until `let_go` is called. The list may be out of date by then.
 pub(crate) struct SlowList {
     pub(crate) url: String,
     waiting: Arc<Waiting>,
@@ -100,12 +100,12 @@ impl SlowList {
         }
     }
 
-    /// Waits until a list is being held back.
+    /// Waits until the proxy is holding back a list of charges.
     pub(crate) async fn is_there(&self) {
         self.waiting.there.acquire().await.unwrap().forget();
     }
 
-    /// Releases one list that is being held back.
+    /// Lets the proxy deliver one list of charges that it is holding back.
     pub(crate) fn let_go(&self) {
         self.waiting.let_go.add_permits(1);
     }

@@ -30,7 +30,7 @@ pub(crate) async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Op
             begin.elapsed() < SOON,
             "after {SOON:?}, still waiting for: {what}"
         );
-        // This is only the polling interval, so nothing depends on its length.
+        // This sleep is only the polling interval. No test depends on its length.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

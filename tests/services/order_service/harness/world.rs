@@ -26,7 +26,7 @@ pub(crate) struct World {
     locks: String,
     redis: Option<Server>,
     postgres: Option<Database>,
-    // This field is dropped last, because the processes write to the folder.
+    // The temporary folder. It must be dropped last, because the child processes write to it.
     folder: tempfile::TempDir,
 }
 
@@ -78,8 +78,7 @@ impl World {
 
     fn arguments(&self, provider: &str, flags: &str) -> Vec<String> {
         let mut arguments = words("serve", flags);
-        // Unless the test sets them, use a lease and a wait that are long enough for the slowest
-        // machine.
+        // Default to a `--ttl` and a `--wait` that are long enough for the slowest machine.
         for (flag, length) in [("--ttl", "30s"), ("--wait", "60s")] {
             if !flags.contains(flag) {
                 arguments.extend([flag.to_owned(), length.to_owned()]);
