@@ -3,8 +3,8 @@
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 
-use distlock::{LockError, distributed_lock};
 use std::future::Future;
+use distlock::{LockError, distributed_lock};
 use tracing::instrument;
 
 type Result<T = ()> = std::result::Result<T, LockError>;
@@ -42,12 +42,7 @@ async fn unused_by_the_body(id: u64, request_id: &str, (first, second): (u8, u8)
 #[distributed_lock(key = "order:<id>", lease = lease)]
 #[instrument(skip(_context), fields(tenant = %_tenant))]
 #[allow(clippy::used_underscore_binding)]
-async fn unused_names(
-    id: u64,
-    _context: std::sync::MutexGuard<'_, u8>,
-    _tenant: &str,
-    mut _count: u8,
-) -> Result<u64> {
+async fn unused_names(id: u64, _context: std::sync::MutexGuard<'_, u8>, _tenant: &str, mut _count: u8) -> Result<u64> {
     lease.ensure_held()?;
     Ok(id)
 }
@@ -103,15 +98,7 @@ fn parameters_on_condition(
 }
 
 /// Compiles only if the argument satisfies the bounds that web frameworks require of a handler.
-fn handler<
-    F: Fn(A) -> R + Clone + Send + Sync + 'static,
-    A,
-    R: Future<Output = O> + Send + 'static,
-    O,
->(
-    _: F,
-) {
-}
+fn handler<F: Fn(A) -> R + Clone + Send + Sync + 'static, A, R: Future<Output = O> + Send + 'static, O>(_: F) {}
 
 mod tests {
     #[distlock::distributed_lock(key = "test", global)]
@@ -127,18 +114,10 @@ async fn main() {
     handler(span_inside);
     handler(attributes_on_condition);
     let mutex = std::sync::Mutex::new(1);
-    drop(
-        mutex
-            .lock()
-            .map(|guard| unused_names(1, guard, "tenant", 1)),
-    );
+    drop(mutex.lock().map(|guard| unused_names(1, guard, "tenant", 1)));
     handler(parameters_on_condition_of_one);
     drop(unused_by_the_body(1, "", (2, 3)));
-    let _ = (
-        span_around(1, String::new()),
-        span_around_two(1, ""),
-        parameters_on_condition(1, 2),
-    );
+    let _ = (span_around(1, String::new()), span_around_two(1, ""), parameters_on_condition(1, 2));
     let _ = (Repo(1).span_inside(1), Repo(1).span_around(1));
 }
 
