@@ -22,7 +22,8 @@ const SEEDS: u64 = 6;
 const ROUNDS: usize = 12;
 const LANES: usize = 24;
 
-/// The keys that each lane uses. Only `Ask::Pay` requests use the last key.
+/// The keys that each lane (one sequence of random requests) uses. The last key is reserved for
+/// `Ask::Pay` requests.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
 /// The ttls that requests use. Both are long enough that nothing expires during the test, and they
@@ -72,13 +73,13 @@ enum Ask {
         old: Option<String>,
         new: String,
     },
-    /// A complete at-most-once call, which is the only way to write an at-most-once mark.
+    /// A complete at-most-once call. No other request writes an in-progress marker.
     Pay {
         receipt: Option<u32>,
     },
 }
 
-/// The requests that one lane has sent so far.
+/// The state of one sequence of random requests: what it has sent, and which locks it holds.
 #[derive(Default)]
 struct Lane {
     /// Each request with its response, for use in failure messages.
@@ -145,8 +146,8 @@ impl Lane {
     }
 }
 
-/// Returns a random result from a small set. One of them is too long to fit in the reply to an
-/// acquisition.
+/// Returns one of a few possible results, chosen at random. One of them is too long for the store
+/// to include in its reply to an acquisition.
 fn result(random: &mut Rng) -> String {
     match random.u8(..6) {
         5 => "long".repeat(3_000),
@@ -180,7 +181,7 @@ impl Request {
 struct Side<'a> {
     manager: &'a LockManager,
     prefix: String,
-    /// Whether several locks are sent in a single request. If so, releasing them also uses a batch.
+    /// Whether to put several locks in one request, so that their release is batched too.
     is_batched: bool,
 }
 
@@ -256,12 +257,14 @@ impl Side<'_> {
     async fn pay(&self, key: &str, receipt: Option<u32>, keep: Duration) -> String {
         let call = self.manager.lock(key).idempotent(keep).at_most_once();
         let paid = call.run(async { receipt.ok_or(LockError::NotInstalled) });
-        // Keep only the kind of error, because the rest contains keys and times.
+        // Keep only the error's variant, because its fields contain keys and times that differ
+        // between the batched and unbatched calls.
         let paid = format!("{:?}", paid.await);
         paid.split(':').next().unwrap().to_owned()
     }
 
-    /// Describes the holders, the saved results and the at-most-once marks of the lane's keys.
+    /// Describes what the store holds for these keys: the lock holders, the saved results, and the
+    /// in-progress markers of at-most-once calls.
     async fn data(&self) -> Vec<String> {
         let store = self.manager.store();
         let hours = |time: Duration| (time.as_secs() + 1_800) / 3_600;
@@ -293,7 +296,7 @@ impl Side<'_> {
     }
 }
 
-/// A request that applies to locks that the caller may be holding.
+/// A request about locks that the caller may already hold.
 #[derive(Clone, Copy)]
 enum Held {
     Renew,
@@ -351,14 +354,15 @@ async fn walk(manager: &LockManager, seed: u64) -> usize {
     lanes.iter().map(|lane| lane.history.len()).sum()
 }
 
-/// Asserts that a lane's requests from one round get the same responses when sent one by one.
+/// Repeats a round of batched requests one by one, and asserts that the responses are the same.
 async fn repeat_one_by_one(
     lane: &mut Lane,
     side: &Side<'_>,
     mut answered: Vec<(&Request, String)>,
 ) {
-    // The store may process competing acquisitions in any order. A refusal changes nothing, so we
-    // can send the granted ones first. Only the details of a refusal depend on the order.
+    // Replay the granted acquisitions first, because the store may have processed the batch in any
+    // order. A refused acquisition changes no data, so the order only affects the details of its
+    // response.
     answered.sort_by_key(|(_, answer)| !answer.starts_with("granted"));
     let compared_parts = if answered.len() > 1 { 1 } else { 2 };
     let compared = |answer: &str| answer.split(':').take(compared_parts).collect::<String>();
@@ -395,7 +399,8 @@ async fn batched_and_single_requests_agree_on_redis() {
     let monitor = server.monitor().await;
     compare(&server.url()).await;
 
-    // Each script is sent in full once, and by its hash after that.
+    // Check that every batch script was used. The client sends a script's full source the first
+    // time it runs the script, and only the hash after that.
     let folder = "../distlock-runtime/src/builtin/redis/protocol/scripts/batches";
     let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
     for file in std::fs::read_dir(folder).unwrap() {

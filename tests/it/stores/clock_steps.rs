@@ -16,8 +16,8 @@ const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 const NOON: u64 = 500_000 * HOUR;
 
-/// A table whose clock only changes when the test changes it. The next read returns a time that is
-/// `lag` too early, as if the reading process had been paused.
+/// An in-memory table with a clock that the test sets by hand. To simulate a process that was
+/// paused while reading, the next read reports a time that is `lag` in the past.
 #[derive(Debug, Default)]
 struct Table {
     rows: Mutex<HashMap<String, String>>,
@@ -107,8 +107,9 @@ async fn a_lease_keeps_its_remaining_time_when_the_clock_is_set_back() {
     assert_eq!(refusal(&store).await, None);
 }
 
+/// The saved result in the same record must be left unchanged.
 #[tokio::test]
-async fn revoke_corrects_an_old_format_lease_after_a_clock_change_and_keeps_the_result() {
+async fn revoke_shortens_an_old_format_lease_after_the_clock_is_set_back() {
     for role in ["holds", "waits"] {
         let (table, store) = store();
         let (written, result) = (NOON + 3 * HOUR, format!("result {}\n7", NOON + 24 * HOUR));
@@ -119,8 +120,8 @@ async fn revoke_corrects_an_old_format_lease_after_a_clock_change_and_keeps_the_
         );
         table.rows.lock().unwrap().insert("k".to_owned(), text);
         assert_eq!(refusal(&store).await, Some(10_802));
-        // A waiter rewrites the record and stamps it with the current time, which is earlier than
-        // the time at which the record was first written.
+        // Start a waiter, which rewrites the record with the current time. Because the clock was
+        // set back, that time is earlier than the record's original timestamp.
         let mut waiter = store.wait(lock("waiter"), &|_| ()).unwrap();
         let is_queued = async || table.rows.lock().unwrap()["k"].contains("written");
         tokio::select! { _ = &mut waiter => panic!("granted"), _ = eventually("the waiter", is_queued) => {} }

@@ -71,8 +71,8 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
 }
 
 /// Asserts that each fencing token is greater than the current time in microseconds. Redis and
-/// PostgreSQL use that time as their tokens, and an application may have used one of those stores
-/// since this store issued its last token.
+/// PostgreSQL derive their tokens from that time, so this keeps tokens increasing for an
+/// application that switches from one of those stores.
 async fn tokens_are_above_the_time(locks: &LockManager) {
     let mut last = 0;
     for _ in 0..2 {
@@ -85,8 +85,8 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
             )
             .unwrap()
         };
-        // ZooKeeper's tokens jump ahead by 19 hours after an election, but no election happens
-        // here.
+        // Wait for the clock to catch up with the last token. A ZooKeeper election would move the
+        // tokens 19 hours ahead, but this test causes no election.
         eventually("the time to pass the last token", async || {
             now() > last + 1_000
         })
@@ -110,13 +110,13 @@ async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn
         hold(silent.lock("silent").ttl(SHORT_TTL)).await,
     );
     proxy.blackhole();
-    // The holder's ttl is what matters here, not the caller's.
+    // The second caller uses a shorter ttl, but must still wait for the holder's ttl to pass.
     drop(hold(other.lock("silent").ttl(SHORT_TTL / 2).wait(LONG)).await);
     assert!(begin.elapsed() > SHORT_TTL && !guard.lease().is_held());
 }
 
-/// Asserts that the store's cleanup of its own expired nodes spares a node whose renewal has
-/// reached the server, even if the reply hasn't been read yet.
+/// Asserts that the cleanup of expired nodes doesn't delete a node that the server has just
+/// renewed, even if the client hasn't read the reply to the renewal yet.
 async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     let (store, mut lock) = (
         locks.store(),

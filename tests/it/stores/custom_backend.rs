@@ -33,7 +33,7 @@ async fn an_unanswered_renewal_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_does_not_wait_for_a_stuck_request_whose_caller_is_gone() {
+async fn a_renewal_does_not_wait_for_an_abandoned_request() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -48,7 +48,7 @@ async fn a_renewal_does_not_wait_for_a_stuck_request_whose_caller_is_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stuck_read_whose_caller_is_gone_does_not_block_a_release() {
+async fn an_abandoned_read_does_not_block_a_release() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -81,7 +81,7 @@ async fn a_nested_call_saves_its_result_without_waiting_for_a_stuck_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_overtakes_a_delayed_renewal_which_then_has_no_effect() {
+async fn a_delayed_renewal_does_not_restore_a_released_lock() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let guard = locks.lock("k").acquire().await.unwrap();
     database.delay_next(Request::Write, 8 * SECOND);
@@ -126,7 +126,7 @@ async fn an_unanswered_save_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_acquisition_is_released_only_after_its_pending_write_finishes() {
+async fn a_cancelled_acquisition_is_released_after_its_write_finishes() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let delay = COMMAND_TIMEOUT * 9 / 10;
     database.delay_next(Request::Write, delay);
@@ -140,7 +140,7 @@ async fn a_cancelled_acquisition_is_released_only_after_its_pending_write_finish
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_waits_for_a_slow_request_whose_caller_is_still_waiting() {
+async fn a_renewal_waits_for_a_slow_request_that_is_still_active() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 

@@ -59,10 +59,11 @@ async fn a_damaged_record_affects_only_its_own_key() {
     assert_eq!(pay(&locks, "order:1", 2).await.unwrap(), 1);
 }
 
-/// A power failure leaves an unsynced file empty or filled with zeros.
+/// A power failure leaves an unsynced file empty or filled with zeros. The key can then be locked
+/// again, unless the file contained a result or a fencing token.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn a_key_with_a_wiped_file_can_be_locked_only_if_it_had_no_result_or_fencing_token() {
+async fn a_wiped_file_blocks_its_key_if_a_result_or_fencing_token_was_lost() {
     for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
         for lost in [&[][..], &[0; 200]] {
             let folder = Folder::new();
@@ -96,7 +97,7 @@ async fn doctor_warns_about_a_temporary_folder() {
 }
 
 #[tokio::test]
-async fn a_process_that_stalls_while_writing_a_file_blocks_only_that_files_key() {
+async fn a_stalled_file_write_does_not_block_other_keys() {
     let folder = Folder::new();
     let locks = connect(&folder.url()).await;
     hold(locks.lock("stuck").fencing_token(true))
@@ -209,7 +210,8 @@ async fn only_expired_files_are_swept() {
             .set_modified(UNIX_EPOCH)
             .unwrap();
     }
-    // A power failure leaves an unsynced file empty. Unsynced files have the sticky bit set.
+    // Simulate an unsynced file that a power failure has left empty. The store marks unsynced files
+    // with the sticky bit.
     let truncated = kept.with_file_name("0".repeat(64));
     let sticky = Permissions::from_mode(0o1600);
     File::create(&truncated)

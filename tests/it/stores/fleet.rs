@@ -75,7 +75,7 @@ async fn a_standby_sends_at_most_two_redis_commands_per_second() {
 }
 
 #[tokio::test]
-async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
+async fn a_standby_does_not_wait_for_its_own_lock_after_a_lost_reply() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (leader, locks) = (connect(&server.url()).await, connect(&proxy.url()).await);
@@ -94,8 +94,10 @@ async fn a_lost_reply_does_not_make_a_standby_wait_for_its_own_lock() {
     );
 }
 
+/// The lock manager's connections were closed while it was idle, so it has to reopen the connection
+/// for renewals before the server fills up.
 #[tokio::test]
-async fn a_lock_acquired_after_an_idle_period_is_renewed_even_if_redis_reaches_maxclients() {
+async fn a_lock_is_renewed_even_if_redis_reaches_maxclients() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let locks = connect(&proxy.url()).await;
@@ -175,8 +177,8 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
     .await;
 }
 
-/// Writes matter because every write and every row lock uses up a transaction ID, and leaves a row
-/// version behind while a snapshot is open.
+/// A waiting standby must not write, because every write and every row lock uses up a transaction
+/// ID, and leaves a row version behind while a snapshot is open.
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn a_standby_writes_nothing_to_postgres() {

@@ -167,7 +167,7 @@ async fn several_short_lived_processes_together_sweep_all_expired_rows() {
 }
 
 #[tokio::test]
-async fn a_sweep_returns_to_the_first_key_even_while_higher_keys_keep_being_added() {
+async fn a_sweep_wraps_around_even_while_new_keys_keep_being_added() {
     let server = littered(&["z"]).await;
     // Appends a page of 1,000 rows. The last row has expired, so its deletion shows that the sweep
     // has reached the end of the page.
@@ -184,8 +184,8 @@ async fn a_sweep_returns_to_the_first_key_even_while_higher_keys_keep_being_adde
         let begin = Instant::now();
         while count(&server, "expires = 1 AND name > 'z'").await > 2 {
             assert!(begin.elapsed() < LONG, "the sweep has stopped");
-            // Make some calls, because the sweep only continues through pages without expired rows
-            // while the lock manager is writing.
+            // Keep the lock manager writing. An idle manager stops its sweep at a page that has no
+            // expired rows.
             join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
                 .await;
             // Pause between polls.

@@ -57,7 +57,8 @@ async fn listen_is_not_used_behind_a_pooler() {
         .acquire()
         .await
         .unwrap_err();
-    // Other clients of the pooler must not receive notifications that they don't expect.
+    // Check that no pooled session is left listening, because the pooler's other clients would
+    // receive unexpected notifications.
     for _ in 0..20 {
         let listening = client(&database.pooled_url())
             .await

@@ -19,12 +19,13 @@ enum Kind {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_on_postgres() {
+async fn a_short_wait_adds_statements_only_to_idempotent_calls_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();
 
-    // A save sets its own timeouts, and the next acquisition then sets its shorter ones again.
+    // With a short `wait`, an idempotent call needs two extra statements: one sets the timeouts for
+    // saving the result, and the other restores the shorter ones for the next acquisition.
     expect(&server.url(), [(2, 2), (2, 4), (2, 4)], count).await;
 }
 
@@ -37,8 +38,9 @@ async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     expect(&server.url(), [(2, 2), (2, 2), (4, 4)], count).await;
 }
 
-/// Checks the statements per call for each `Kind`, normally and with a `wait` that shortens the
-/// acquisition's timeout. `count` returns the server's running total.
+/// Checks how many statements each `Kind` of call sends, both normally and with a `wait` that is
+/// short enough to reduce the acquisition's timeout. `count` returns how many statements the server
+/// has received so far.
 async fn expect(url: &str, per_call: [(usize, usize); 3], count: impl AsyncFn() -> usize) {
     let locks = connect(url).await;
     let kinds = [Kind::Plain, Kind::Idempotent, Kind::AtMostOnce];

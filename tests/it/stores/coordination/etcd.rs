@@ -53,7 +53,7 @@ async fn distlock_and_etcdctl_lock_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_key_and_the_keys_below_its_path_are_separate_locks() {
+async fn a_key_and_its_subkeys_are_separate_locks() {
     let (_etcd, locks) = shared().await;
     let _guards = (
         hold(locks.lock("a/b")).await,
@@ -64,7 +64,7 @@ async fn a_key_and_the_keys_below_its_path_are_separate_locks() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
+async fn fencing_tokens_exceed_the_clock_and_unresponsive_holders_are_evicted() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| {
@@ -135,8 +135,8 @@ async fn concurrent_calls_share_transactions_and_leases() {
     );
 }
 
-/// The limit exists because, for users other than root, current versions of etcd check the
-/// permissions for every key of a lease on each put.
+/// distlock limits the keys per lease because each put by a non-root user makes current versions of
+/// etcd check the permissions for every key of the lease.
 #[tokio::test]
 async fn the_number_of_keys_per_lease_is_limited_when_logged_in() {
     let etcd = Options::single("").start().await;
@@ -195,7 +195,7 @@ async fn a_request_that_the_server_did_not_process_is_resent() {
 }
 
 #[tokio::test]
-async fn a_corrupt_fencing_token_base_fails_the_call_without_leaving_the_lock_held() {
+async fn a_corrupt_fencing_token_key_fails_the_call_and_leaves_no_lock() {
     let (etcd, locks) = single().await;
     etcd.put("lock:%tokens", "damaged").await;
     let error = locks
@@ -263,9 +263,9 @@ async fn a_result_of_the_maximum_size_is_saved() {
     }
 }
 
-/// Restarting etcd resets the time left on every lease, so distlock also counts the hours that
-/// pass, and deletes a result after enough of them. The test starts each new hour by deleting the
-/// `%hour` key.
+/// Restarting etcd resets the remaining time of every lease, so distlock also counts the hours that
+/// pass, and deletes a result once its retention period is over. To simulate the start of a new
+/// hour, the test deletes the `%hour` key.
 #[rstest::rstest]
 #[tokio::test]
 async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
@@ -300,15 +300,16 @@ async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
     }
 }
 
+/// The error for a new lock also suggests turning on automatic compaction.
 #[tokio::test]
-async fn an_exceeded_quota_fails_new_locks_with_a_hint_but_allows_releases_and_replays() {
+async fn a_full_database_rejects_new_locks_but_allows_releases_and_replays() {
     let etcd = Options::single("--quota-backend-bytes 300000")
         .start()
         .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOREVER)).await;
-    // Use a separate manager. With `locks`, this call would leave behind a lease that a later lock
-    // could use even when etcd is full.
+    // Pay through a separate lock manager. If `locks` made this call, it would be left with an etcd
+    // lease that it could reuse for a later lock, even when etcd is full.
     let payer = connect(etcd.url()).await;
     pay(&payer, "paid", "receipt".to_owned()).await.unwrap();
     etcd.etcdctl("put filler")
@@ -458,7 +459,7 @@ async fn a_function_does_not_start_if_the_user_cannot_save_its_result() {
     never_starts(locks.lock("order:2").wait(LONG)).await;
     never_starts(locks.lock_all(["order:3", "order:2"]).wait(LONG)).await;
 
-    // These permissions are enough for a plain lock and for a replay.
+    // The user can't save a result, but can still acquire a plain lock and replay a saved result.
     let nested = async {
         never_starts(locks.lock("order:2")).await;
         Ok::<_, LockError>(())

@@ -36,7 +36,7 @@ async fn all_cases_pass_on_a_shared_api_server() {
         Box::pin(check_the_load(&cluster)),
     );
 
-    // The proxy can only recognize the sweep's request if TLS is off.
+    // Connect without TLS, so that the proxy can recognize the cleanup's request.
     let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
     shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
     let forgetting = forget::spares_a_newer_result(&cluster.admin_address, url_at, "DELETE /");
@@ -139,7 +139,8 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     release(guard).await;
     scheduler.until_it_prints("uccessfully acquired").await;
 
-    // The scheduler's own lease duration and renewals apply, not our shorter ttl.
+    // Our caller must respect the scheduler's lease duration and renewals, even though our own ttl
+    // is shorter.
     let error = locks
         .lock("job")
         .ttl(SHORT_TTL / 2)
@@ -204,7 +205,8 @@ async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     };
     eventually("a takeover", async || gets("nightly").await).await;
     assert!(!gets("held").await);
-    // A lock manager sweeps when it starts, but skips a Lease that expires in the current second.
+    // Start a new lock manager on each try. A manager deletes expired Leases when it starts, but
+    // skips any that expire in the current second.
     let is_swept = async || {
         let _sweeps = connect(cluster.url("jobs")).await;
         tokio::time::sleep(Duration::from_millis(500)).await; // The sweep runs in the background.
@@ -284,7 +286,8 @@ async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {
         locks.ping().await.is_err()
     })
     .await;
-    // These requests share a connection, which each 401 closes. They must all still report the 401.
+    // Every concurrent request must report the 401, even though the requests share one connection
+    // and each 401 closes it.
     for refused in join_all((0..16).map(|_| locks.status("k"))).await {
         assert!(
             refused

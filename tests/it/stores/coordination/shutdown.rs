@@ -11,15 +11,16 @@ use crate::fixture::{LONG, TIMEOUT, builder};
 /// How long a sweep may delay a shutdown, measured from the start of the sweep.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// Shuts down lock managers while a proxy delays the request in their first sweep that contains
-/// `request`. Asserts that each shutdown finishes no sooner than [`MAX_DELAY`] after the manager
-/// started. `url_at` returns the store's URL for a given address.
+/// Asserts that a shutdown waits for the lock manager's first sweep, so that it finishes at least
+/// [`MAX_DELAY`] after the manager started. A proxy slows the sweep down by delaying the request
+/// that contains the string `request`. `url_at` returns the store's URL for a given address.
 pub(super) async fn waits_for_the_sweep(
     address: &str,
     url_at: impl Fn(&str) -> String,
     request: &str,
 ) {
-    // Try several times, because a process that starts slowly would pass even without waiting.
+    // Repeat the check, because a slow start could make one round pass even if the shutdown didn't
+    // wait.
     for _ in 0..10 {
         let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
         proxy.arm(request, 0, Trip::Late(MAX_DELAY));

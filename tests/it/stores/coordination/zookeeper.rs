@@ -66,7 +66,7 @@ async fn distlock_and_the_curator_mutex_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
+async fn fencing_tokens_exceed_the_clock_and_unresponsive_holders_are_evicted() {
     let (server, locks) = shared().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {
@@ -92,7 +92,7 @@ async fn locks_and_results_survive_a_failover() {
 
 /// ZooKeeper 3.8.0 can leave a write unanswered until it receives another request (ZOOKEEPER-4537).
 #[tokio::test]
-async fn more_requests_are_sent_while_the_first_write_is_stuck() {
+async fn the_client_keeps_sending_requests_while_its_first_write_is_unanswered() {
     let (server, _locks) = shared().await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
     proxy.arm("%results", 0, Trip::LateReply(FOREVER));
@@ -160,7 +160,7 @@ async fn exceeding_a_limit_returns_an_error_that_suggests_a_fix() {
 }
 
 #[tokio::test]
-async fn the_locks_of_a_session_are_limited_to_what_fits_in_one_packet() {
+async fn a_session_holds_no_more_locks_than_fit_in_one_packet() {
     let (_server, locks) = shared().await;
     let call = |call: usize| {
         locks
@@ -209,7 +209,8 @@ async fn a_lost_reply_does_not_leave_a_duplicate_node() {
     .await;
 }
 
-/// The ttl is longer than the test, so no renewal runs that could notice the loss.
+/// The ttl is longer than the test, so the client must detect the lost session without the help of
+/// a renewal.
 #[tokio::test]
 async fn losing_the_session_stops_all_running_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
@@ -358,7 +359,8 @@ async fn tls_verifies_the_server_and_client_certificates() {
     }
 }
 
-/// The server's own cleanup of container nodes is postponed, so only distlock can delete a parent.
+/// The test postpones ZooKeeper's own cleanup of container nodes, so any parent node that
+/// disappears was deleted by distlock.
 #[tokio::test]
 async fn only_parent_nodes_created_by_distlock_are_deleted() {
     let flags = "-Dznode.container.checkIntervalMs=3600000".to_owned();
@@ -460,7 +462,8 @@ async fn a_tenant_needs_permissions_only_on_its_own_subtree() {
     }
 }
 
-/// Otherwise the function would run, and then saving its result or releasing its lock would fail.
+/// Without an early permission check, the function would run, and distlock would then fail to save
+/// its result or release its lock.
 #[tokio::test]
 async fn a_missing_permission_is_detected_before_a_function_starts() {
     const RIGHTS: [Permission; 4] = [
@@ -501,8 +504,8 @@ async fn a_missing_permission_is_detected_before_a_function_starts() {
     }
 }
 
-/// Tries a payment, and returns at which stage it failed, or `works`. If the payment runs, asserts
-/// that its result was saved and its lock was released.
+/// Attempts a payment, and returns the stage at which it failed, or `works`. If the payment runs,
+/// also asserts that its result was saved and its lock was released.
 async fn try_a_payment(url: String) -> &'static str {
     let Ok(locks) = builder(url).build().await else {
         return "no connection";
@@ -513,7 +516,8 @@ async fn try_a_payment(url: String) -> &'static str {
     }
     let status = locks.status("k").await.unwrap();
     assert!(status.result.is_some() && !status.is_held(), "{status:?}");
-    // Run `diagnose`, because it also writes an at-most-once mark and a job's state.
+    // Run `diagnose` to cover two more kinds of write: the in-progress marker of an at-most-once
+    // call, and a job's state.
     let findings = locks.diagnose().await;
     let all_work = |finding: &Finding| finding.found.contains("all supported features work");
     if !findings.iter().any(all_work) {

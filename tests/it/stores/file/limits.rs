@@ -35,8 +35,8 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
     let plain = hold(locks.lock("plain").ttl(SHORT_TTL)).await;
     let fenced = hold(locks.lock("fenced").ttl(SHORT_TTL).fencing_token(true)).await;
     let mut files = Vec::new();
-    // The locks can only last this long if they are renewed. Meanwhile, the application uses up
-    // every free descriptor.
+    // Use up every free file descriptor for longer than the ttl, so that the locks only survive if
+    // they are renewed in the meantime.
     for _ in 0..12 {
         files.extend(std::iter::from_fn(|| File::open("/").ok()));
         tokio::time::sleep(SHORT_TTL / 10).await;

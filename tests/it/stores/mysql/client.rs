@@ -68,7 +68,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn a_host_that_was_writable_alongside_the_primary_is_never_used() {
+async fn the_client_never_fails_over_to_a_host_that_was_a_second_primary() {
     events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
@@ -112,7 +112,7 @@ async fn a_host_that_was_writable_alongside_the_primary_is_never_used() {
 }
 
 #[tokio::test]
-async fn a_process_using_the_second_host_fails_calls_while_the_first_is_also_writable() {
+async fn calls_to_the_second_host_fail_while_the_first_is_also_writable() {
     let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
     first.run("SET GLOBAL read_only = 1").await;
     let locks = connect(&first.url_at(&format!("{},{}", first.address(), second.address()))).await;
@@ -153,7 +153,7 @@ async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     assert_eq!(new.entries("").await, [("after".to_owned(), "holds")]);
 }
 
-/// The Galera node is real. A plain server stands in for the rest of its cluster.
+/// Only one node is a real Galera node. A plain server stands in for the rest of the cluster.
 #[tokio::test]
 async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
     let port = free_port();
@@ -216,9 +216,10 @@ async fn doctor_reports_a_host_that_could_not_take_over() {
     );
 }
 
-/// A replica only looks promoted if it has stopped replicating and has made its own writes since.
+/// distlock treats a replica as promoted only if it has stopped replicating and has made its own
+/// writes since. Processes that are already running keep using the primary.
 #[tokio::test]
-async fn only_new_processes_fail_if_a_mariadb_replica_appears_to_have_been_promoted() {
+async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
@@ -260,7 +261,7 @@ async fn a_login_rejected_by_the_primary_fails_instead_of_using_the_next_host() 
 }
 
 #[tokio::test]
-async fn a_proxy_or_an_old_server_never_causes_two_holders() {
+async fn mutual_exclusion_holds_behind_a_proxy_and_on_an_old_server() {
     const CLIENT_FOUND_ROWS: u8 = 2;
     let server = Mysql::start("").await;
     let url = editing(&server, |number, login| {
@@ -282,7 +283,8 @@ async fn a_proxy_or_an_old_server_never_causes_two_holders() {
         _ = replace(query, "SKIP LOCKED", "SKIP_LOCKED");
     })
     .await;
-    // The server reports a recent version, so the error blames a proxy.
+    // The server's version is recent enough for `SKIP LOCKED`, so the error points to a proxy as
+    // the likely cause.
     let error = refusal(old.clone()).await;
     assert!(
         error.contains("SKIP_LOCKED") && error.contains("a proxy, it must forward"),
@@ -358,7 +360,7 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
     let requests = Arc::new(AtomicUsize::new(0));
     let count = requests.clone();
     let url = editing(&server, move |_, query| {
-        // These are `key` and `slow` in hex.
+        // The two literals below are the strings `key` and `slow` in hex.
         count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
         if replace(query, "x'736c6f77'", "x'736c6f77'") {
             // Sleeping blocks the proxy for all connections, which delays the next login.
@@ -407,7 +409,8 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
 #[tokio::test]
 async fn connections_close_cleanly_and_rejected_logins_back_off() {
     let server = Mysql::start(WITHOUT_TLS).await;
-    // The test's own connections don't close cleanly, so only count the lines about our user.
+    // Count only the log lines about the `app` user, because the test's own connections don't close
+    // cleanly.
     let aborted = || {
         server
             .log()
@@ -451,7 +454,8 @@ async fn connections_close_cleanly_and_rejected_logins_back_off() {
                 .contains("Access denied")
         );
     }
-    // A rejected login is counted once. An aborted handshake before it would also be counted.
+    // Each rejected login adds one to `Aborted_connects`. The upper bound would also catch a client
+    // that aborts a handshake before each login.
     let refused = status(&server, "Aborted_connects").await - before;
     assert!(
         (1..=begin.elapsed().as_secs() + 1).contains(&refused),
@@ -481,7 +485,8 @@ async fn unbatched_writes_use_prepared_statements_if_the_server_allows_it() {
     }
 }
 
-/// A holder can't rely on opening a new connection, because the server may be full by then.
+/// A lock holder keeps its connection open, because the server may be full by the time it needs a
+/// new one.
 #[tokio::test]
 async fn a_connection_stays_open_only_while_a_lock_is_held() {
     let server = Mysql::start("").await;
@@ -586,14 +591,14 @@ async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
 }
 
 #[tokio::test]
-async fn a_wrong_estimate_of_the_server_time_does_not_affect_other_writes_in_the_batch() {
+async fn a_wrong_clock_estimate_does_not_affect_other_writes_in_the_batch() {
     const KEYS: usize = 40;
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));
     let (requests, was_mixed) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // Make every guess of the server's clock wrong.
+        // Corrupt the client's estimate of the server's time in every write that includes one.
         if replace(query, " BETWEEN 1", " BETWEEN 9") && replace(query, " OR n", " OR n") {
             shared.1.store(true, SeqCst);
         }
@@ -605,7 +610,8 @@ async fn a_wrong_estimate_of_the_server_time_does_not_affect_other_writes_in_the
     .await;
     let locks = connect(&url).await;
     let cycles = async |key: usize| {
-        // Stagger the calls, so that writes that guess the time are batched with writes that don't.
+        // Stagger the calls, so that a batch mixes writes that include an estimate of the server's
+        // time with writes that don't.
         tokio::time::sleep(Duration::from_micros(200) * u32::try_from(key).unwrap()).await;
         lock_and_release(&locks, &format!("k{key:02}")).await;
     };
@@ -625,7 +631,8 @@ async fn a_wrong_estimate_of_the_server_time_does_not_affect_other_writes_in_the
 async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
     let server = Mysql::start(WITHOUT_TLS).await;
 
-    // The second error represents any error that distlock doesn't recognize.
+    // Cause two errors: a discarded tablespace, and error 1105, which stands in for any error that
+    // distlock doesn't recognize.
     let discard = "ALTER TABLE shop.distlock_records DISCARD TABLESPACE";
     let signal = "USE shop; CREATE TABLE intact LIKE distlock_records; DROP TABLE distlock_records; \
         CREATE FUNCTION fails() RETURNS INT DETERMINISTIC BEGIN \
@@ -646,7 +653,8 @@ async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
         let error = pay_at_most_once(request).await.unwrap_err();
         assert!(error.to_string().contains(code), "{error}");
 
-        // The circuit breaker's pings and the cleanup also log in, but they pause between attempts.
+        // Allow for a few extra logins by the circuit breaker's pings and the cleanup, which both
+        // pause between attempts.
         let logins = proxy.connections() - before;
         assert!(logins <= 50 * (begin.elapsed().as_secs() + 1), "{logins}");
     }
@@ -658,7 +666,7 @@ async fn pay_at_most_once(request: distlock::LockRequest) -> Result<u32, distloc
 }
 
 #[tokio::test]
-async fn one_resend_is_enough_after_the_server_closes_all_connections() {
+async fn the_first_call_succeeds_after_the_server_closes_all_connections() {
     let server = Mysql::start(WITHOUT_TLS).await;
     let locks = connect(&server.url()).await;
 

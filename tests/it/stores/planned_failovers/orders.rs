@@ -53,7 +53,7 @@ impl Orders {
     /// Starts making calls with distlock's default settings. Returns once [`CALLS`] of them have
     /// succeeded.
     pub(super) async fn start(url: &str) -> Orders {
-        // This lock manager creates the tables.
+        // Connect once first, to create the tables.
         connect(url).await;
 
         let locks = with_defaults(url);
@@ -71,8 +71,9 @@ impl Orders {
         orders
     }
 
-    /// Waits until calls succeed again, and stops the stream. Then submits each charged order once
-    /// more from a new lock manager, and counts the orders that went wrong.
+    /// Waits until calls succeed again, and then stops making calls. Finally, resubmits each
+    /// charged order from a new lock manager, and counts the orders that were charged twice or left
+    /// in doubt.
     pub(super) async fn count_harm(self) -> Harm {
         self.until_more_succeed().await;
         self.ledger.is_closed.store(true, SeqCst);

@@ -161,7 +161,7 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_keeps_a_shared_lock_that_a_transaction_holds() {
+async fn a_batched_release_keeps_a_shared_lock_held_by_a_transaction() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
@@ -183,7 +183,7 @@ async fn a_batch_of_releases_keeps_a_shared_lock_that_a_transaction_holds() {
 }
 
 #[tokio::test]
-async fn a_batch_of_releases_does_not_free_a_lock_that_another_holder_has_taken() {
+async fn a_batched_release_does_not_free_another_holders_lock() {
     let database = Database::create().await;
     let store = locks(&database.url()).await.store();
     let all = ["first", "ours", "taken", "expired", "waited", "revoked"].map(|key| {
@@ -227,17 +227,19 @@ async fn a_batch_of_releases_does_not_free_a_lock_that_another_holder_has_taken(
         1,
         "the members of a batch that fails are sent alone"
     );
-    // A release that has checked for waiters clears `has_callers`.
+    // Only `taken` may still be held. The release of `waited` must also have cleared `has_callers`,
+    // after checking for waiters.
     let left = database
         .query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers")
         .await;
     assert_eq!(left, [[Some("taken".to_owned())]]);
 }
 
-/// The batch reads the current holders, and then waits for the lock's row, which another
-/// transaction has locked. The batch may time out and be retried, but the outcome must be the same.
+/// Another transaction grants a permit after the batch has read the current holders, while the
+/// batch is waiting for the lock's row. The limit must hold even if the batch times out and is
+/// retried.
 #[tokio::test]
-async fn a_batch_respects_the_permit_limit_if_another_transaction_grants_a_permit_first() {
+async fn a_batch_respects_the_permit_limit_despite_a_concurrent_grant() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),
@@ -318,7 +320,7 @@ async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_grant_batched_with_a_refusal_still_commits_synchronously() {
+async fn a_batch_commits_synchronously_even_if_one_request_is_refused() {
     let database = Database::create().await;
     let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
     database
@@ -348,7 +350,7 @@ async fn a_grant_batched_with_a_refusal_still_commits_synchronously() {
 }
 
 #[tokio::test]
-async fn a_row_locked_by_another_transaction_fails_only_one_renewal_in_a_batch() {
+async fn a_locked_row_fails_only_one_renewal_in_a_batch() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),

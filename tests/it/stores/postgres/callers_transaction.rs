@@ -48,9 +48,9 @@ async fn the_end_of_a_transaction_wakes_the_waiter(
     let waiter = tokio::task::spawn_blocking(move || wait_without_timers(&store, mode));
     let listeners = "SELECT FROM pg_stat_activity \
                      WHERE datname = current_database() AND query = 'LISTEN distlock'";
-    // Starting the subscription also wakes the waiter. No event tells us when the waiter is waiting
-    // again, so we sleep. On a slow machine, too short a sleep can hide a bug, but it can't fail
-    // the test.
+    // Wait for the subscription, which also wakes the waiter, and then sleep until the waiter is
+    // waiting again, because there is no event for that. On a slow machine, too short a sleep can
+    // hide a bug, but it can't fail the test.
     eventually("the subscription", async || {
         !database.query(listeners).await.is_empty()
     })
@@ -94,7 +94,7 @@ async fn a_transaction_without_waiters_sends_no_notification() {
 #[case(IsolationLevel::RepeatableRead, "REPEATABLE READ")]
 #[case(IsolationLevel::Serializable, "SERIALIZABLE")]
 #[tokio::test]
-async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error(
+async fn a_snapshot_older_than_the_lock_causes_a_clear_error(
     #[case] level: IsolationLevel,
     #[case] name: &str,
 ) {
@@ -109,7 +109,8 @@ async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error
             "{text}"
         );
     };
-    // The snapshot contains an earlier holder of the first key, and no row for the second.
+    // Lock `user:1` once beforehand, so that the snapshot contains an earlier holder of that key
+    // but no row for `user:2`.
     lock_and_release(&locks, "user:1").await;
     let begin = format!("BEGIN ISOLATION LEVEL {name}; SELECT 1");
     let mut transaction = pool.begin_with(begin).await.unwrap();
@@ -120,7 +121,7 @@ async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error
     check(locks.scope(create(&transaction, 2)).await.unwrap_err());
     transaction.rollback().await.unwrap();
 
-    // Following the advice in the error works.
+    // Follow the error's advice, by acquiring the lock before the transaction's first statement.
     let start = client.build_transaction().isolation_level(level).start();
     let transaction = start.await.unwrap();
     assert_eq!(locks.scope(create(&transaction, 2)).await.unwrap(), 2);
@@ -190,7 +191,8 @@ async fn locking_the_same_key_twice_in_one_transaction_fails() {
     lock_and_release(&locks, "user:1").await;
 }
 
-/// Each transaction stays open for longer than a call waits before checking for a deadlock.
+/// Each transaction stays open long enough for the waiting call to run its deadlock check, which
+/// must not report a deadlock.
 #[tokio::test]
 async fn a_call_waits_for_other_transactions_of_the_same_task() {
     let database = Database::create().await;

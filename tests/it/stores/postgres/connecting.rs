@@ -93,7 +93,7 @@ async fn a_refused_connection_is_a_transient_error() {
     );
 }
 
-/// A database may default to a stricter isolation level for the sake of its other clients.
+/// A database may default to `serializable` because other applications need that isolation level.
 #[tokio::test]
 async fn a_stricter_default_isolation_level_works_except_behind_a_pooler() {
     let database = Database::create().await;
@@ -150,8 +150,8 @@ async fn certificate_verification_follows_sslmode() {
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
     let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
-    // This isolation level is rejected behind a pooler, so each successful connection also shows
-    // that distlock recognizes a direct connection over TLS.
+    // Make `serializable` the default. distlock rejects that level behind a pooler, so each
+    // successful connection also shows that it doesn't mistake a TLS connection for a pooler.
     let server = server
         .setting("default_transaction_isolation", "serializable")
         .start()
@@ -219,7 +219,7 @@ async fn certificate_verification_follows_sslmode() {
     server.restart().await;
     let error = manager.lock("k").retry(5).acquire().await.unwrap_err();
     assert!(error.to_string().contains("certificate"), "{error}");
-    // A user who sets certificates relies on them, so distlock must not fall back to plaintext.
+    // Once root certificates are configured, distlock must not fall back to plaintext.
     let plain = builder(Database::create().await.url()).root_certificates(read("ca.pem"));
     assert!(plain.build().await.is_err(), "the server has no TLS");
     // Root certificates can also be passed to the builder instead of in the URL.
@@ -232,7 +232,7 @@ async fn certificate_verification_follows_sslmode() {
 }
 
 #[tokio::test]
-async fn a_url_with_quotes_and_an_unescaped_password_connects_and_respects_sslmode() {
+async fn a_quoted_url_with_an_unescaped_password_still_respects_sslmode() {
     let server = Postgres::options().password("a?b/c@d").start().await;
     let url = server.url().replace("postgres:/", "PostgreSQL:/");
     locks(&format!(" '{url}?schema=shop&connection_limit=5'\r\n")).await;

@@ -120,16 +120,14 @@ async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// The proxy triggers on the key, which appears in the request that executes the statement but not
-/// in the one that prepares it.
+/// The proxy injects its fault into the first request that contains the key. That is the request
+/// that executes the statement, not the one that prepares it.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
 #[case::late(Trip::Late(Duration::from_millis(1_500)))]
 #[case::cut_and_late(Trip::ResetThenLate(Duration::from_millis(500)))]
 #[tokio::test]
-async fn a_waiting_call_recovers_from_an_unanswered_request_without_leaking_a_lock(
-    #[case] trip: Trip,
-) {
+async fn a_waiting_call_recovers_from_an_unanswered_request(#[case] trip: Trip) {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let (locks, elsewhere) = (

@@ -44,17 +44,19 @@ async fn an_idle_manager_stops_listening_and_does_not_reconnect() {
     .await;
 
     let opened = proxy.connections();
-    // Without a checkpoint, a crash could undo the last release.
+    // Force a checkpoint, so that the restart can't undo the last release.
     server.run("CHECKPOINT").await;
     server.restart().await;
-    // If a lock were held, the watchdog would reconnect within this time.
+    // Wait long enough that the watchdog would have reconnected if a lock were held.
     sleep(Duration::from_secs(7)).await;
     assert_eq!(proxy.connections(), opened);
     contend().await;
 }
 
+/// The lock manager's connections were closed while it was idle, and the database user then reaches
+/// its connection limit.
 #[tokio::test]
-async fn a_lock_acquired_after_an_idle_period_is_renewed_even_at_the_connection_limit() {
+async fn a_lock_is_granted_only_if_a_connection_is_available_to_renew_it() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;
@@ -84,8 +86,8 @@ async fn a_lock_acquired_after_an_idle_period_is_renewed_even_at_the_connection_
     let error = refusal.await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
-    // Another instance of the service may need the only available connection, so the lock manager
-    // must close it, even after a ping has reopened it.
+    // The lock manager must close its only connection, even after a ping has reopened it, because
+    // another instance of the service may need that slot.
     eventually("a ping", async || locks.ping().await.is_ok()).await;
     eventually("the lone connection to close", async || {
         connections(&database, &role).await == 0

@@ -92,8 +92,8 @@ async fn commits_that_wait_for_a_standby_do_not_pile_up() {
     .await;
 }
 
-/// If the client stops reading, the server blocks once its send buffers are full. Any transaction
-/// that it hasn't committed by then keeps its rows locked.
+/// If the client stops reading, the server blocks once its send buffers are full. A transaction
+/// that is still uncommitted at that point would keep its rows locked.
 #[tokio::test]
 async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
     let server = Postgres::start().await;
@@ -153,7 +153,8 @@ async fn a_key_that_contains_a_nul_byte_is_invalid() {
     lock_and_release(&locks, "a\u{1}b").await;
 }
 
-/// A short `wait` leaves short timeouts on the session, which the next request may exceed.
+/// A call with a short `wait` sets short timeouts on its session. The next request may need more
+/// time, so it must not run with those timeouts.
 #[tokio::test]
 async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     let database = Database::create().await;
@@ -166,7 +167,8 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     database.run(slow).await;
     lock_and_release(&locks, "long").await;
 
-    // The first attempt times out after half of `wait`, so the server's timeout must be shorter.
+    // The first attempt times out after half of `wait`, so the `statement_timeout` that it sets
+    // must be less than one second.
     eventually("a call with short timeouts", async || {
         let request = locks
             .lock(uuid::Uuid::new_v4().to_string())
@@ -184,10 +186,10 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
     assert_eq!(database.query(unlimited).await.len(), 0);
 }
 
-/// The release first runs with the `statement_timeout` that the acquisition set, which is less than
-/// a second.
+/// A short `wait` makes the acquisition set a `statement_timeout` of less than a second, and the
+/// first attempt to release the lock still runs with that timeout.
 #[tokio::test]
-async fn a_slow_release_succeeds_even_if_the_lock_was_acquired_with_a_short_wait_timeout() {
+async fn a_slow_release_succeeds_after_an_acquisition_with_a_short_wait() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -207,8 +209,8 @@ async fn a_slow_release_succeeds_even_if_the_lock_was_acquired_with_a_short_wait
     .await;
 }
 
-/// With the acquisition's `statement_timeout`, a slow save would be cancelled, and might not have
-/// enough time left for a second try.
+/// Saving a result must use its own `statement_timeout`. With the acquisition's short timeout, a
+/// slow save would be cancelled, and there might not be enough time left to retry it.
 #[rstest]
 #[case::idempotent(false)]
 #[case::at_most_once(true)]

@@ -14,8 +14,8 @@ use crate::fixture::{LONG, builder};
 const BUILDS: &str = "FROM pg_stat_progress_create_index
     WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
 
-/// Returns a database without the index. It has 30,000 rows in `distlock_results`, of which 1,500
-/// are at-most-once marks.
+/// Returns a database without the listing index. Its `distlock_results` table has 30,000 rows, of
+/// which 1,500 are in-progress markers of at-most-once calls.
 async fn unindexed() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -31,7 +31,7 @@ async fn is_indexed(database: &Database) -> bool {
     !database.query(valid).await.is_empty()
 }
 
-/// Lists all at-most-once marks, and returns the number of pages in the listing.
+/// Lists the in-progress markers of all at-most-once calls, and returns how many pages that took.
 async fn pages(locks: &LockManager) -> usize {
     let store = locks.store();
     let pages = store.list_results("", "%distlock.mark", LONG);
@@ -40,10 +40,10 @@ async fn pages(locks: &LockManager) -> usize {
     pages.len()
 }
 
-/// With `client_connection_check_interval`, the server cancels a statement whose client has
-/// disconnected.
+/// The test sets `client_connection_check_interval`, which normally makes the server cancel a
+/// statement whose client has disconnected.
 #[tokio::test]
-async fn the_index_build_finishes_even_if_the_client_that_started_it_disconnects() {
+async fn the_index_build_finishes_even_if_its_client_disconnects() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -63,14 +63,14 @@ async fn the_index_build_finishes_even_if_the_client_that_started_it_disconnects
     .await;
     process.shutdown_background();
 
-    // The server would check the connection many times during this sleep.
+    // Give the server plenty of time to notice the disconnect.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     backup.batch_execute("COMMIT").await.unwrap();
     eventually("the index", async || is_indexed(&database).await).await;
 }
 
 #[tokio::test]
-async fn lock_managers_can_start_and_save_results_while_a_backup_delays_the_index_build() {
+async fn lock_managers_keep_working_while_a_backup_delays_the_index_build() {
     let database = unindexed().await;
     let backup = client(&database.url()).await;
     let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM distlock_results LIMIT 1";
@@ -88,7 +88,7 @@ async fn lock_managers_can_start_and_save_results_while_a_backup_delays_the_inde
     payment.run(async { Ok::<_, LockError>(1) }).await.unwrap();
     assert!(pages(locks).await >= 30, "an invalid index doesn't count");
 
-    // The next migration replaces the invalid index of an interrupted build.
+    // Interrupt the build, which leaves an invalid index that the next migration must replace.
     database
         .run(&format!("SELECT pg_terminate_backend(pid) {BUILDS}"))
         .await;
@@ -103,7 +103,7 @@ async fn lock_managers_can_start_and_save_results_while_a_backup_delays_the_inde
     eventually("the index", async || is_indexed(&database).await).await;
     assert_eq!(pages(locks).await, 2);
 
-    // A session only reports its scan statistics when it ends.
+    // Close the sessions, because a session only reports its scan statistics when it ends.
     locks.shutdown(LONG).await;
     let used = "SELECT FROM pg_stat_user_indexes WHERE indexrelname = 'distlock_results_listed' AND idx_scan >= 2";
     eventually("scans of the index", async || {

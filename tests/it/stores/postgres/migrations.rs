@@ -44,7 +44,7 @@ async fn services_in_different_schemas_do_not_share_locks() {
     let database = Database::create().await;
     let mut guards = Vec::new();
     for schema in ["orders", "Say \"hi\"", "public"] {
-        // Users who manage their own migrations run this same SQL.
+        // Create the schema with the SQL that users run if they manage their own migrations.
         client(&database.url())
             .await
             .batch_execute(&postgres::migration(schema))
@@ -99,7 +99,7 @@ async fn permission_errors_list_the_required_privileges() {
             .to_string()
             .contains("is missing a privilege")
     );
-    // With these privileges, a call could run but couldn't save its result.
+    // Grant enough privileges to run a call, but not to save its result.
     database
         .run(&format!(
             "GRANT ALL ON distlock_locks, distlock_callers TO {role}"
@@ -143,7 +143,8 @@ async fn old_rows_are_removed_and_fencing_tokens_keep_increasing() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// Another client is making a payment in a long transaction.
+/// The migration and the cleanup run while another client is saving a result in an open
+/// transaction.
 #[tokio::test]
 async fn migrations_and_cleanup_do_not_wait_for_open_transactions() {
     let database = Database::create().await;
@@ -199,7 +200,7 @@ async fn queries_use_indexes_even_while_the_tables_are_small() {
             .await;
         rows[0][0].as_ref().unwrap().parse::<u32>().unwrap()
     };
-    // A session only reports its scan statistics when it ends.
+    // Poll the scan statistics, because a session only reports them when it ends.
     eventually("the scans to be counted", async || {
         scans("idx_scan").await >= 500
     })

@@ -68,7 +68,7 @@ async fn no_order_is_paid_twice_even_if_processes_are_killed() {
         ))
         .await;
     let (locks, url) = (locks(&database.url()).await, database.url());
-    // Each process pays an order, and is killed at a random moment while it pays the next ones.
+    // Let each process pay one order, and then kill it at a random moment while it is paying more.
     let mut random = fastrand::Rng::with_seed(1);
     for kill in (0..KILLS).rev() {
         let child = Child::spawn(

@@ -92,7 +92,7 @@ async fn calls_share_the_connections_that_the_server_allows() {
 }
 
 #[tokio::test]
-async fn calls_give_up_a_connection_so_that_the_watchdog_can_reconnect() {
+async fn the_pool_closes_a_connection_so_that_the_watchdog_can_reconnect() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = builder(url).pool_size(4).build().await.unwrap();
@@ -108,7 +108,8 @@ async fn calls_give_up_a_connection_so_that_the_watchdog_can_reconnect() {
         .run(&format!("SELECT pg_terminate_backend(({of_watchdog}))"))
         .await;
     drop(guard);
-    // The bursts keep the other connections from timing out.
+    // Keep sending bursts of calls, so that the pool's other connections aren't closed for being
+    // idle.
     eventually("the watchdog's release", async || {
         burst(&locks).await;
         locks.lock("k").acquire().await.is_ok()
@@ -158,11 +159,11 @@ async fn a_tcp_proxy_is_not_mistaken_for_a_pooler() {
     .await;
 }
 
-/// On a slow link, opening a connection can take most of a lease. In this test, the new connection
-/// never opens, and the only open connection is constantly in use, as it would be while expired
-/// rows are cleaned up.
+/// A renewal must not wait for a new connection if an existing one becomes free, because connecting
+/// over a slow link can take most of a lease. In this test, the new connection never opens, and the
+/// existing one is in constant use, as it would be during the cleanup of expired rows.
 #[tokio::test]
-async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() {
+async fn a_renewal_uses_a_freed_connection_instead_of_waiting_for_a_new_one() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let url = server.url_at(&proxy.address());
@@ -175,8 +176,8 @@ async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() 
     let store = locks.store();
     let mut lock = Lock::new("k", "token", LONG);
     lock.timeout = 10 * LONG;
-    // Make the next new connection hang. Only a connection's startup message contains this
-    // parameter.
+    // Make the next new connection hang. `client_encoding` only appears in a connection's startup
+    // message.
     proxy.arm("client_encoding", 0, Trip::Silence);
     let reads = async {
         loop {
@@ -193,8 +194,8 @@ async fn a_renewal_uses_a_connection_that_becomes_free_while_it_is_connecting() 
     proxy.tripped(1).await;
 }
 
-/// When it is full, the pooler queues a new session instead of rejecting it. In this test, the
-/// session stays queued until the end.
+/// A full pooler queues a new session instead of rejecting it. Here, the session stays queued for
+/// the rest of the test.
 #[tokio::test]
 async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let server = Postgres::start().await;
@@ -218,7 +219,7 @@ async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     assert!(!steady_reads.is_finished());
     steady_reads.abort();
 
-    // A lease that wasn't renewed would expire during this time.
+    // Keep making calls for a whole ttl, so that the lease would expire if it weren't renewed.
     let begin = Instant::now();
     while begin.elapsed() < SHORT_TTL {
         soon("the calls", burst(&locks)).await;

@@ -102,7 +102,7 @@ async fn several_poolers_for_one_server_are_treated_as_one_server() {
     let locks = locks(&url("postgres", &addresses[0], &addresses[1])).await;
     let guard = hold(locks.lock("k").ttl(SHORT_TTL)).await;
 
-    // The lock manager checks the other pooler during this time.
+    // Give the lock manager time to check the other pooler.
     sleep(IDLE_TIME).await;
     drop(first);
     until_on(&locks, &server).await;
@@ -112,7 +112,7 @@ async fn several_poolers_for_one_server_are_treated_as_one_server() {
 }
 
 #[tokio::test]
-async fn locks_keep_working_after_a_single_host_is_restored_to_an_earlier_timeline() {
+async fn locks_work_after_a_single_host_is_restored_to_an_earlier_timeline() {
     let (_former, server) = pair().await;
     server.promote().await;
     let locks = locks(&server.url()).await;
@@ -124,7 +124,7 @@ async fn locks_keep_working_after_a_single_host_is_restored_to_an_earlier_timeli
 }
 
 #[tokio::test]
-async fn locks_keep_working_after_a_whole_cluster_is_restored_to_an_earlier_timeline() {
+async fn locks_work_after_a_cluster_is_restored_to_an_earlier_timeline() {
     let (first, second) = pair().await;
     first.kill();
     second.promote().await;
@@ -166,7 +166,8 @@ async fn doctor_reports_a_host_that_is_down() {
     assert!(names_it().await);
 }
 
-/// No connection breaks, so only the periodic check can notice the promotion.
+/// All connections stay open, so the lock manager can only learn of the promotion through its
+/// periodic check of the other hosts.
 #[rstest]
 #[tokio::test]
 async fn a_running_process_stops_using_a_primary_that_was_replaced(
@@ -185,7 +186,7 @@ async fn a_running_process_stops_using_a_primary_that_was_replaced(
     until_on(&locks, &promoted).await;
     assert!(!errors_about(&former.address(), &promoted.address()).is_empty());
 
-    // The former primary isn't used as a fallback either.
+    // Even with the new primary down, the lock manager must not fall back to the old one.
     promoted.kill();
     for _ in 0..3 {
         assert!(!locks_on(&locks, &former).await);
@@ -217,7 +218,7 @@ async fn an_idle_process_sends_nothing_and_then_finds_the_promoted_server() {
 }
 
 #[tokio::test]
-async fn a_new_process_that_cannot_tell_two_primaries_apart_uses_neither() {
+async fn a_new_process_rejects_two_primaries_that_it_cannot_tell_apart() {
     let (former, promoted) = pair().await;
     promoted.promote().await;
     let url = url("app", &former.address(), &promoted.address());
@@ -301,7 +302,7 @@ async fn a_new_primary_that_restarts_read_only_keeps_its_results() {
 }
 
 #[tokio::test]
-async fn a_new_process_rejects_the_old_primary_if_it_can_reach_a_standby_of_the_new_one() {
+async fn a_new_process_learns_from_a_standby_that_the_primary_was_replaced() {
     let (former, promoted) = pair().await;
     promoted.promote().await;
     let standby = promoted.standby(false).await;
@@ -335,7 +336,7 @@ async fn the_client_does_not_return_to_the_old_server_after_a_logical_cutover() 
 }
 
 #[tokio::test]
-async fn a_third_host_that_is_promoted_alongside_a_healthy_pair_is_not_used() {
+async fn a_stray_promoted_host_is_not_used_alongside_a_healthy_pair() {
     let (primary, third) = pair().await;
     let standby = primary.standby(true).await;
     third.promote().await;
@@ -356,7 +357,7 @@ async fn a_third_host_that_is_promoted_alongside_a_healthy_pair_is_not_used() {
 
 #[rstest]
 #[tokio::test]
-async fn a_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it_was_promoted(
+async fn an_idle_process_waits_for_a_slow_standby_only_if_it_was_promoted(
     #[values(false, true)] is_promoted: bool,
 ) {
     let (primary, standby) = pair().await;

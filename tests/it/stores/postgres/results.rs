@@ -89,7 +89,7 @@ async fn the_function_runs_again_after_a_rollback() {
 }
 
 #[tokio::test]
-async fn a_key_is_left_in_doubt_if_the_call_fails_before_committing_its_saved_result() {
+async fn a_key_is_left_in_doubt_if_its_saved_result_is_rolled_back() {
     let (database, _, mut client) = shop().await;
     let (sender, mut outcomes) = tokio::sync::mpsc::unbounded_channel();
     let builder = crate::fixture::builder(database.url()).listener(move |event| {
@@ -126,9 +126,10 @@ async fn pay_in(transaction: &tokio_postgres::Transaction<'_>, locks: &LockManag
 
 const MARKS: &str = "SELECT FROM distlock_results WHERE key LIKE '%.mark'";
 
-/// The lock manager is gone before the commit, as if its process had exited.
+/// The transaction itself must delete the in-progress marker of the at-most-once call, because the
+/// process may exit right after the commit.
 #[tokio::test]
-async fn committing_after_the_call_returns_deletes_the_at_most_once_mark() {
+async fn a_commit_after_the_call_returns_deletes_the_in_progress_marker() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;
@@ -140,7 +141,7 @@ async fn committing_after_the_call_returns_deletes_the_at_most_once_mark() {
 }
 
 #[tokio::test]
-async fn the_at_most_once_mark_is_deleted_after_a_save_in_plain_sql_commits() {
+async fn saving_a_result_in_plain_sql_deletes_the_in_progress_marker() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     let saves = async {
@@ -183,7 +184,7 @@ async fn serializable_saves_of_different_keys_do_not_conflict() {
 }
 
 #[tokio::test]
-async fn a_result_recovered_after_a_failed_save_is_returned_only_for_the_same_request() {
+async fn a_recovered_result_is_returned_only_for_the_same_request() {
     let (database, locks, _) = shop().await;
     let refusal = "ALTER TABLE distlock_results ADD CHECK (result NOT LIKE '%refuse me%')";
     database.run(refusal).await;
@@ -207,8 +208,8 @@ async fn a_result_recovered_after_a_failed_save_is_returned_only_for_the_same_re
     );
 }
 
-/// A background task watches the transaction. Just before it finishes, it updates the at-most-once
-/// mark to say that the attempt has ended.
+/// After the call returns, a background task watches the caller's transaction. When the transaction
+/// rolls back, the task records in the call's in-progress marker that the attempt has ended.
 #[tokio::test]
 async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
     let (database, locks, mut client) = shop().await;
@@ -223,10 +224,10 @@ async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
     assert!(locks.doubt("k").await.unwrap().is_some());
 }
 
-/// If the request waited for the transaction, the other requests in its batch would have to wait as
-/// well.
+/// An open transaction has deleted the in-progress marker of an at-most-once call. A request to
+/// replace the marker must fail instead of waiting, or it would hold up the rest of its batch.
 #[tokio::test]
-async fn replacing_an_at_most_once_mark_fails_fast_if_an_open_transaction_has_deleted_it() {
+async fn replacing_an_in_progress_marker_does_not_wait_for_an_open_transaction() {
     let (_database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;
@@ -240,7 +241,7 @@ async fn replacing_an_at_most_once_mark_fails_fast_if_an_open_transaction_has_de
 }
 
 #[tokio::test]
-async fn batched_calls_create_replace_and_delete_at_most_once_marks() {
+async fn batched_calls_create_replace_and_delete_in_progress_markers() {
     let (database, locks, _) = shop().await;
     let pay = |order: u32| {
         let request = locks
@@ -339,8 +340,8 @@ async fn waiting_callers_see_the_result_once_the_transaction_commits() {
         _ = first => panic!("it never ends"),
         second = soon("the result", second) => second,
     };
-    // The second caller is a different function, so it is rejected instead of receiving the result.
-    // It doesn't run either.
+    // The second caller finds the result, so it doesn't run. It gets an error instead of the
+    // result, because a different function saved that result.
     assert!(
         matches!(second, Err(LockError::DifferentRequest { .. })),
         "{second:?}"

@@ -9,10 +9,10 @@ use super::{client, locks};
 use crate::calls::hold;
 use crate::fixture::LONG;
 
-/// The request reads the current holders, and then waits for the lock's row, which another
-/// transaction has locked.
+/// Another transaction takes the last permit after our request has read the current holders, while
+/// the request is waiting for the lock's row.
 #[tokio::test]
-async fn a_permit_request_is_rejected_if_a_concurrent_transaction_takes_the_last_permit() {
+async fn a_request_fails_if_a_concurrent_transaction_takes_the_last_permit() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let permit = || locks.lock("k").permits(2).ttl(10 * LONG);

@@ -13,7 +13,8 @@ use super::{client, locks};
 use crate::calls::{hold, lock_and_release};
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// `tests/partitions` shows that these settings close the sessions of a process that has vanished.
+/// This test only checks that the keepalive settings are applied. `tests/partitions` checks that
+/// they close the sessions of a process that has vanished.
 #[rstest]
 #[case::default("", ["15", "5"])]
 #[case::own("?options=-ctcp_keepalives_idle%3D7200%20-ctcp_keepalives_interval%3D9", ["7200", "9"])]
@@ -22,7 +23,8 @@ async fn the_server_sends_keepalives(#[case] query: &str, #[case] expected: [&st
     let database = Database::create().await;
     let locks = locks(&format!("{}{query}", database.url())).await;
 
-    // The defaults of these columns record the settings of the session that inserts a lock.
+    // Add columns whose default values capture the keepalive settings of the session that inserts a
+    // lock.
     let columns = "ALTER TABLE distlock_locks
         ADD idle text DEFAULT current_setting('tcp_keepalives_idle'),
         ADD pause text DEFAULT current_setting('tcp_keepalives_interval')";
@@ -34,8 +36,8 @@ async fn the_server_sends_keepalives(#[case] query: &str, #[case] expected: [&st
     assert_eq!(database.query(recorded).await, [expected]);
 }
 
-/// A firewall silently drops both of the watchdog's connections, and a login takes a seventh of the
-/// ttl.
+/// The test simulates a firewall that silently drops both of the watchdog's connections. Each new
+/// login takes one seventh of the ttl.
 #[tokio::test]
 async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     const TTL: Duration = Duration::from_secs(14);
@@ -51,13 +53,13 @@ async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     let builder = builder.credentials(slow_login).connect_timeout(TTL / 3);
     let locks = builder.build().await.unwrap();
 
-    // Wait for the first sweep for expired rows to free the watchdog's connection. There is no
-    // event for that.
+    // Sleep until the initial cleanup of expired rows has finished with the watchdog's connection.
+    // There is no event to wait for.
     sleep(TTL / 5).await;
     let guard = hold(locks.lock("k").ttl(TTL)).await;
 
-    // While a renewal is waiting for its reply, the watchdog opens its second connection for a
-    // ping.
+    // Hold back the reply to a renewal, which makes the watchdog open its second connection to send
+    // a ping.
     proxy.hold(Way::Replies);
     eventually("another connection", async || proxy.open_connections() > 2).await;
     proxy.pass();

@@ -207,9 +207,9 @@ async fn a_transaction_keeps_a_shared_lock_held(
 }
 
 /// Within a process, a lock is normally handed from one caller to the next without a request to the
-/// store. That would bypass the check for an open transaction.
+/// store. That shortcut must not be taken while a transaction holds the lock.
 #[tokio::test]
-async fn a_waiter_in_the_holders_process_waits_for_the_holders_transaction() {
+async fn a_waiter_in_the_same_process_waits_for_the_holders_transaction() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let first = locks.lock("order:42").wait(LONG).acquire().await.unwrap();
@@ -230,8 +230,8 @@ async fn a_waiter_in_the_holders_process_waits_for_the_holders_transaction() {
     );
 }
 
-/// The next call in this process may reuse the same lock token, so the token alone doesn't prove
-/// that the task still holds the lock.
+/// The next call in this process may reuse the same lock token, so a matching token doesn't prove
+/// that the earlier call still holds the lock.
 #[tokio::test]
 async fn the_hold_statement_rejects_the_lease_of_a_call_that_has_ended() {
     let database = Database::create().await;
@@ -256,7 +256,8 @@ async fn the_hold_statement_rejects_the_lease_of_a_call_that_has_ended() {
     next.release().await.unwrap();
 }
 
-/// Another service has its tables in `public`, which a connection searches first.
+/// The `public` schema, which comes first in the search path, contains another service's distlock
+/// tables.
 #[tokio::test]
 async fn a_transaction_can_hold_a_lock_that_is_stored_in_a_custom_schema() {
     let database = Database::create().await;

@@ -69,10 +69,10 @@ async fn the_cleanup_uses_smaller_batches_after_a_statement_timeout() {
 }
 
 #[tokio::test]
-async fn a_sweep_finishes_even_while_higher_keys_keep_being_added() {
+async fn a_sweep_finishes_even_while_new_keys_keep_being_added() {
     let database = Database::create().await;
     database.run(&migration("public")).await;
-    // The trigger appends as many live rows after each cleanup batch as the batch has scanned.
+    // After each cleanup batch, this trigger appends as many live rows as the batch scanned.
     let rows = "CREATE SEQUENCE keys START 1000000;
         INSERT INTO distlock_locks (key, expires) SELECT nextval('keys'), 'infinity' FROM generate_series(1, 3000);
         CREATE FUNCTION append() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -117,7 +117,7 @@ async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
         join_all(fleet.iter().map(|locks| locks.shutdown(LONG))).await;
     }
 
-    // A session only reports its read statistics when it ends.
+    // Wait for the sessions to end, because they only report their read statistics then.
     let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distlock'";
     eventually("the sessions to end", async || {
         database.query(sessions).await.is_empty()
@@ -139,8 +139,8 @@ async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
 #[tokio::test]
 async fn several_short_lived_processes_together_complete_one_sweep() {
     let database = with_live_locks().await;
-    // The three shifts simulate the first sweep, the next periodic sweep, and a sweep after the
-    // server's clock was set back.
+    // Shift the stored times to simulate three cases: the first sweep, the next periodic sweep, and
+    // a sweep after the server's clock was set back.
     for shift in ["0 s", "-11 min", "1 day"] {
         let change = format!(
             "INSERT INTO distlock_locks (key) VALUES ('old');
@@ -192,7 +192,7 @@ async fn a_failed_cleanup_logs_a_warning() {
 }
 
 #[tokio::test]
-async fn missing_tables_are_reported_once_unless_the_builder_migrates() {
+async fn missing_tables_log_one_warning_unless_migration_is_enabled() {
     capture_logs();
     let database = Database::create().await;
     for (schema, migrates, warnings) in [("migrated_late", false, 1), ("migrated_early", true, 0)] {
@@ -222,7 +222,7 @@ async fn a_custom_search_path_logs_a_warning_and_does_not_move_the_tables() {
 }
 
 #[tokio::test]
-async fn results_that_public_roles_can_read_are_reported() {
+async fn publicly_readable_results_are_reported() {
     capture_logs();
     let database = Database::create().await;
     database

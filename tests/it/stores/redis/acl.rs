@@ -164,7 +164,7 @@ async fn the_documented_rules_work_for_a_cluster() {
     assert_named(&url, "cluster|nodes").await;
 }
 
-/// The rules for pub/sub. Without them, distlock still works but logs a warning, as tested below.
+/// The ACL rules for pub/sub. Without them, distlock still works but logs a warning.
 const FOR_CALLS: [&str; 3] = ["+publish", "+subscribe", "&lock:*"];
 
 /// Performs an operation that needs `right`, and returns its error.
@@ -226,8 +226,8 @@ async fn the_error_names_each_missing_acl_rule() {
     for right in words.into_iter().filter(|word| !FOR_CALLS.contains(word)) {
         let server = Server::options().user(&without(right)).start().await;
         let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
-        // Connecting must fail without these commands, because a lock could be acquired but then
-        // not renewed or released.
+        // Without any one of these commands, a lock could be acquired but not renewed or released,
+        // so connecting must fail.
         let manager = if ["+get", "+del", "+pexpire", "+eval", "+evalsha"].contains(&right) {
             assert_named(&url(&server), &format!("'{}'", &right[1..])).await;
             builder().build_lazy().unwrap()
@@ -339,8 +339,8 @@ async fn the_error_names_a_missing_key_pattern() {
         .unwrap();
 }
 
-/// This is a risk because Redis doesn't roll back the earlier writes of a script that fails
-/// halfway.
+/// Redis doesn't roll back a script that fails halfway, so a denied command could leave a key that
+/// was written but never given an expiry.
 #[tokio::test]
 async fn a_missing_acl_rule_never_leaves_a_key_without_an_expiry() {
     for rule in documented_acl()

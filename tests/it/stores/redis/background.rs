@@ -73,7 +73,7 @@ async fn the_next_call_acquires_the_lock_right_away() {
     assert_eq!(server.dbsize().await, 0);
 }
 
-/// Makes a call on a separate runtime, which is no longer being driven when this returns.
+/// Makes a call on a separate runtime, and returns that runtime, which is now idle.
 async fn call_elsewhere(manager: &LockManager) -> Runtime {
     let manager = manager.clone();
     let call = move || {
@@ -210,7 +210,7 @@ async fn the_lock_is_released_even_if_its_runtime_shuts_down() {
         .unwrap();
 }
 
-/// A runtime goes idle like this in a synchronous program that uses `block_on` for each call.
+/// A synchronous program that uses `block_on` for each call leaves its runtime idle between calls.
 #[tokio::test]
 async fn the_lock_is_released_even_if_its_runtime_goes_idle() {
     let server = Server::start().await;
@@ -220,8 +220,8 @@ async fn the_lock_is_released_even_if_its_runtime_goes_idle() {
     runtime.shutdown_background();
 }
 
-/// If the call returned earlier, a crash could cause the work to be repeated after the caller was
-/// told that it was done.
+/// An idempotent call must not return before its result is saved. Otherwise, a crash could cause
+/// the work to be repeated after the caller was told that it was done.
 #[tokio::test]
 async fn an_idempotent_call_waits_for_its_save() {
     let server = Server::start().await;

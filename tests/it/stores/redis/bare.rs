@@ -8,8 +8,8 @@ use distlock::{Config, KeyLayout, Schedule, Severity};
 
 use super::*;
 
-/// Keys whose slots Redis computes in different ways: from a hash tag, from the whole name, and
-/// from a whole name that can't be wrapped in a hash tag.
+/// Keys that cover each way in which Redis computes a slot. Some contain a hash tag, some are
+/// hashed as a whole, and some have braces that prevent wrapping them in a hash tag.
 const KEYS: [&str; 7] = [
     "order:42",
     "order:{42}",
@@ -266,7 +266,7 @@ async fn refusal_after_a_wait(locks: &LockManager) -> LockError {
 }
 
 #[tokio::test]
-async fn a_warning_is_logged_the_first_time_that_escaping_changes_a_key() {
+async fn a_warning_is_logged_the_first_time_a_key_is_escaped() {
     #[distlock::distributed_lock(key = "queue:<name>:lock", lease = lease)]
     async fn by_a_bare_template(name: &str) -> Result<String, LockError> {
         Ok(lease.key().to_owned())
@@ -302,7 +302,7 @@ async fn a_warning_is_logged_the_first_time_that_escaping_changes_a_key() {
 }
 
 #[tokio::test]
-async fn the_warning_about_an_escaped_key_is_logged_even_if_the_store_is_wrapped() {
+async fn a_wrapped_store_also_warns_about_an_escaped_key() {
     #[distlock::distributed_lock(key = "queue:<name>:lock")]
     async fn behind_a_wrapper(name: &str) -> Result<(), LockError> {
         Ok(())
@@ -466,7 +466,8 @@ async fn unsupported_options_are_rejected_with_an_explanation() {
         error.to_string().contains("layout in the URL differs"),
         "{error}"
     );
-    // Without bare keys, an empty prefix is still treated as an unset variable.
+    // With tagged keys, an empty prefix is still rejected, because it suggests an unset environment
+    // variable.
     builder("redis://localhost?keys=tagged&prefix=")
         .build_lazy()
         .unwrap_err();

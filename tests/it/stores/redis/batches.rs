@@ -160,9 +160,9 @@ async fn plain_releases_are_batched() {
     assert_eq!(left, [redis_key("40"), redis_key("50")]);
 }
 
-/// The whole batch fails, because its user has lost access to one of the keys.
+/// The whole batch fails, because the Redis user has lost access to one of the keys.
 #[tokio::test]
-async fn a_waiter_still_gets_the_lock_if_the_batch_that_contains_its_release_fails() {
+async fn a_waiter_gets_the_lock_even_if_the_batched_release_fails() {
     let server = Server::options()
         .user("locks on >password ~* &* +@all")
         .start()
@@ -184,7 +184,8 @@ async fn a_waiter_still_gets_the_lock_if_the_batch_that_contains_its_release_fai
     waiter.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A missing lock doesn't prove a loss, because the failed batch may have released it.
+/// After a batch of releases fails, a missing lock must not be reported as lost, because the batch
+/// may have released it before failing.
 #[tokio::test]
 async fn a_failed_batch_does_not_report_a_lost_lock() {
     let server = Server::options()
@@ -213,7 +214,7 @@ async fn a_failed_batch_does_not_report_a_lost_lock() {
 }
 
 #[tokio::test]
-async fn a_batched_call_needs_only_one_command_if_its_result_is_saved_or_its_lock_is_busy() {
+async fn a_batched_call_that_is_replayed_or_refused_takes_one_command() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     pay(&manager, "paid", 1).await.unwrap();

@@ -113,7 +113,7 @@ async fn skipped_checks_log_nothing() {
 }
 
 #[tokio::test]
-async fn a_reconnect_warns_only_about_settings_that_were_not_reported_before() {
+async fn a_reconnect_does_not_repeat_earlier_warnings() {
     events::capture_logs();
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
@@ -129,7 +129,7 @@ async fn a_reconnect_warns_only_about_settings_that_were_not_reported_before() {
             .unwrap();
     }
     once(&server, ServerCheck::Persistence, "appendonly");
-    // A new risk is reported, which shows that the checks run on every reconnect.
+    // Add another risky setting. Its warning shows that the checks run again on every reconnect.
     server.config("maxmemory-policy", "volatile-lru").await;
     server.kill_clients("normal").await;
     manager

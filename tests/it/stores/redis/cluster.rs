@@ -73,7 +73,8 @@ async fn a_dead_or_non_cluster_seed_returns_a_clear_error() {
     );
 }
 
-/// A manager subscribes on one node, but the lock may be on any node.
+/// A lock manager subscribes to notifications on only one node, but the lock that it waits for may
+/// be on any node.
 #[tokio::test]
 async fn notifications_reach_waiters_across_nodes() {
     let cluster = Cluster::start(3, 0).await;
@@ -142,7 +143,8 @@ async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
     soon("the manager to subscribe", found).await
 }
 
-/// Host names matter behind NAT, for example, where a node's own IP address is unreachable.
+/// Clients need the announced host name when a node's own IP address is unreachable, for example
+/// behind NAT.
 #[tokio::test]
 async fn announced_host_names_are_used() {
     let options = Server::options()

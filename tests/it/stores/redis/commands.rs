@@ -20,8 +20,8 @@ async fn each_retry_is_one_request() {
         says_who_holds(&error, &key, retry + 1);
         assert_eq!(body.starts(), 0, "the body ran without its lock");
         let mut tries = commands_for(&monitor, &key).await;
-        // Ignore our own command that created the key, and the reads with which a refused caller
-        // looks up the holder and the remaining time.
+        // Count only the attempts to acquire the lock. Ignore the test's own command that created
+        // the key, and the reads that look up the holder and the remaining time.
         let asks = |line: &str| {
             ["\"get\"", "\"getrange\"", "\"pttl\""]
                 .iter()
@@ -187,8 +187,8 @@ async fn keys_are_escaped_into_one_hash_tag() {
     }
 }
 
-/// Unless the client takes care, Tokio runs the connection's writer task right after each caller on
-/// a worker thread, so each command would be written separately.
+/// The client has to combine writes deliberately. By default, Tokio runs the connection's writer
+/// task right after each caller on a worker thread, so each command would be written separately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn concurrent_commands_share_a_socket_write() {
     const CALLS: u64 = 100;

@@ -47,7 +47,7 @@ async fn invalid_urls_are_rejected_without_leaking_the_password() {
     }
 }
 
-/// The error message says why the server can't be reached.
+/// The error message must include the reason why the server can't be reached.
 #[tokio::test]
 async fn the_error_for_a_bad_address_includes_its_cause() {
     let error = builder("redis+unix:///no/such/socket")
@@ -155,8 +155,8 @@ async fn a_wrong_password_is_a_permanent_error() {
     }
 }
 
-/// A request that hits a closed connection has an unknown outcome, so the watchdog and its
-/// connection stay alive for another ten seconds.
+/// The connections may take ten seconds to close. The test causes a request with an unknown
+/// outcome, and the watchdog keeps its connection open for that long afterwards.
 #[tokio::test]
 async fn a_dropped_manager_closes_its_connections() {
     let server = Server::start().await;

@@ -49,7 +49,7 @@ async fn contend(manager: LockManager, key: String, waits: bool, turns: Arc<Atom
         };
         let call = request.run(async {
             let turn = turns.fetch_add(1, Ordering::SeqCst) + 1;
-            // The other caller tries to acquire the lock during this time.
+            // Give the other caller time to try to acquire the lock.
             sleep(Duration::from_millis(50)).await;
             assert_eq!(turns.load(Ordering::SeqCst), turn, "two holders at once");
             Ok::<_, LockError>(())

@@ -87,7 +87,7 @@ fn mode(caller: usize) -> LockMode {
     }
 }
 
-/// The responses for several locks, in whatever order they arrived.
+/// Collects the responses for several locks, which may arrive in any order.
 #[derive(Default)]
 struct Answers(Mutex<Vec<(usize, bool)>>);
 

@@ -134,8 +134,8 @@ async fn foreign_sorted_sets_are_left_untouched() {
         ("a huge score", 2_000_000_000_000_000),
     ] {
         let members = ["alice", "red", "r", "p", "parrot", "#", "#tag", &share];
-        // The last member looks like a real reader's entry if its score is a plausible expiry, so
-        // only use that member with the huge score.
+        // Use the last member only with the huge score. With a plausible expiry as its score, it
+        // would look like a real reader's entry.
         for member in &members[..if score > soon_to_be { 8 } else { 7 }] {
             let what = format!("a sorted set with `{member}` and {what}");
             is_left_alone(&server, &what, &[set(member, score)]).await;
@@ -152,7 +152,7 @@ async fn foreign_sorted_sets_are_left_untouched() {
 /// A lock that another client acquires with a hand-written `SET NX` uses the same Redis key as one
 /// of distlock's plain locks.
 #[tokio::test]
-async fn a_lock_taken_with_set_nx_blocks_every_lock_mode_and_vice_versa() {
+async fn set_nx_locks_and_all_lock_modes_exclude_each_other() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let name = redis_key("k");
@@ -225,8 +225,8 @@ async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
                 !server.exists(&redis_key("k")).await,
                 "{mode:?} with something else under {name}"
             );
-            // Whether or not the next caller acquires the lock, it finds out immediately and leaves
-            // the foreign value untouched.
+            // The next caller may succeed or fail, but it must return promptly and leave the other
+            // program's value untouched.
             match soon("the next one", mode.lock(&manager, "k").acquire()).await {
                 Ok(guard) => soon("its release", guard.release()).await.unwrap(),
                 Err(error) => assert!(!error.is_busy() && !error.is_lost(), "{mode:?}: {error:?}"),
@@ -240,7 +240,7 @@ async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
 /// A writer that is retrying reserves the lock, to keep new readers out. In this test, the
 /// reservation is replaced with another value, either before or after the writer acquires the lock.
 #[tokio::test]
-async fn a_writer_still_acquires_and_releases_its_lock_if_its_reservation_is_overwritten() {
+async fn a_writer_keeps_working_if_its_reservation_is_overwritten() {
     let server = Server::start().await;
     let (reader, writer) = (
         owned(&server, "reader").await,
@@ -283,7 +283,8 @@ async fn a_writer_still_acquires_and_releases_its_lock_if_its_reservation_is_ove
     }
 }
 
-/// A foreign value may be megabytes long, and each attempt gets a reply that describes it.
+/// Another program's value may be megabytes long, so the reply to a lock request must not include
+/// all of it.
 #[tokio::test]
 async fn long_foreign_values_are_not_downloaded() {
     let server = Server::start().await;
@@ -336,8 +337,8 @@ async fn long_foreign_values_are_not_downloaded() {
     }
 }
 
-/// distlock never writes a shared lock entry that doesn't expire, so there is no point in waiting
-/// for such an entry to expire.
+/// distlock gives every shared lock entry an expiry, so an entry without one was written by another
+/// program. A waiter must not keep polling for it to expire.
 #[tokio::test]
 async fn a_shared_lock_entry_that_never_expires_does_not_cause_busy_polling() {
     let server = Server::start().await;
@@ -367,8 +368,8 @@ async fn a_shared_lock_entry_that_never_expires_does_not_cause_busy_polling() {
     }
 }
 
-/// Another program has overwritten the lock while our lease was still valid. That program must keep
-/// the lock.
+/// Another program overwrites the lock while our lease is still valid. Our release must leave that
+/// program's value in place.
 #[tokio::test]
 async fn a_release_does_not_delete_a_foreign_value() {
     let server = Server::start().await;
@@ -400,7 +401,7 @@ async fn a_release_does_not_delete_a_foreign_value() {
 /// Only the first waiter in a process queries the store, so it must pass the error on to the
 /// others.
 #[tokio::test]
-async fn every_waiter_in_the_process_gets_an_error_if_the_key_holds_a_foreign_value() {
+async fn a_foreign_value_fails_every_waiter_in_the_process() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set(&redis_key("k"), "no lock").await;

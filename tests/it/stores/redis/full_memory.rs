@@ -86,7 +86,7 @@ pub(crate) async fn hold_until_input(arguments: &[&str]) {
 }
 
 #[tokio::test]
-async fn a_lock_is_renewed_after_a_dns_change_to_a_server_that_is_out_of_memory() {
+async fn a_lock_is_renewed_after_a_dns_failover_to_an_out_of_memory_server() {
     let (old, new) = (Server::start().await, Server::start().await);
     let name = MovingName::new(old.address(), new.address()).await;
     let environment = name.environment();

@@ -3,7 +3,8 @@
 
 use super::*;
 
-/// With only one permit, a caller that didn't recognize its own token would wait for itself.
+/// The `Permits(1)` case matters most: if the retry didn't recognize its own token, it would wait
+/// for the permit that it already holds.
 #[tokio::test]
 async fn a_retry_after_a_lost_reply_recognises_its_own_lock() {
     let (server, link, manager) = proxied().await;
@@ -51,8 +52,8 @@ async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Rea
     until_empty(&server).await;
 }
 
-/// The watchdog releases the lock that the first request set, and then the delayed second request
-/// sets the lock again.
+/// The watchdog releases the lock that the first request acquired. The delayed second request then
+/// acquires the lock again, and must be undone too.
 #[tokio::test]
 async fn two_unanswered_requests_are_both_undone() {
     let (server, link, manager) = proxied().await;
@@ -106,8 +107,8 @@ async fn a_late_request_does_not_shorten_the_next_lease() {
     assert!(server.pttl(&redis_key("k")).await > 10_000);
 }
 
-/// The reply to the save is delayed, so the watchdog saves again and finds the lock already
-/// released.
+/// The reply to the request that saves the result is delayed, so the watchdog repeats that request
+/// and finds the lock already released.
 #[tokio::test]
 async fn a_result_is_returned_even_if_the_reply_to_its_save_is_late() {
     let (_server, link, manager) = proxied().await;

@@ -47,8 +47,8 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
     let one = scans().await;
     let bytes_before = bytes().await;
 
-    // A listing that has waited too long for another one scans alone. Stop the clock, so that a slow
-    // machine can't cause this. Tokio doesn't advance a paused clock while a blocking task runs.
+    // Pause the clock, because on a slow machine a listing could give up waiting for the shared
+    // scan and start its own. The blocking task stops Tokio from advancing the paused clock.
     let (_keep_paused, dropped) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || dropped.recv_timeout(2 * LONG));
     tokio::time::pause();
@@ -98,7 +98,7 @@ async fn each_listing_returns_only_its_own_keys(
 
 #[rstest]
 #[tokio::test]
-async fn a_listing_finishes_even_if_another_that_shares_its_scan_stalls_or_is_dropped(
+async fn a_stalled_or_dropped_listing_does_not_block_a_shared_scan(
     #[values(false, true)] is_dropped: bool,
 ) {
     let server = Server::start().await;

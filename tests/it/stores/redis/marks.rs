@@ -1,5 +1,5 @@
-//! Tests how at-most-once marks behave under faults that are specific to Redis. A mark is the
-//! record that an `at_most_once` call writes before it starts its function.
+//! Tests how at-most-once calls behave under faults that are specific to Redis. Such a call writes
+//! an in-progress marker, called a mark here, before it starts its function.
 
 use distlock::store::Lock;
 use distlock::{AtMostOnceRequest, LockError};
@@ -25,7 +25,7 @@ async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
-/// Rewrites the mark for `k`, as a long-running call would.
+/// Rewrites the in-progress marker for `k`, as a long-running at-most-once call would.
 async fn rewrite_mark(locks: &LockManager) {
     let (store, lock) = (locks.store(), Lock::new("k%distlock.mark", "", LONG));
     let text = store.result(lock).await.unwrap().unwrap();
@@ -82,7 +82,7 @@ async fn a_missing_replica_does_not_stop_a_running_call() {
 }
 
 #[tokio::test]
-async fn a_lock_that_no_replica_confirms_does_not_leave_the_key_in_doubt() {
+async fn an_unconfirmed_lock_does_not_leave_the_key_in_doubt() {
     let servers = followed(1, Server::options()).await;
     let builder = builder(servers[0].url()).replica_acks(1);
     let locks = builder.build().await.unwrap();
@@ -103,7 +103,7 @@ async fn a_lock_that_no_replica_confirms_does_not_leave_the_key_in_doubt() {
 }
 
 #[tokio::test]
-async fn losing_the_node_that_stores_the_at_most_once_mark_does_not_stop_a_running_call() {
+async fn a_running_call_survives_losing_the_node_with_its_in_progress_marker() {
     let options = Server::options().directive("cluster-require-full-coverage", "no");
     let cluster = Cluster::start_with(3, 0, options).await;
     let locks = connect(&cluster.url()).await;
@@ -122,10 +122,10 @@ async fn losing_the_node_that_stores_the_at_most_once_mark_does_not_stop_a_runni
     panic!("all marks are on the node of their locks");
 }
 
-/// A proxy may send a plain command to a replica, or to a different shard than it would send a
-/// script to.
+/// Plain commands aren't safe here, because a proxy may route them to a replica, or to a different
+/// shard than a script for the same key.
 #[tokio::test]
-async fn at_most_once_marks_and_results_are_only_accessed_through_scripts() {
+async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
     let server = Server::start().await;
     let locks = connect(&format!("{}?protocol=resp2", server.url())).await;
     leave_in_doubt(locks.lock("k")).await;
@@ -168,7 +168,8 @@ async fn assert_mark_is_harmless(locks: &LockManager, key: &str) {
     assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
-/// Asserts that the mark of a successful call still exists, and expires before the result.
+/// Asserts that the in-progress marker of a successful call still exists, and expires before the
+/// call's result.
 pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     let expiry = async |key: String| {
         let status = locks.store().status(Lock::new(&key, "", LONG)).await;
@@ -182,10 +183,11 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     );
 }
 
-/// A failover of the result's shard may lose the saved result. If the mark had been deleted on
-/// another shard, nothing would stop the work from being repeated.
+/// An in-progress marker is kept after a successful call if it is on a different shard than the
+/// result. A failover may lose the result, and only the marker then stops the work from being
+/// repeated.
 #[tokio::test]
-async fn a_key_is_in_doubt_if_its_result_is_lost_but_its_at_most_once_mark_survives() {
+async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
     let cluster = Cluster::start(3, 0).await;
     let locks = connect(&cluster.url()).await;
     let mut apart = 0;
@@ -222,10 +224,10 @@ async fn a_key_is_in_doubt_if_its_result_is_lost_but_its_at_most_once_mark_survi
     assert!(apart > 0, "all marks are on the node of their locks");
 }
 
-/// Simulates an earlier version of distlock, which locks the mark's own key, reads the mark, and is
-/// about to write it.
+/// Simulates an older version of distlock that has locked the key of an in-progress marker, has
+/// read the marker, and is about to write it.
 #[tokio::test]
-async fn an_at_most_once_mark_is_not_created_while_an_older_version_has_locked_the_marks_key() {
+async fn an_in_progress_marker_is_not_written_while_an_older_version_locks_it() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();
@@ -265,7 +267,7 @@ async fn an_at_most_once_mark_is_not_created_while_an_older_version_has_locked_t
 }
 
 #[tokio::test]
-async fn batched_calls_create_and_delete_at_most_once_marks() {
+async fn batched_calls_create_and_delete_in_progress_markers() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     leave_in_doubt(locks.lock("order:3")).await;
@@ -298,8 +300,8 @@ async fn batched_calls_create_and_delete_at_most_once_marks() {
     assert_eq!(marks, ["lock:{order:3%25distlock.mark}:result"]);
 }
 
-/// Another program may have written to a result's key, and every call fails until that value is
-/// deleted.
+/// If another program writes to a result's key, every call fails until that value is deleted, so
+/// `forget` must be able to delete a value of any type.
 #[tokio::test]
 async fn forget_deletes_any_value_even_if_the_server_is_out_of_memory() {
     const KEY: &str = "lock:{k}:result";
@@ -322,10 +324,10 @@ async fn forget_deletes_any_value_even_if_the_server_is_out_of_memory() {
     }
 }
 
-/// The cancelled call's mark is only cleared if the store records that the mark was sent, without
-/// waiting for the reply.
+/// The call is cancelled before the reply arrives. To clear its in-progress marker, the store must
+/// therefore record the marker as written as soon as it sends the request.
 #[tokio::test]
-async fn a_call_cancelled_while_acquiring_its_lock_leaves_no_at_most_once_mark() {
+async fn a_cancelled_acquisition_leaves_no_in_progress_marker() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let locks = connect(&link.url()).await;

@@ -72,7 +72,8 @@ async fn an_uncontended_lock_needs_no_script(#[case] options: Options, #[case] c
     );
 }
 
-/// A proxy may close a connection if it receives a command that it doesn't recognize.
+/// With `protocol=resp2`, the client must not send `HELLO`, because a proxy may close the
+/// connection when it receives an unknown command.
 #[tokio::test]
 async fn resp2_sends_no_hello() {
     let server = Server::options().valkey().start().await;
@@ -167,7 +168,7 @@ async fn tickets_are_rejected_without_lua() {
 }
 
 #[tokio::test]
-async fn a_lock_granted_after_its_request_timed_out_is_released_even_without_lua() {
+async fn a_lock_granted_too_late_is_released_even_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;
     let builder = builder(link.url()).command_timeout(TIMEOUT);

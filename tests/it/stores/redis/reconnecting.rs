@@ -25,8 +25,8 @@ async fn a_closed_idle_connection_does_not_fail_any_request(
     }
 }
 
-/// The connection stops responding. Only one call with a short timeout notices that, and then the
-/// connection is left unused for a while.
+/// The connection stops responding, and a single call with a short timeout fails on it. The next
+/// call, made after a pause, must succeed.
 #[tokio::test]
 async fn a_connection_that_went_silent_does_not_fail_later_calls() {
     const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,7 +80,8 @@ async fn cancelled_calls_do_not_cancel_a_reconnect() {
     .await;
 }
 
-/// The client caches a failure to connect for longer than all the retries in this test take.
+/// The client caches a connection failure for longer than this test's retries take in total, so the
+/// retries must not all fail with the cached error.
 #[tokio::test]
 async fn one_failed_connect_does_not_use_up_all_retries() {
     let (_server, link, manager) = proxied().await;

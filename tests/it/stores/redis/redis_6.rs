@@ -54,7 +54,7 @@ async fn temporary_errors_are_marked_transient(#[values("OOM", "MISCONF", "READO
 }
 
 #[tokio::test]
-async fn a_write_lock_is_reported_as_lost_if_a_reader_has_taken_over_its_key() {
+async fn a_write_lock_is_lost_if_a_reader_takes_over_its_key() {
     let server = redis_6().start().await;
     let (locks, other) = (connect(&server.url()).await, connect(&server.url()).await);
     let writer = Call::holding(&locks, "k", FOREVER).await;
@@ -138,7 +138,7 @@ async fn the_error_names_a_permission_that_a_script_is_missing() {
 }
 
 #[tokio::test]
-async fn an_error_raised_by_our_own_script_is_explained() {
+async fn an_error_from_a_distlock_script_is_explained() {
     let server = redis_6().start().await;
     let locks = connect(&server.url()).await;
     let counter = format!("{}:fence", redis_key("k"));

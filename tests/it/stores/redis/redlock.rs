@@ -80,7 +80,7 @@ async fn is_free(servers: &[Server], key: &str) {
     .await;
 }
 
-/// The timeouts are longer than the test, so it only passes if nothing waits for the failed
+/// The timeouts are longer than the test, so the test would hang if any call waited for the failed
 /// servers.
 #[rstest]
 #[tokio::test]

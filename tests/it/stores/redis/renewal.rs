@@ -70,7 +70,8 @@ async fn a_lock_is_renewed_while_its_spawn_blocking_closure_is_running() {
     until_renewed(&server, "k").await;
 }
 
-/// Redis checks the ACL for all keys of a script before it runs it.
+/// Redis checks the ACL for all of a script's keys before running it, so one forbidden key makes
+/// Redis reject the whole batch. The other locks must still be renewed.
 #[tokio::test]
 async fn a_forbidden_key_does_not_fail_its_batch() {
     let server = Server::start().await;

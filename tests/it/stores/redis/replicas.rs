@@ -110,7 +110,7 @@ async fn an_unconfirmed_lock_is_released(
 }
 
 #[tokio::test]
-async fn a_request_that_is_waiting_for_a_replica_does_not_block_other_requests() {
+async fn waiting_for_a_replica_does_not_block_other_requests() {
     let (primary, replica) = with_a_replica().await;
     let manager = acks(&primary.url(), 1)
         .command_timeout(LONG)
@@ -201,8 +201,8 @@ async fn a_waiter_receives_a_lock_only_after_the_replica_has_confirmed_it() {
     until_free(&primary, "k").await;
 }
 
-/// If locks didn't share a `WAIT`, each would need its own round trip to the replica, one after
-/// another.
+/// Concurrent locks share one `WAIT` command. Otherwise, each lock would need its own round trip to
+/// the replica, one after another.
 #[tokio::test]
 async fn concurrent_locks_share_a_confirmation() {
     let (primary, replica) = with_a_replica().await;
@@ -240,8 +240,9 @@ async fn concurrent_locks_share_a_confirmation() {
     until_free(&primary, "50").await;
 }
 
+/// In the meantime, another call for the same key fails instead of replaying the result.
 #[tokio::test]
-async fn the_lock_stays_held_and_retries_fail_until_a_replica_confirms_the_result() {
+async fn the_lock_stays_held_until_a_replica_confirms_the_result() {
     let (primary, replica) = with_a_replica().await;
     let manager = async || {
         acks(&primary.url(), 1)
@@ -267,7 +268,7 @@ async fn the_lock_stays_held_and_retries_fail_until_a_replica_confirms_the_resul
     until_free(&primary, "k").await;
 }
 
-/// The second replica is there to confirm the new primary's writes.
+/// The test uses two replicas, so that one is left to confirm writes after the other is promoted.
 #[tokio::test]
 async fn confirmed_locks_and_results_survive_a_failover() {
     let guarded = Guarded::start(2).await;
@@ -315,7 +316,7 @@ async fn other_stores_reject_replica_acks() {
 }
 
 #[tokio::test]
-async fn replicas_confirm_the_at_most_once_mark_and_the_result_of_a_multi_key_call() {
+async fn replicas_confirm_the_in_progress_marker_and_result_of_a_multi_key_call() {
     let (primary, _replica) = with_a_replica().await;
     let locks = acks(&primary.url(), 1)
         .command_timeout(LONG)

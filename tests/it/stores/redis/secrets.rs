@@ -73,8 +73,8 @@ async fn stranger() -> String {
     address
 }
 
-/// The other tests rely on all log events being checked for secrets. This shows that the check
-/// works.
+/// The other tests in this module rely on a check that scans all log events for secrets. This test
+/// shows that the check can fail.
 #[tokio::test]
 async fn the_log_check_detects_a_leaked_secret() {
     events::capture_logs();
@@ -208,7 +208,8 @@ async fn invalid_urls_do_not_leak_passwords() {
         ] {
             let builder = brief(&url);
             shows_nothing(&url, &builder);
-            // With some passwords, the invalid URL becomes a valid one that merely points nowhere.
+            // Building may succeed, because some passwords turn the invalid URL into a valid one
+            // with a meaningless address.
             if let Err(error) = builder.build().await {
                 is_kept(&url, &all_of(&error));
             }

@@ -115,8 +115,8 @@ async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
     }
     guarded.sentinels[0].kill();
     locks_on(guarded.primary(), &url).await;
-    // Now the two remaining sentinels disagree. The server that the wrong one reports is first
-    // down, and then comes back as a replica.
+    // Leave one correct and one misconfigured sentinel. Check with the wrongly reported server
+    // down, and again after it has come back as a replica.
     guarded.sentinels[1].kill();
     other.kill();
     locks_on(guarded.primary(), &url).await;
@@ -146,8 +146,8 @@ async fn a_stale_sentinel_is_ignored() {
         guarded.primary().is_primary().await,
         "it was made a replica: then this test can't fail"
     );
-    // Leave only the stale sentinel running. This lock manager knows that the sentinel is out of
-    // date, although a new manager wouldn't.
+    // Leave only the stale sentinel running. This lock manager has already seen a newer primary, so
+    // it rejects the sentinel's answer, although a new manager would accept it.
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }

@@ -162,9 +162,10 @@ async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: M
     until_free(&server, "k").await;
 }
 
-/// The acquisition never reaches the server, so any command for the lock must be its release.
+/// The proxy answers the lock request itself, so any command for this key that reaches the server
+/// must be the release.
 #[tokio::test]
-async fn an_unrecognized_error_reply_is_permanent_and_followed_by_a_release() {
+async fn an_unrecognized_error_is_permanent_and_triggers_a_release() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let locks = connect_fail_fast(&link.url()).await;
@@ -239,11 +240,12 @@ async fn charge_through_a_wrapper(url: &str) -> LockManager {
     locks
 }
 
-/// The at-most-once mark and the result may be on different shards. If the mark were deleted and a
-/// failover then lost the result, nothing would stop the work from being repeated.
+/// Behind a proxy, an at-most-once call's in-progress marker and its result may be on different
+/// shards. If the marker were deleted and a failover then lost the result, nothing would stop the
+/// work from being repeated.
 #[rstest]
 #[tokio::test]
-async fn a_wrapped_store_keeps_the_at_most_once_mark_behind_a_proxy(
+async fn a_wrapped_store_keeps_the_in_progress_marker_behind_a_proxy(
     #[values("resp2", "resp3")] protocol: &str,
 ) {
     let proxy = Sharded::start(protocol).await;
@@ -253,7 +255,7 @@ async fn a_wrapped_store_keeps_the_at_most_once_mark_behind_a_proxy(
 }
 
 #[tokio::test]
-async fn a_wrapped_store_deletes_the_at_most_once_mark_if_there_is_no_proxy() {
+async fn a_wrapped_store_deletes_the_in_progress_marker_without_a_proxy() {
     let server = Server::start().await;
     charge_through_a_wrapper(&server.url()).await;
     assert_eq!(server.keys().await, [result_of("k")]);

@@ -48,7 +48,7 @@ async fn a_renewal_does_not_revive_an_expired_holder(#[values(Read, Permits(2))]
     assert_eq!(server.dbsize().await, 0);
 }
 
-/// The next caller has to remove everything that the expired holders left behind.
+/// The next caller must remove all the entries of expired holders, even if there are thousands.
 #[tokio::test]
 async fn expired_permits_are_removed() {
     let server = Server::start().await;
@@ -81,7 +81,7 @@ async fn expired_permits_are_removed() {
 }
 
 #[tokio::test]
-async fn a_busy_error_mentions_the_holders_smaller_limit() {
+async fn a_busy_error_mentions_the_holders_lower_permit_limit() {
     let server = Server::start().await;
     let (one, other) = (owned(&server, "one").await, owned(&server, "other").await);
     let guard = Permits(1).lock(&one, "k").acquire().await.unwrap();
@@ -130,7 +130,8 @@ async fn owners_may_contain_separators() {
     }
 }
 
-/// A reservation must expire soon, because nobody removes it if its call is dropped.
+/// A retrying writer reserves its keys to keep new readers out. The reservation must expire
+/// quickly, because nothing removes it if the call is dropped.
 #[tokio::test]
 async fn a_retrying_writer_reserves_all_of_its_keys_with_a_short_expiry() {
     let server = Server::start().await;

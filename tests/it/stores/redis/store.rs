@@ -117,7 +117,8 @@ async fn a_batch_of_mixed_modes_returns_one_response_per_lock() {
     assert_eq!(server.dbsize().await, 7);
 }
 
-/// The retry can't connect, but the first request has already set the lock.
+/// The first request acquires the lock, but its reply is lost, and the retry can't connect. The
+/// error must still show that a request went unanswered.
 #[tokio::test]
 async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
     let (server, link, manager) = proxied().await;
@@ -135,7 +136,7 @@ async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
 }
 
 #[tokio::test]
-async fn a_release_sent_after_a_cancelled_acquisition_confirms_that_the_lock_is_free() {
+async fn releasing_a_cancelled_acquisition_confirms_that_the_lock_is_free() {
     let (server, link, manager) = proxied().await;
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
@@ -168,8 +169,9 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
     );
 }
 
-/// The server still receives whatever is sent over the old connection. If a release went there
-/// first, the release over the new connection would find the lock already gone.
+/// The old connection stops replying, but the server still receives its requests. The release must
+/// not be sent there first, or the release over the new connection would find the lock already
+/// gone.
 #[tokio::test]
 async fn a_release_reports_no_loss_after_a_connection_stops_replying() {
     let (server, link, manager) = proxied().await;
@@ -255,8 +257,8 @@ async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
     join_all(servers.iter().map(until_empty)).await;
 }
 
-/// The batch script can't handle a lock that has readers, so such a request is normally resent with
-/// the full script.
+/// The batch script can't handle a lock that has readers, so the client resends such a request with
+/// the full script, unless the call has been cancelled.
 #[tokio::test]
 async fn a_cancelled_request_in_a_batch_is_not_resent() {
     let server = Server::start().await;
@@ -323,9 +325,10 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
     Ok(())
 }
 
-/// While a runtime is idle, its connection neither reads replies nor enforces timeouts.
+/// While a runtime is idle, its connection neither reads replies nor enforces timeouts. A release
+/// must not wait forever for a request on such a connection.
 #[tokio::test]
-async fn a_release_times_out_if_an_earlier_request_is_stuck_on_an_idle_runtime() {
+async fn a_release_does_not_hang_behind_a_request_on_an_idle_runtime() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     warm_up(&manager).await;

@@ -14,8 +14,8 @@ fn shape(value: &str) -> String {
     value.replace(|it: char| it.is_ascii_hexdigit(), "x")
 }
 
-/// Because the format is the same, older versions of distlock treat a suspended lock like any other
-/// held lock.
+/// A suspended lock has the same format as a held lock, so that older versions of distlock treat it
+/// as held.
 #[rstest]
 #[case::prefixed("", &redis_key("k"))]
 #[case::bare("?keys=bare&prefix=", "k")]
@@ -113,7 +113,7 @@ async fn suspending_and_resuming_a_lock_wait_for_replica_confirmation() {
 }
 
 #[tokio::test]
-async fn an_unused_ticket_works_after_a_failover_and_a_used_ticket_stays_invalid() {
+async fn a_failover_preserves_whether_a_ticket_has_been_used() {
     let guarded = Guarded::start(1).await;
     let manager = connect(&guarded.url()).await;
     let (open, used) = (

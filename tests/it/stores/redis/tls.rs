@@ -113,7 +113,8 @@ pub(crate) async fn lock_once(arguments: &[&str]) {
     emit("done", "");
 }
 
-/// Runs in its own process, because the trusted certificates are set by an environment variable.
+/// The client runs in a child process, because the trusted certificates are set by an environment
+/// variable.
 #[tokio::test]
 async fn the_system_root_certificates_are_trusted() {
     let secure = secure().await;

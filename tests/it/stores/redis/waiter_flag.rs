@@ -45,9 +45,9 @@ async fn a_lock_with_a_waiter_is_renewed_and_then_handed_over(
     .await;
 }
 
-/// A call with several keys acquires the locks that it already holds again, together with the rest.
+/// A call with several keys requests all of them together, including any that it already holds.
 #[tokio::test]
-async fn acquiring_a_held_lock_again_with_other_keys_keeps_its_waiter_flag() {
+async fn reacquiring_a_lock_with_other_keys_keeps_its_waiter_flag() {
     let server = Server::start().await;
     let store = connect(&server.url()).await.store();
     let token = "0f8fad5b-d9cb-469f-a165-70867728950e";
@@ -80,8 +80,8 @@ async fn a_retry_recognises_its_own_lock_even_if_a_waiter_has_flagged_it() {
     waits.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A program in another language sets the value to `<token>/<owner>`, and compares against exactly
-/// that value when it releases the lock.
+/// A program in another language may set a lock's value to `<token>/<owner>`, and expect exactly
+/// that value when it releases the lock. Adding the waiter flag would make that release fail.
 #[tokio::test]
 async fn a_waiter_does_not_modify_a_lock_that_another_program_has_set() {
     let server = Server::start().await;

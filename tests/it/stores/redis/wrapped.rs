@@ -16,7 +16,7 @@ impl Store for Wrapper {
 }
 
 #[tokio::test]
-async fn a_new_leader_candidate_waits_so_that_existing_standbys_can_go_first() {
+async fn a_new_leader_candidate_lets_existing_standbys_go_first() {
     let server = Server::start().await;
     let inner = connect(&server.url()).await.store();
     let builder = LockManager::builder().store(Wrapper { inner });

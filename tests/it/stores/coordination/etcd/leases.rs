@@ -1,5 +1,5 @@
-//! Tests that the long-lived etcd leases used for at-most-once marks are revoked once they are
-//! empty, but never while a key is attached to them.
+//! Tests the long-lived etcd leases that hold the in-progress markers of at-most-once calls. Such a
+//! lease must be revoked once it is empty, but never while a key is attached to it.
 
 use serde_json::Value;
 use tokio::time::sleep;
@@ -72,8 +72,8 @@ async fn a_new_process_revokes_empty_leases_left_by_other_processes() {
     assert!(reader.doubt("doubt").await.unwrap().is_some());
 }
 
-/// A process closes a lease, by deleting its `%leases/revocable/` key, just before revoking it. The
-/// test simulates another process that has done so.
+/// Just before a process revokes a lease, it deletes the lease's `%leases/revocable/` key so that
+/// nobody attaches new keys to the lease. The test deletes that key to simulate such a process.
 #[tokio::test]
 async fn no_key_is_attached_to_a_lease_that_is_about_to_be_revoked() {
     let (etcd, locks) = single().await;

@@ -65,7 +65,8 @@ fn http2_config(files: &Certificates) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Replies to the first request with a GOAWAY that says that no stream was processed.
+/// Replies to the first request with a GOAWAY frame, which tells the client that no stream was
+/// processed.
 fn go_away(tls: ServerConnection, socket: TcpStream) -> io::Result<u64> {
     const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
     const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -12,7 +12,7 @@ pub(super) async fn a_full_namespace_is_read_and_cleaned(cluster: &Kubernetes) {
     pay(&connect(&url).await, "paid", "receipt".to_owned())
         .await
         .unwrap();
-    // No controller runs here, so the test writes the quota's status.
+    // Write the quota's status ourselves, because the test cluster has no controller to do it.
     let path = "/api/v1/namespaces/full/resourcequotas";
     let quota = json!({ "metadata": { "name": "leases" }, "spec": { "hard": { COUNT: "1" } } });
     let mut quota = cluster.create(path, quota).await;

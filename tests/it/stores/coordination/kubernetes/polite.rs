@@ -45,7 +45,8 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     const CALLS: u64 = 8;
     let locks = counted_manager(cluster, "calls").await;
     let sent = async || requests(cluster, "calls", "dispatched").await;
-    // Issue one fencing token before counting, because the first one creates the counter's Lease.
+    // Issue one fencing token before counting requests, because the first token takes extra
+    // requests to create the Lease that stores the counter.
     token(&locks).await;
 
     let call = async |kind: &str, number: u64| {
@@ -79,7 +80,7 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
             Box::pin(call(kind, number)).await.unwrap();
         }
 
-        // Rounding down ignores the few requests that a sweep sends.
+        // The integer division rounds away the few extra requests of the background cleanup.
         let per_call = (sent().await - before) / CALLS;
         if !(1..=limit).contains(&per_call) {
             excess.push((kind, per_call));
@@ -88,7 +89,7 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     assert_eq!(excess, [], "requests for each call");
 }
 
-/// How a call ends before it receives the reply to its acquisition.
+/// The ways in which a call can end before the server has replied to its lock request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Impatience {
     /// The call times out, because a third of its ttl is shorter than the round trip.
@@ -164,7 +165,7 @@ async fn requests_of_unanswered_calls(
     let sent = requests(cluster, namespace, "dispatched").await - before;
     eventually("the releases", async || leases().await == holders.len()).await;
 
-    // Rounding down ignores the few pings that the circuit breaker sends.
+    // The integer division rounds away the few pings that the circuit breaker sends.
     sent / CALLS
 }
 
@@ -229,15 +230,15 @@ pub(super) async fn a_list_takes_one_request(cluster: &Kubernetes) {
     let before = sent().await;
     let listed = locks.list("").into_vec().await.unwrap();
     let sent = sent().await - before;
-    // The lock manager's first sweep may still add a request.
+    // Allow one extra request, because the lock manager's initial cleanup may still be running.
     assert!(sent <= 2, "{sent} requests");
     assert_eq!(listed.len(), guards.len());
     assert!(listed.iter().all(|lock| lock.result.is_some()));
 }
 
-/// Checks that the client respects `Retry-After`. A priority level with no concurrency shares
-/// serves one request at a time, and rejects the others with a `Retry-After` of at least one
-/// second.
+/// Checks that the client respects `Retry-After`. To trigger throttling, the test creates a
+/// priority level with zero concurrency shares. The server then handles one request at a time, and
+/// rejects the others with a `Retry-After` of at least one second.
 pub(super) async fn retry_after_is_kept(cluster: &Kubernetes) {
     const CALLS: u64 = 16;
     cluster.create_namespace("throttled").await;

@@ -58,8 +58,8 @@ async fn calls_share_transactions_but_each_gets_its_own_outcome() {
         .unwrap();
     assert!(creations(&server, "").await.is_empty());
 
-    // One key is already held, nine calls compete for another, and the result folders don't exist
-    // yet. Each of these makes a whole batch fail.
+    // Set up three conditions that each make a whole batch fail: one key is already held, nine
+    // calls compete for another key, and the result folders don't exist yet.
     let _held = lock("held".to_owned()).await.unwrap();
     let keys = ["a", "held", "b"].into_iter().chain(["wanted"; 9]);
     let outcomes = join_all(keys.map(|key| lock(key.to_owned()))).await;
@@ -145,8 +145,8 @@ async fn cancelled_calls_in_a_batch_leave_nothing_behind() {
             drop(enqueue(&locks, &format!("cancelled-{round}-{member}")));
         }
         let after = written(&server, &locks, "kept-after").await;
-        // If the two `kept-` calls share a transaction, the calls between them were part of the
-        // same batch when they were cancelled.
+        // Check whether the two `kept-` calls share a transaction. If so, the cancelled calls
+        // between them were in that batch too.
         let is_one_batch =
             matches!(creations(&server, "kept-").await[..], [one, other] if one == other);
         let cancelled = creations(&server, "cancelled-").await;
@@ -179,7 +179,8 @@ async fn requests_stay_batched_even_if_one_of_their_keys_is_held() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     proxy.delay(Way::Replies, Duration::from_millis(50));
-    // The first batch is rolled back and resent. The second one reads before it writes.
+    // Cover both ways of handling the held key. In the first round, the batch is rolled back and
+    // resent. In the second, the client reads the keys before it writes.
     for prefix in ["first-", "second-"] {
         let key = |number| {
             if number % 20 == 0 {

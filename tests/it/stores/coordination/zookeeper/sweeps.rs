@@ -64,7 +64,8 @@ async fn an_unreadable_result_is_skipped() {
     let acl = [Acl::new(Permission::ADMIN, AuthId::anyone())];
     let secret = CreateMode::Persistent.with_acls(Acls::new(&acl));
     litter(&client, async |folder| {
-        // The server lists children in hash order, so these names come before the expired result.
+        // Use names that the server lists before the expired result. ZooKeeper lists children in
+        // hash order.
         for name in '@'..='C' {
             let path = format!("{folder}/{name}");
             client.create(&path, b"0\n", &secret).await.unwrap();
@@ -80,7 +81,7 @@ async fn an_unreadable_result_is_skipped() {
 async fn an_unfinished_sweep_does_not_block_the_next_one_for_an_hour() {
     let server = Options::single("").start().await;
     let client = server.client().await;
-    // This is the state left by a process that exits right after claiming a folder.
+    // Simulate a process that claimed each folder for sweeping and then exited.
     litter(&client, async |folder| {
         client.set_data(folder, b"sweeping", None).await.unwrap();
     })
@@ -94,7 +95,8 @@ async fn an_unfinished_sweep_does_not_block_the_next_one_for_an_hour() {
 async fn an_undeletable_node_does_not_stop_the_cleanup() {
     let (server, locks) = single().await;
     let (client, store) = (server.client().await, locks.store());
-    // A lock that is acquired directly from the store is never renewed or released.
+    // Abandon a lock by acquiring it directly from the store, so that nothing renews or releases
+    // it.
     let abandon = async |key: &str| {
         let mut lock = Lock::new(key, "token", TIMEOUT);
         lock.timeout = LONG;

@@ -109,8 +109,8 @@ async fn clusterdown_is_a_transient_error() {
     lock_and_release(&manager, &key).await;
 }
 
-/// The caller already holds two locks when the third becomes free. Its request for all three then
-/// hits a node that is briefly unresponsive.
+/// The caller already holds two of its three locks when the third becomes free. It then requests
+/// all three, while one of the nodes is briefly frozen.
 #[tokio::test]
 async fn a_multi_key_wait_survives_a_frozen_node() {
     let cluster = Cluster::start(3, 0).await;

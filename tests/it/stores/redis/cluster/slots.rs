@@ -121,7 +121,7 @@ impl Halfway {
 
 #[rstest]
 #[tokio::test]
-async fn a_lock_can_be_renewed_and_released_on_either_node_during_a_slot_migration(
+async fn a_lock_can_be_renewed_and_released_during_a_slot_migration(
     #[values(Plain, Permits(2))] mode: Mode,
     #[values(false, true)] is_moved: bool,
 ) {
@@ -148,7 +148,7 @@ async fn a_lock_can_be_renewed_and_released_on_either_node_during_a_slot_migrati
 }
 
 #[tokio::test]
-async fn a_lock_can_be_suspended_and_resumed_on_either_node_during_a_slot_migration() {
+async fn a_lock_can_be_suspended_and_resumed_during_a_slot_migration() {
     let halfway = Halfway::new().await;
     let manager = connect(&halfway.cluster.url()).await;
     let lock = || manager.lock(&halfway.key);
@@ -175,9 +175,8 @@ async fn a_new_lock_is_created_on_the_migration_target() {
     assert!(halfway.stands_at_the_other().await);
 }
 
-/// The scripts for waiters use several keys, and a node only runs them if it has all of those keys.
-/// Waiters therefore stall while a slot is migrating, and resume afterwards. A release doesn't have
-/// to wait.
+/// Waiters stall while a slot is migrating, because their scripts use several keys, and a node only
+/// runs a script if it has all of its keys. Releases aren't delayed.
 #[tokio::test]
 async fn waiters_resume_after_the_migration() {
     let halfway = Halfway::new().await;
@@ -191,7 +190,7 @@ async fn waiters_resume_after_the_migration() {
             .wait(FOREVER)
             .acquire(),
     );
-    // In Redis 6, this reply comes from the migration's target.
+    // On Redis 6, the `TRYAGAIN` reply comes from the migration's target instead of its source.
     let replying = usize::from(halfway.cluster.nodes[0].is_redis_6());
     let told = || async {
         halfway.cluster.nodes[replying]
@@ -210,7 +209,7 @@ async fn waiters_resume_after_the_migration() {
 }
 
 #[tokio::test]
-async fn requesting_a_fencing_token_during_a_slot_migration_returns_a_transient_error() {
+async fn fencing_tokens_are_temporarily_unavailable_during_a_slot_migration() {
     let halfway = Halfway::new().await;
     let request = || halfway.manager.lock(&halfway.key).fencing_token(true);
     halfway.begin().await;
@@ -229,7 +228,7 @@ async fn requesting_a_fencing_token_during_a_slot_migration_returns_a_transient_
 }
 
 #[tokio::test]
-async fn a_result_produced_during_a_migration_is_saved_once_the_migration_ends() {
+async fn a_result_is_saved_once_the_slot_migration_ends() {
     let halfway = Halfway::new().await;
     let paid = halfway
         .manager
@@ -294,9 +293,9 @@ async fn a_call_succeeds_after_a_temporary_redirect_loop() {
     call.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// The node owned a slot, gave it back, and then joined another cluster with higher epochs, as with
-/// `redis-cli --cluster del-node` and `add-node`. The topology that it reports no longer describes
-/// our cluster.
+/// A node leaves our cluster and joins another one with higher epochs, as with
+/// `redis-cli --cluster del-node` and `add-node`. The client knows the node because it once owned a
+/// slot, but must ignore the topology that it now reports.
 #[tokio::test]
 async fn a_node_of_another_cluster_is_ignored() {
     let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);
@@ -335,7 +334,8 @@ async fn a_node_of_another_cluster_is_ignored() {
         .await
         .unwrap();
     for node in &others.nodes {
-        // Each call raises the node's epoch above all others, unless it is already the highest.
+        // Each `BUMPEPOCH` raises the node's epoch above all others, unless it is already the
+        // highest.
         for _ in 0..20 {
             node.query::<redis::Value>(cmd("CLUSTER").arg("BUMPEPOCH"))
                 .await

@@ -56,7 +56,7 @@ async fn a_server_whose_token_is_far_ahead_is_ignored() {
 }
 
 #[tokio::test]
-async fn each_key_of_a_multi_key_lock_can_be_held_on_a_different_majority_of_servers() {
+async fn the_keys_of_a_multi_key_lock_can_be_held_on_different_majorities() {
     let five = Five::start().await;
     let (servers, links) = (&five.servers[..3], &five.links[..3]);
     let urls = servers.iter().map(Server::url);

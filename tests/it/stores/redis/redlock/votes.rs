@@ -62,7 +62,8 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     .await;
 }
 
-/// The idle runtime's requests have been answered, but nothing reads the replies.
+/// The servers have answered the requests from an idle runtime, but nothing reads those replies.
+/// The client must not conclude that the servers are unresponsive.
 #[test]
 fn an_idle_runtime_does_not_cause_servers_to_be_skipped() {
     let runtime = Builder::new_multi_thread()
@@ -129,7 +130,7 @@ async fn releases_are_not_retried_on_a_server_that_rejected_the_lock() {
             .await
             .unwrap();
     }
-    // An unanswered release would be retried several times during this time.
+    // Wait long enough for several retries, in case the release is wrongly retried.
     sleep(Duration::from_secs(3)).await;
     let more = scripts().await - before;
     assert!(
@@ -188,7 +189,8 @@ async fn a_server_that_stops_voting_is_logged_once() {
     let work = async || lock_and_release(&manager, "k").await;
     for _ in 0..30 {
         work().await;
-        // Keep going for longer than the one second for which a failure is tolerated.
+        // Spread the calls over more than a second, because a server's failure is only logged once
+        // it has lasted that long.
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(told(Level::WARN, &servers[0]), 1, "the wrong password");
@@ -251,7 +253,7 @@ async fn closed_idle_connections_do_not_fail_any_call() {
 /// five servers doesn't survive an early expiry on one of them. A renewal avoids this by copying
 /// the lock to the other servers.
 #[tokio::test]
-async fn a_lock_on_a_bare_majority_survives_expiring_on_one_server_only_if_it_was_renewed() {
+async fn a_lock_on_a_bare_majority_survives_an_early_expiry_only_if_renewed() {
     let five = Five::start().await;
     let (one, other) = (over(&five.links).await, over(&five.links).await);
     let by_three = async |key: &str, ttl| {

@@ -60,7 +60,7 @@ pub(crate) async fn lock_on_input(arguments: &[&str]) {
     emit("done", "");
 }
 
-/// The client's connection to the old primary still works.
+/// The client must switch to the new primary even though its connection to the old one still works.
 #[rstest]
 #[case::idle_client(Fall::Commanded, false)]
 #[case::thawed_primary(Fall::Frozen, false)]

@@ -36,8 +36,9 @@ async fn a_lock_survives_losing_either_the_replica_or_a_majority_of_sentinels(
     assert!(!errors.concat().contains("isolated"), "{errors:?}");
 }
 
+/// The primary is treated as isolated because both its replica and most sentinels are down.
 #[tokio::test]
-async fn with_replica_acks_a_lock_is_lost_if_both_the_replica_and_most_sentinels_are_down() {
+async fn with_replica_acks_a_lock_is_lost_if_the_primary_is_isolated() {
     let guarded = Guarded::start(1).await;
     let manager = builder(guarded.url())
         .replica_acks(1)
