@@ -31,8 +31,8 @@ fn build() -> String {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(BUILD.split(' ')).stderr(Stdio::inherit());
 
-    // Build scripts watch these variables, so passing on this test's values would rebuild the
-    // dependencies.
+    // Remove the variables that Cargo set for this test. Build scripts watch them, so passing them
+    // on would rebuild the dependencies.
     for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
             cargo.env_remove(name);

@@ -15,7 +15,7 @@ use crate::context::{LONG, TTL};
 pub(crate) type Work<'a> = BoxFuture<'a, Outcome>;
 pub(crate) type Outcome = Result<u32, LockError>;
 
-/// Creates a body that yields once and then returns `value`.
+/// Returns a future to run under a lock. It yields once and then returns `value`.
 pub(crate) fn returns(value: u32) -> Work<'static> {
     tokio::task::yield_now().map(move |()| Ok(value)).boxed()
 }
@@ -75,7 +75,7 @@ pub(crate) fn lost<T: Debug>(outcome: Result<T, LockError>) -> LostReason {
     }
 }
 
-/// A body that runs until the test lets it finish.
+/// Controls the code that runs under a lock, which keeps running until the test lets it finish.
 #[derive(Clone, Default)]
 pub(crate) struct Body {
     has_started: watch::Sender<bool>,
@@ -110,7 +110,8 @@ impl Body {
     }
 }
 
-/// A call that runs in its own task. Its body has started, and will return 7.
+/// A call that runs in its own task. It holds the lock, and its function has started and will
+/// return 7.
 pub(crate) struct Call {
     pub(crate) body: Body,
     task: JoinHandle<Outcome>,

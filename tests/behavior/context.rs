@@ -24,9 +24,10 @@ pub(crate) const LONG: Duration = Duration::from_secs(60);
 const MAX_TEST_TIME: Duration = LONG.saturating_mul(2);
 
 pub(crate) struct Context {
-    /// Annotated functions use this lock manager. Its owner is `ours`.
+    /// The main lock manager, which `#[distributed_lock]` functions also use. Its owner name is
+    /// `ours`.
     pub(crate) locks: LockManager,
-    /// A second lock manager, which simulates another process. Its owner is `other`.
+    /// A second lock manager, which simulates another process. Its owner name is `other`.
     pub(crate) other: LockManager,
     pub(crate) namespace: String,
     capabilities: &'static [Capability],
@@ -132,8 +133,8 @@ impl Context {
         self.build(self.builder()).await
     }
 
-    /// Connects a lock manager with a short command timeout, for outage tests. Its calls need
-    /// `wait` to succeed on a slow machine.
+    /// Connects a lock manager with a short command timeout, for outage tests. Calls that must
+    /// succeed should set `wait`, because a request can time out on a slow machine.
     pub(crate) async fn impatient(&self) -> LockManager {
         self.build(self.builder().command_timeout(Duration::from_millis(500)))
             .await

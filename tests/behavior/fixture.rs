@@ -44,8 +44,8 @@ pub(crate) enum Capability {
     /// The store has servers that a test can disrupt through the [`Servers`] trait. A test that
     /// requires this capability runs on dedicated servers.
     Servers,
-    /// The subset of [`Servers`] that doesn't affect other tests: network faults, and changes
-    /// inside the test's namespace. A test that needs only this may run on shared servers.
+    /// The test only needs the parts of [`Servers`] that don't affect other tests: network faults,
+    /// and changes inside its own namespace. It can therefore run on shared servers.
     Proxies,
     /// Other processes can connect to the store by URL.
     Url,
@@ -104,15 +104,16 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     async fn age(&self, _namespace: &str) {}
 
     /// Lists everything stored on the servers, using their native tools. Skips objects that a
-    /// server deletes automatically within [`AGE`], and objects whose number has a fixed limit. The
-    /// servers must not be shared with other tests.
+    /// server deletes automatically within [`AGE`], and kinds of objects that can't grow without
+    /// bound. The servers must not be shared with other tests.
     async fn inventory(&self, namespace: &str) -> Vec<Object>;
 
     fn servers(&self) -> Option<&dyn Servers>;
 
-    /// Returns the same servers behind new proxies, or `None` if a test that uses proxies needs
-    /// dedicated servers. Redis needs them because its topologies announce the addresses of their
-    /// proxies. The SQL stores need them because tests count all sessions on the server.
+    /// Returns a fixture that reaches the same servers through new proxies, or `None` if the
+    /// servers can't be shared that way. Redis servers can't, because they announce the addresses
+    /// of their proxies to clients. SQL servers can't, because tests count all sessions on the
+    /// server.
     async fn behind_new_proxies(&self) -> Option<Arc<dyn Fixture>> {
         None
     }

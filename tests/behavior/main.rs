@@ -153,7 +153,8 @@ const ENGINE: &[&str] = &[
     "store::invalid_",
 ];
 
-/// The tests of [`ENGINE`] that the other stores still run, because they depend on the store.
+/// The tests in [`ENGINE`] that run on every store anyway, because their behavior depends on the
+/// store.
 const ENGINE_SAMPLE: &[&str] = &[
     // These tests depend on how each store manages its connections, tasks or threads.
     "runtimes::leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked",
@@ -164,8 +165,8 @@ const ENGINE_SAMPLE: &[&str] = &[
     "runtimes::many_runtimes_share_few_connections",
     "blocking::blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime",
     "release::shutdown_frees_only_its_own_locks",
-    // These tests send requests that few other tests send: to fetch another fencing token, to save
-    // a result under a lock that is already held, or to keep a queue position.
+    // These tests cover requests that few other tests send: fetching another fencing token, saving
+    // a result under a lock that is already held, and keeping a queue position.
     "reentrancy::fencing_tokens_increase_across_nested_calls",
     "reentrancy::a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock",
     "reentrancy::nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key",

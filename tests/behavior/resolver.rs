@@ -81,7 +81,7 @@ unsafe extern "C" fn getaddrinfo(
     hints: *const addrinfo,
     found: *mut *mut addrinfo,
 ) -> c_int {
-    // SAFETY: the next symbol of this name is the system's function, which has this type.
+    // SAFETY: the next `getaddrinfo` symbol is the one in the C library, which has this signature.
     let system = unsafe {
         let symbol = libc::dlsym(libc::RTLD_NEXT, c"getaddrinfo".as_ptr());
         std::mem::transmute::<*mut c_void, Getaddrinfo>(symbol)
@@ -91,14 +91,14 @@ unsafe extern "C" fn getaddrinfo(
     let name = name.unwrap_or_default();
     let addresses = NAMES.lock().unwrap().get_mut(&*name).map(Answers::look_up);
     let Some(addresses) = addresses else {
-        // SAFETY: these are the caller's arguments.
+        // SAFETY: the caller's arguments are passed on unchanged.
         return unsafe { system(node, service, hints, found) };
     };
     let (mut end, mut status) = (found, libc::EAI_AGAIN);
     for address in addresses {
         let node = CString::new(address.to_string()).unwrap();
-        // SAFETY: `end` is the caller's pointer, or the last link of the system's list. The system
-        // frees a list entry by entry, so lists can be joined.
+        // SAFETY: `end` is either the caller's output pointer or the `ai_next` field of the last
+        // entry. Joining lists is safe, because `freeaddrinfo` frees each entry separately.
         unsafe {
             status = system(node.as_ptr(), service, hints, end);
             while status == 0 && !(*end).is_null() {

@@ -93,8 +93,8 @@ impl Spy {
         self.callers.lock().unwrap().clone()
     }
 
-    /// Waits until a caller is queued and has no request in flight. An in-flight request could
-    /// still be granted a full lease.
+    /// Waits until a caller is queued and has no request in flight, because the store could still
+    /// answer such a request by granting a full lease.
     pub(crate) async fn until_queued(&self, key: &str) {
         let is_queued = |(id, caller): (&(String, String), &Caller)| {
             id.0 == key && *caller == Caller::Waits { is_asking: false }

@@ -202,8 +202,8 @@ async fn doctor_does_not_mistake_a_backup_tool_for_a_standby() {
     let url = format!("postgres://app@{}/postgres", server.address());
     migrate(&url).await;
 
-    // The `app` role can recognize backup tools only by their names. An administrator can also see
-    // that they don't replay the WAL, and so recognizes the renamed tool.
+    // The `app` role can recognize a backup tool only by its name. An administrator can also see
+    // that a tool doesn't replay the WAL, and can therefore recognize it under any name.
     let _receivewal = server.archiver("pg_receivewal").await;
     let _barman = server.archiver("barman_receive_wal").await;
     says(&url, "replicas", "ok: no replicas").await;
@@ -230,7 +230,7 @@ async fn doctor_does_not_mistake_a_backup_tool_for_a_standby() {
 }
 
 #[tokio::test]
-async fn unreadable_standby_status_does_not_hide_other_findings() {
+async fn other_checks_still_run_if_the_standby_status_cannot_be_read() {
     let server = Postgres::options().setting("fsync", "off").start().await;
     let setup = "CREATE ROLE app LOGIN; GRANT ALL ON SCHEMA public TO app; \
         REVOKE ALL ON pg_stat_replication FROM PUBLIC";
@@ -351,7 +351,7 @@ async fn etcd_still_accepts_writes_after_adding_a_member_as_advised() {
 }
 
 #[tokio::test]
-async fn saved_results_survive_restricting_and_moving_the_directory_as_advised() {
+async fn following_the_advice_to_secure_and_move_the_directory_keeps_saved_results() {
     let folder = Folder::on_disk();
     let [old, new] = ["old", "new"].map(|name| folder.root().with_file_name(name));
     let url = format!("file://{}", old.display());

@@ -199,7 +199,7 @@ async fn postgres() {
 }
 
 #[tokio::test]
-async fn postgres_permissions_are_checked_despite_hidden_catalogs_or_row_policies() {
+async fn postgres_permission_checks_handle_unreadable_catalogs_and_row_level_security() {
     const REFUSES: &str = "ALTER TABLE distlock_results ENABLE ROW LEVEL SECURITY;
         CREATE POLICY everything ON distlock_results USING (true);
         CREATE POLICY nothing ON distlock_results AS RESTRICTIVE FOR INSERT WITH CHECK (false)";

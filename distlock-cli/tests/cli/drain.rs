@@ -1,6 +1,7 @@
 //! Tests that with `--drain`, the first SIGTERM lets the running command finish.
 //!
-//! A script that calls `cat` runs until `ended` closes its standard input.
+//! Several test scripts call `cat`, which keeps them running until the `ended` helper closes their
+//! standard input.
 
 use std::time::Duration;
 
@@ -31,11 +32,11 @@ async fn the_exit_code_decides_the_outcome_of_a_drained_run() {
 }
 
 #[tokio::test]
-async fn a_drained_scheduled_run_records_its_outcome_and_no_new_run_starts() {
+async fn a_draining_scheduler_finishes_the_current_run_and_does_not_start_another() {
     for (exit, outcome) in [(0, JobOutcome::Succeeded), (3, JobOutcome::Failed)] {
         let server = Server::start().await;
-        // The sleep is longer than `--kill-after`, and the job is due again by the time it
-        // finishes.
+        // The script sleeps for longer than `--kill-after`. By the time it finishes, the job's next
+        // run is already due.
         let text = format!("cat; sleep 1; echo finished; exit {exit}");
         let (mut child, _) = scheduled(&server, "--ttl 1h --kill-after 0", &text).await;
 
@@ -69,8 +70,9 @@ async fn a_second_signal_interrupts_a_draining_run() {
     }
 }
 
+/// Ctrl-C is forwarded to the command instead of starting a drain.
 #[tokio::test]
-async fn ctrl_c_is_forwarded_and_a_later_sigterm_stops_the_command_without_draining() {
+async fn sigterm_after_ctrl_c_stops_the_command_without_draining() {
     let text = "trap 'echo INT' INT; echo; while :; do sleep 0.1; done";
     let (mut child, _) = script(MEMORY, "k --drain", text).await;
 
@@ -113,7 +115,7 @@ async fn a_run_interrupted_while_draining_is_repeated_by_the_next_machine() {
 }
 
 #[tokio::test]
-async fn a_run_that_loses_its_lock_during_the_drain_is_stopped_and_not_restarted() {
+async fn losing_the_lock_while_draining_stops_the_run_without_restarting_it() {
     let server = Server::start().await;
     let (mut child, _) = scheduled(&server, "--ttl 8", "exec sleep 600").await;
     drain(&mut child).await;
@@ -174,7 +176,8 @@ async fn a_run_is_skipped_if_sigterm_arrives_while_its_start_is_being_recorded()
     assert!(!outcomes(&server).await.contains(&JobOutcome::Failed));
 }
 
-/// Schedules a script, waits for its first run to start, and returns the run's due time.
+/// Schedules a script and waits for its first run to start. Returns the `distlock` process and the
+/// time for which that run was scheduled.
 async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, String) {
     let mut child = distlock(&server.url(), &format!("{SCHEDULE} {options} sh -c"))
         .arg(format!("echo $DISTLOCK_DUE; {script}"))

@@ -24,8 +24,8 @@ impl Machine {
             Folder(std::env::temp_dir().join(format!("distlock-{name}-{}", std::process::id())));
         fs::create_dir(&folder.0).unwrap();
         fs::set_permissions(&folder.0, Permissions::from_mode(0o755)).unwrap();
-        // Copy the binary in a subprocess. Otherwise one of our children could inherit a writable
-        // descriptor for the copy, which would prevent it from being executed.
+        // Copy the binary in a subprocess. If this process opened the copy for writing, a child
+        // forked by another test could inherit the descriptor, and executing the copy would fail.
         assert!(
             std::process::Command::new("install")
                 .arg(BINARY)

@@ -29,7 +29,7 @@ async fn a_small_idempotent_duration_without_a_unit_triggers_a_warning() {
 }
 
 #[tokio::test]
-async fn the_hint_for_an_in_doubt_key_mentions_the_forget_command_and_the_definite_flag() {
+async fn the_hint_for_an_in_doubt_key_explains_how_to_clear_and_prevent_it() {
     let server = Server::start().await;
     let once = "run k --idempotent 1h --at-most-once";
     notes(&server, &format!("{once} false"), 1).await;

@@ -183,8 +183,9 @@ async fn unexpanded_variables_and_stray_characters_are_rejected_unless_percent_e
     assert!(folder.0.join("locks\"").is_dir());
 }
 
+/// Each path or prefix must refer to the same records as its percent-encoded form.
 #[tokio::test]
-async fn a_suspicious_path_or_prefix_triggers_a_warning_but_works_like_its_encoded_form() {
+async fn a_suspicious_path_or_prefix_triggers_a_warning_but_still_works() {
     let folder = Folder::new();
     let path = format!("file://{}", folder.0.display());
     let pay = async |url: &str, variable: &str, flag: &[&str]| {
@@ -229,8 +230,9 @@ async fn a_suspicious_path_or_prefix_triggers_a_warning_but_works_like_its_encod
     }
 }
 
+/// The URL that the error suggests must still find the results that were saved earlier.
 #[tokio::test]
-async fn a_url_with_a_wrong_separator_is_rejected_and_the_suggested_fix_keeps_saved_results() {
+async fn a_url_with_the_wrong_query_separator_is_rejected_with_a_safe_fix() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     let pay = "run k --quiet --idempotent 1h echo paid";
@@ -265,7 +267,7 @@ async fn a_misplaced_password_is_not_shown() {
 }
 
 #[tokio::test]
-async fn a_misspelled_variable_triggers_no_warning_if_the_setting_is_passed_another_way() {
+async fn a_misspelled_variable_is_not_reported_if_an_option_provides_the_setting() {
     let folder = Folder::new();
     let url = format!("file://{}/locks", folder.0.display());
     for (variable, options) in [

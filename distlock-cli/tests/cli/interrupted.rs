@@ -60,7 +60,7 @@ async fn interrupted_work_is_repeated() {
 /// On a busy machine, the script can exit before `distlock` handles a signal sent to their process
 /// group. To simulate that, this test signals every process except `distlock`.
 #[tokio::test]
-async fn a_run_counts_as_interrupted_even_if_it_exits_before_distlock_handles_the_signal() {
+async fn an_interruption_is_detected_even_if_the_script_exits_immediately() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), &format!("k {IDEMPOTENT}"), TIDY).await;
     let [witness, shell] = children(supervisor(&child).await)[..] else {
@@ -79,9 +79,9 @@ async fn a_run_counts_as_interrupted_even_if_it_exits_before_distlock_handles_th
     assert!(!is_done(&server, "k").await);
 }
 
-/// `pkill -f` signals `distlock` and the script, but not the supervisor or the witness (the helper
-/// process that detects signals). The script may then exit before those two learn of the signal, so
-/// only `distlock` can notice it. `distlock` may still miss a signal that another of its threads is
+/// Imitates `pkill -f`, which signals `distlock` and the script, but not the helper processes that
+/// normally detect signals. If the script exits before the helpers hear of the signal, `distlock`
+/// itself has to notice it. It can occasionally miss a signal that another of its threads is still
 /// handling, so the test only requires that most runs aren't saved as successes.
 #[tokio::test]
 async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
@@ -107,8 +107,9 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
     assert!(saved < 10, "{saved} of 20 interrupted runs were saved");
 }
 
+/// The key must stay in doubt, even though `--definite` lists the script's exit code.
 #[tokio::test]
-async fn an_interrupted_run_stays_in_doubt_even_if_its_exit_code_is_listed_as_definite() {
+async fn an_interrupted_run_is_never_treated_as_a_definite_failure() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once --definite 1");
     let failing = "trap : TERM; sh -c 'echo; exec sleep 600' || exit 1";
@@ -123,7 +124,7 @@ async fn an_interrupted_run_stays_in_doubt_even_if_its_exit_code_is_listed_as_de
 }
 
 #[tokio::test]
-async fn interrupted_work_is_in_doubt_with_at_most_once() {
+async fn interrupting_an_at_most_once_run_leaves_the_key_in_doubt() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once");
     let (child, _) = script(&server.url(), &options, TIDY).await;
@@ -142,7 +143,7 @@ async fn interrupted_work_is_in_doubt_with_at_most_once() {
 }
 
 #[tokio::test]
-async fn an_interrupted_run_without_idempotent_keeps_its_exit_code() {
+async fn an_interrupted_non_idempotent_run_returns_the_commands_exit_code() {
     let server = Server::start().await;
     let (child, _) = script(&server.url(), "k --ttl 1h", TIDY).await;
 
@@ -240,7 +241,7 @@ async fn sigusr1_does_not_interrupt_the_run() {
 }
 
 #[tokio::test]
-async fn a_command_that_handles_sighup_keeps_running_and_so_does_its_daemon() {
+async fn a_handled_sighup_stops_neither_the_command_nor_its_daemon() {
     let server = Server::start().await;
     let text = "trap 'echo reloaded' HUP; trap 'exit 0' USR1; \
                 setsid sh -c 'echo $$; exec sleep 600 >/dev/null 2>&1' & \
@@ -322,8 +323,8 @@ async fn an_interrupted_scheduled_run_is_repeated_by_the_next_machine() {
     }
 }
 
-/// The signal arrives while the store is recording the start of the run. The command hasn't started
-/// yet, so it never receives the signal.
+/// In this test, SIGTERM arrives while the store is recording the start of a run. The command
+/// hasn't started yet, so it never receives the signal and finishes normally.
 #[tokio::test]
 async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     let server = Server::start().await;

@@ -59,7 +59,7 @@ fn keys_under<'a>(screen: &'a str, title: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test]
-async fn status_does_not_report_a_long_running_leader_with_a_standby_as_a_problem() {
+async fn status_does_not_treat_a_long_running_leader_as_a_problem() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for replica in [&locks, &connect(&server).await] {
@@ -76,7 +76,8 @@ async fn status_does_not_report_a_long_running_leader_with_a_standby_as_a_proble
     assert!(code == Some(0) && !stdout.contains("Note"), "{stdout}");
     assert!(stdout.contains("no job has a problem. To check locks too"));
 
-    // On etcd, such an instance does join the queue, so simulate that by adding a waiter.
+    // On etcd, an instance that is waiting to become the leader does join the lock's queue. Add a
+    // waiter to simulate that.
     add_waiters(&server, "outbox", 1).await;
     let has_note = |screen: &str| screen.contains("Note: 1 lock with waiters");
     let Ended { code, stdout, .. } = status_when(&server, "status", has_note).await;
@@ -88,7 +89,7 @@ async fn status_does_not_report_a_long_running_leader_with_a_standby_as_a_proble
 }
 
 #[tokio::test]
-async fn held_over_counts_all_old_locks_even_if_only_some_are_listed() {
+async fn the_held_over_option_counts_all_old_locks_but_lists_only_the_oldest() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let old: Vec<_> = (1..=7).map(|hours| format!("old:{hours}")).collect();
@@ -118,7 +119,7 @@ async fn held_over_counts_all_old_locks_even_if_only_some_are_listed() {
 }
 
 #[tokio::test]
-async fn held_over_ignores_suspended_locks_but_still_reports_a_stuck_lock() {
+async fn the_held_over_option_reports_stuck_locks_but_not_suspended_ones() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for seat in 0..5 {
@@ -147,7 +148,7 @@ async fn held_over_ignores_suspended_locks_but_still_reports_a_stuck_lock() {
 }
 
 #[tokio::test]
-async fn held_over_mentions_a_lock_that_has_no_acquisition_time() {
+async fn the_held_over_option_mentions_locks_whose_age_is_unknown() {
     let server = Server::start().await;
     let value = "0f8fad5b-d9cb-469f-a165-70867728950e/web-1/";
     let () = redis(&server).set_ex("lock:{k}", value, 3_600).unwrap();
@@ -158,7 +159,7 @@ async fn held_over_mentions_a_lock_that_has_no_acquisition_time() {
 }
 
 #[tokio::test]
-async fn held_over_rejects_an_invalid_duration_and_cannot_be_combined_with_a_key() {
+async fn the_held_over_option_is_rejected_with_an_invalid_duration_or_a_key() {
     for line in ["status --held-over soon", "status k --held-over 1m"] {
         let Ended { code, stderr, .. } = output(&mut distlock(MEMORY, line)).await;
         assert_eq!(code, Some(2), "{line}");
@@ -167,7 +168,7 @@ async fn held_over_rejects_an_invalid_duration_and_cannot_be_combined_with_a_key
 }
 
 #[tokio::test]
-async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
+async fn status_shows_the_most_contended_keys_on_one_screen() {
     let server = Server::start().await;
     let locks = yearly_job(&server, "job", Ok(())).await;
     for number in 0..15 {
@@ -195,9 +196,10 @@ async fn the_keys_with_the_most_waiters_are_shown_and_fit_the_screen() {
     assert!(code == Some(0) && stdout.lines().count() <= 30, "{stdout}");
 }
 
-/// Follows the steps on the troubleshooting page, using the listener from the monitoring page.
+/// Follows the troubleshooting guide's steps for diagnosing long waits, and uses the example event
+/// listener from the monitoring guide.
 #[tokio::test]
-async fn status_shows_the_waiting_process_and_a_listener_reports_each_long_wait() {
+async fn long_waits_can_be_diagnosed_with_status_and_an_event_listener() {
     let server = Server::start().await;
     let (report, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let report_long_wait = move |event: &LockEvent| {

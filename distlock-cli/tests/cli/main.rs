@@ -51,7 +51,8 @@ const MEMORY: &str = "memory://";
 const STUBBORN: &str = "trap '' TERM; sleep 600 & echo $!; wait";
 
 fn distlock(url: &str, line: &str) -> Command {
-    // Reset the signal handlers, because a shell's background jobs inherit an ignored SIGINT.
+    // Use `env` to restore the default signal handling, because SIGINT is ignored if the tests run
+    // as a background job of a shell.
     let mut command = Command::new("env");
     command.args(["--default-signal", BINARY]);
     command
@@ -59,7 +60,7 @@ fn distlock(url: &str, line: &str) -> Command {
         .env("DISTLOCK_TIMEOUT", "60s")
         .args(line.split(' '))
         .kill_on_drop(true);
-    // Use a new process group, because tests send signals to it.
+    // Start `distlock` in its own process group, because some tests signal the whole group.
     command
         .process_group(0)
         .stdin(Stdio::piped())
@@ -150,8 +151,8 @@ fn children(parent: Pid) -> Vec<Pid> {
 /// Waits until the supervisor has left the process group of `distlock`, and returns its PID.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
-    // Read the session ID from `/proc`. In a container it may be 0 at first, which would make
-    // `rustix::process::getsid` panic.
+    // Read the session ID from `/proc` instead of calling `rustix::process::getsid`, which panics
+    // if the ID is 0. That can happen in a container.
     let name = id.to_string();
     eventually("the supervisor's session", async || {
         stat(&name).get(3) == Some(&name)

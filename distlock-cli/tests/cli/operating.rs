@@ -212,7 +212,8 @@ async fn status_reports_each_kind_of_problem_and_exits_with_1() {
         "{stdout}"
     );
 
-    // Following the advice clears the alert for the job that no process is running anymore.
+    // `status` suggests `distlock forget` for a job that no process runs anymore. Check that this
+    // command clears the alert.
     assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
     let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
     assert!(
@@ -240,8 +241,9 @@ async fn forget_can_remove_a_job_from_the_job_list() {
     assert!(connect(&server).await.jobs("").await.unwrap().is_empty());
 }
 
+/// A key that was in use before the job was scheduled is still accepted.
 #[tokio::test]
-async fn a_key_reserved_for_a_cron_run_is_rejected_unless_it_is_already_in_use() {
+async fn a_new_key_that_collides_with_a_future_cron_run_is_rejected() {
     let server = Server::start().await;
     let expect = async |line, code| {
         let ended = run(&server, line).await;
@@ -355,7 +357,7 @@ async fn status_tells_similar_keys_apart_on_a_narrow_screen() {
 async fn trigger_can_repeat_a_run_that_was_scheduled_in_the_past() {
     let server = Server::start().await;
     let _job = yearly_job(&server, "report", Ok(())).await;
-    // The job is due every 365 days since 1970.
+    // The job is scheduled every 365 days, counting from 1970, so its first run was due in 1971.
     for due in [
         "1971-01-01T00:00:00Z",
         "1971-01-01T01:00:00+01:00[Europe/Berlin]",

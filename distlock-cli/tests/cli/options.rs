@@ -7,7 +7,7 @@ use distlock::LockManager;
 use super::*;
 
 #[tokio::test]
-async fn the_double_dash_is_optional_and_options_after_the_program_are_passed_to_it() {
+async fn options_after_the_program_name_are_passed_on_even_without_a_double_dash() {
     for (line, printed) in [
         ("run k echo --ttl -v --help", "--ttl -v --help\n"),
         ("run k --ttl PT1M echo -- a b", "-- a b\n"),
@@ -45,7 +45,7 @@ async fn the_command_is_not_run_after_a_usage_error() {
 }
 
 #[tokio::test]
-async fn the_quiet_and_conflict_exit_code_options_apply_only_when_the_command_is_skipped() {
+async fn quiet_mode_and_the_conflict_exit_code_only_affect_skipped_commands() {
     let server = Server::start().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [
@@ -173,7 +173,7 @@ async fn max_hold_reports_when_it_leaves_a_key_in_doubt() {
         "{shown}"
     );
 
-    // The error that is saved with the attempt doesn't include the advice.
+    // The error message that is saved in the store must not include the advice about in-doubt keys.
     let saved = shown.split_once("the attempt's error: ").unwrap().1;
     assert!(
         saved.contains("`--max-hold`") && !saved.contains("in doubt"),

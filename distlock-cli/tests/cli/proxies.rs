@@ -1,5 +1,5 @@
-//! Tests the command behind real proxies, and checks that it doesn't show up in a server's
-//! statistics as an abandoned session.
+//! Tests the command behind real proxies. Also checks that it closes its connections cleanly, so
+//! that the server doesn't count them as abandoned sessions.
 
 use harness::daemon::{Daemon, words};
 use harness::postgres::{Postgres, query_at};
@@ -52,7 +52,8 @@ async fn pgpool_does_not_route_requests_to_a_lagging_standby() {
     let (folder, port) = (Folder::new(), free_port());
     let path = folder.0.display();
     let backends = [&primary, &standby].map(|server| server.address().replace("127.0.0.1:", ""));
-    // With these weights, Pgpool sends every eligible statement to the standby.
+    // The backend weights in this configuration make Pgpool send as many statements as possible to
+    // the standby.
     let config = format!(
         "backend_clustering_mode = 'streaming_replication'
         listen_addresses = '127.0.0.1'
@@ -79,7 +80,8 @@ async fn pgpool_does_not_route_requests_to_a_lagging_standby() {
     );
     std::fs::write(folder.0.join("pgpool.conf"), config).unwrap();
     std::fs::write(folder.0.join("pcp.conf"), "").unwrap();
-    // The namespaces ensure that Pgpool's workers and shared memory are cleaned up.
+    // Run Pgpool in its own Linux namespaces, so that its workers and shared memory are cleaned up
+    // when it exits.
     let line =
         format!("-ripf --kill-child /usr/sbin/pgpool -n -f {path}/pgpool.conf -F {path}/pcp.conf");
     let pgpool = Daemon::start("unshare", words(&line), folder.0.join("log")).await;

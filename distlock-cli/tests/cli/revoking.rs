@@ -26,7 +26,7 @@ async fn revoked_tokens(locks: &LockManager, key: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn revoking_by_token_affects_and_waits_for_only_that_holder() {
+async fn revoking_by_token_waits_for_that_holder_and_leaves_the_others_alone() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let stuck = locks.lock("k").permits(3).acquire().await.unwrap();
@@ -40,7 +40,8 @@ async fn revoking_by_token_affects_and_waits_for_only_that_holder() {
     assert!(said.contains("Only the holder below"), "{said}");
     assert_eq!(revoked_tokens(&locks, "k").await, [token]);
 
-    // Run another command first, so that `revoke` would have time to exit if it didn't wait.
+    // Check that `revoke` is still waiting. Running another command first gives it time to exit if
+    // it isn't.
     assert_eq!(shown_tokens(&server, "k").await.len(), 2);
     assert!(child.try_wait().unwrap().is_none());
 

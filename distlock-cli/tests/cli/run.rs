@@ -59,8 +59,8 @@ async fn empty_non_utf8_and_long_arguments_reach_the_command_unchanged() {
     );
 }
 
-/// If the supervisor's arguments included the command, `pkill -9 -f backup.sh` would also kill the
-/// supervisor, and nothing would be left to kill the script's children.
+/// The command must not appear in the supervisor's arguments. Otherwise `pkill -9 -f backup.sh`
+/// would also kill the supervisor, and nothing would be left to kill the script's children.
 #[tokio::test]
 async fn the_supervisors_arguments_do_not_include_the_command() {
     let (child, _) = script(MEMORY, "k", "echo backup.sh; cat").await;
@@ -131,8 +131,8 @@ async fn the_error_for_a_bad_shebang_names_the_interpreter() {
         (r"#!/bin/sh\r", r"`/bin/sh\r` ends in a carriage return"),
         ("#! /no/sh -e", "`/no/sh` doesn't exist"),
     ] {
-        // Write the script from another process. If we wrote it, one of our forks could still have
-        // it open, and then it couldn't be executed.
+        // Write the script from a subprocess. If this process opened the file for writing, a child
+        // forked by another test could inherit the descriptor, and executing the script would fail.
         let mut write = Command::new("sh");
         write
             .args(["-c", r#"printf "$0\n" > job; chmod +x job"#, line])
@@ -171,7 +171,7 @@ async fn the_lock_is_held_until_background_processes_exit() {
 }
 
 #[tokio::test]
-async fn a_failure_to_list_background_processes_does_not_leave_them_running() {
+async fn background_processes_are_stopped_even_if_listing_them_fails_at_first() {
     let (mut child, background) =
         script(MEMORY, "k --ttl 1h", "sleep 600 & echo $!; read -r _").await;
     let supervisor = Some(supervisor(&child).await);
@@ -238,10 +238,10 @@ async fn a_run_fails_if_its_background_process_is_interrupted() {
     assert_eq!(ended(child).await.signal, Some(Signal::TERM));
 }
 
-/// Like `su -c`, the shell starts the work in a new session. The signal terminates the shell, but
-/// not the work.
+/// The script starts its work in a new session, as `su -c` does. SIGTERM terminates the script's
+/// shell, but the work keeps running.
 #[tokio::test]
-async fn after_a_signal_the_lock_is_held_until_a_process_in_another_session_exits() {
+async fn the_lock_is_held_until_a_detached_process_that_survives_a_signal_exits() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
     for (end, is_for_distlock) in [
         ("wait", true),
@@ -257,8 +257,8 @@ async fn after_a_signal_the_lock_is_held_until_a_process_in_another_session_exit
         )
         .unwrap();
         assert_eq!(next_line(&mut child).await, "TERM");
-        // Give `distlock` time to exit too early. Its supervisor checks for remaining descendants
-        // four times a second.
+        // Wait long enough to notice if `distlock` exits too early. Its supervisor checks for
+        // remaining descendants four times a second.
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         assert!(
             child.try_wait().unwrap().is_none(),
@@ -283,8 +283,8 @@ async fn distlock_waits_for_a_process_in_another_session_that_shares_its_output(
         "exec 3<&0; setsid sh -c 'cat <&3 & echo $!'",
     )
     .await;
-    // Give `distlock` time to exit too early. Its supervisor checks for remaining descendants four
-    // times a second.
+    // Wait long enough to notice if `distlock` exits too early. Its supervisor checks for remaining
+    // descendants four times a second.
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert!(
         child.try_wait().unwrap().is_none(),
@@ -322,8 +322,9 @@ async fn a_daemon_is_killed_when_the_command_is_killed() {
     );
 }
 
-/// Each of the script's processes starts the next one and exits. They all keep the output open, so
-/// `ended` waits for them. If the test fails, they stop on their own.
+/// The script keeps forking: each process starts the next one and then exits. They all inherit
+/// stdout, so `ended` only returns once all of them are gone. If the test fails, the forking stops
+/// when stdin is closed.
 #[tokio::test]
 async fn a_command_that_keeps_forking_is_still_killed() {
     let text = "exec 3<&0; next() { read -t 0 <&3 || next & }; next; next; echo; sleep 600";
@@ -348,7 +349,7 @@ async fn the_command_is_killed_even_if_the_supervisor_is_killed() {
 }
 
 #[tokio::test]
-async fn if_the_supervisor_dies_distlock_kills_the_command_but_not_unrelated_children() {
+async fn killing_the_supervisor_kills_the_command_but_not_unrelated_processes() {
     let mut wrapper = Command::new("sh");
     wrapper.args([
         "-c",
@@ -446,8 +447,8 @@ async fn a_run_that_succeeds_during_an_outage_is_saved_once_the_store_is_back() 
     .await;
     server.shut_down().await;
     drop(child.stdin.take());
-    // The outage must last longer than `distlock` waits to release a lock that has no result to
-    // save.
+    // Keep the store down for longer than `distlock` would keep trying to release a lock if it had
+    // no result to save.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));

@@ -8,7 +8,7 @@ use harness::proxy::{Proxy, Way};
 use super::*;
 
 #[tokio::test]
-async fn a_rust_job_with_the_same_key_repeats_the_run_of_an_interrupted_command() {
+async fn a_rust_job_can_take_over_an_interrupted_run_from_the_cli() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "schedule job --every 1s --ttl 60 -- sh -c");
     // The SIGTERM that we send below will terminate this script.
@@ -142,8 +142,8 @@ async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
 async fn a_command_that_signals_its_own_group_does_not_stop_the_schedule() {
     for kill in ["kill 0", "kill -- -$$"] {
         let mut command = distlock(MEMORY, "schedule job --every 1s bash -c");
-        // Wait until the child has become `sleep`, because a child of bash misses any signal that
-        // arrives before its `exec`.
+        // Make the script wait until its background process has called `exec`, because a child of
+        // bash misses any signal that arrives before then.
         let started = r#"until [ "$(</proc/$!/comm)" = sleep ]; do :; done"#;
         let mut child = command
             .arg(format!(
@@ -169,7 +169,7 @@ async fn a_signal_to_distlocks_process_group_reaches_the_command() {
 }
 
 #[tokio::test]
-async fn startup_logs_the_next_due_time_and_likely_problems() {
+async fn the_scheduler_logs_the_next_run_time_and_likely_problems_at_startup() {
     let server = Server::start().await;
     let mut command = distlock(
         &server.url(),

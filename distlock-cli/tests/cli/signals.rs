@@ -146,8 +146,9 @@ async fn ctrl_c_during_the_release_terminates_distlock_with_sigint() {
     );
 }
 
+/// `distlock` must release the lock first, and must not write a core dump.
 #[tokio::test]
-async fn distlock_releases_the_lock_and_reraises_the_commands_fatal_signal_without_a_core_dump() {
+async fn distlock_exits_with_the_signal_that_killed_the_command() {
     let (server, folder) = (Server::start().await, Folder::new());
     for signal in [Signal::SEGV, Signal::KILL, Signal::PIPE] {
         let mut command = Command::new("sh");

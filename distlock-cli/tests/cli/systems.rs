@@ -1,5 +1,5 @@
-//! Tests the command on unusual systems: without procfs, a subreaper or threads, and with a broken
-//! certificate.
+//! Tests the command on unusual systems, such as those that have no procfs, don't support
+//! subreapers, can't start threads, or have a broken system certificate.
 
 use harness::certificates::Certificates;
 use harness::mysql::Mysql;
@@ -76,7 +76,7 @@ async fn distlock_warns_but_runs_the_command_if_subreapers_are_unsupported() {
     );
 }
 
-/// Uses a seccomp filter to simulate each file system that doesn't support a system call.
+/// Uses a seccomp filter to simulate file systems on which a required system call doesn't work.
 #[tokio::test]
 async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_syscall() {
     for (call, error) in [
@@ -108,7 +108,7 @@ async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_s
 }
 
 #[tokio::test]
-async fn an_ignored_system_time_zone_and_a_missing_user_name_are_reported() {
+async fn distlock_reports_an_ignored_system_time_zone_and_a_missing_user_name() {
     if !has_namespaces().await {
         return;
     }
@@ -141,14 +141,15 @@ async fn an_ignored_system_time_zone_and_a_missing_user_name_are_reported() {
 fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result<()> {
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const IF_EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ;
-    // These are the offsets of two fields in `seccomp_data`.
+    // The offsets of the system call number and of the first argument in `seccomp_data`.
     const NUMBER: u32 = 0;
     const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") {
         16
     } else {
         20
     };
-    // Each entry has an opcode, an operand, and how many instructions to skip if its test fails.
+    // Each BPF instruction consists of an opcode, an operand, and the number of instructions to
+    // skip if a comparison fails.
     let mut filter = [
         (LOAD, NUMBER, 0),
         (IF_EQUAL, call.try_into().unwrap(), 3),
@@ -232,7 +233,7 @@ async fn mysql_skips_a_malformed_system_certificate() {
 }
 
 #[tokio::test]
-async fn a_disk_out_of_inodes_allows_reads_and_cleanup_but_no_new_work() {
+async fn running_out_of_inodes_blocks_new_work_but_not_reads_or_cleanup() {
     const SCRIPT: &str = r#"
         mount -t tmpfs -o nr_inodes=64,mode=755 none "$1" && cd "$1" || exit
         for key in a b; do "$0" run $key --idempotent 1h true; done

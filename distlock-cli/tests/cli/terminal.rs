@@ -232,7 +232,8 @@ async fn restoring_a_forgotten_result_never_overwrites_a_newer_one() {
     assert_eq!(terminal.enter(show).await, newer);
 }
 
-/// A result may contain personal data, which doesn't belong in a log.
+/// `forget` prints the deleted result only on a terminal, because a result may contain personal
+/// data that shouldn't end up in a log.
 #[tokio::test]
 async fn forget_does_not_print_the_result_without_a_terminal() {
     let server = Server::start().await;
@@ -247,9 +248,9 @@ fn restoring_command(screen: &str) -> &str {
     screen.lines().find(is_command).expect(screen)
 }
 
-/// Runs `line` once with `flock` and once with `distlock run`. Each of the `steps` is a text to
-/// wait for and the keys to type when it appears. Asserts that both screens are equal and contain
-/// `expected`.
+/// Runs `line` once with `flock` and once with `distlock run`, and asserts that both produce the
+/// same output and that it contains `expected`. Each entry in `steps` is a prompt to wait for and
+/// the keys to type in response.
 async fn compare(line: &str, steps: &[(&str, &str)], expected: &str) {
     let server = Server::start().await;
     let screen = async |lock| {

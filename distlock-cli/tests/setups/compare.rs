@@ -121,21 +121,22 @@ mod tests {
     }
 
     #[test]
-    fn only_new_failures_are_reported_after_a_command_that_no_longer_fails() {
+    fn once_a_failing_command_is_fixed_later_commands_only_have_to_keep_working() {
         let old = ["a | fails | 2", "b | works | 1", "c | works | 0"];
         let new = ["a | works | 0", "b | works | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["c"]);
     }
 
     #[test]
-    fn differences_are_still_reported_after_a_command_that_fails_in_both_versions() {
+    fn an_unchanged_failure_does_not_hide_later_differences() {
         let old = ["a | fails | 2", "b | works | 1"];
         let new = ["a | fails | 2", "b | works | 0"];
         assert_eq!(differing(&old, &new), ["b"]);
     }
 
+    /// A command that used to repeat work and now fails instead isn't reported.
     #[test]
-    fn repeating_work_is_always_reported_but_failing_instead_of_repeating_is_not() {
+    fn duplicate_work_is_always_reported() {
         let old = ["a | fails | 125", "b | repeats | 0", "c | repeats | 0"];
         let new = ["a | repeats | 0", "b | repeats | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["a", "b"]);

@@ -14,9 +14,9 @@ pub(crate) struct Exception {
     pub(crate) reason: &'static str,
 }
 
-/// Removes the differences that an exception covers. Returns a message for each exception that is
-/// stale, because a command line that it lists no longer differs. Exceptions never cover repeated
-/// work or a missing recording.
+/// Removes the differences that are listed as exceptions, unless they involve duplicate work or a
+/// missing recording. Returns a message for each stale exception, which is one that lists a command
+/// line whose outcome no longer differs.
 pub(crate) fn apply<'a>(
     exceptions: impl IntoIterator<Item = &'a Exception>,
     differences: &mut Vec<Difference>,
@@ -43,7 +43,7 @@ mod tests {
     use crate::recordings::Step;
 
     #[test]
-    fn an_exception_covers_only_the_listed_commands_and_never_allows_repeated_work() {
+    fn exceptions_apply_only_to_the_listed_commands_and_never_to_duplicate_work() {
         let steps = |lines: [&str; 4]| lines.map(|line| Step::parse(&format!("row | {line}")));
         let old = steps([
             "a | works | 0",

@@ -23,7 +23,7 @@ const ONLY: &str = " | only ";
 
 #[derive(Clone)]
 pub(crate) struct Step {
-    /// The table's name, a colon and the row's name.
+    /// The name of the tested setup, in the form `table: row`.
     pub(crate) row: String,
     pub(crate) name: String,
     pub(crate) verdict: Verdict,
@@ -106,7 +106,7 @@ pub(crate) fn read(release: &str) -> Vec<Step> {
     read_all().remove(release).unwrap_or_default()
 }
 
-/// Replaces the steps of one table in a release's recording.
+/// Replaces the outcomes that are recorded for one release and one table of setups.
 pub(crate) fn replace(release: &str, table: &str, new: Vec<Step>) {
     static WRITER: Mutex<()> = Mutex::new(());
     let _writer = WRITER.lock().unwrap();
@@ -119,7 +119,7 @@ pub(crate) fn replace(release: &str, table: &str, new: Vec<Step>) {
     fs::write(FILE, to_text(&recordings)).unwrap();
 }
 
-/// The steps of each release.
+/// The recorded command lines and their outcomes, by release.
 type Recordings = BTreeMap<String, Vec<Step>>;
 
 fn read_all() -> Recordings {
@@ -140,7 +140,8 @@ fn read_all() -> Recordings {
 }
 
 fn to_text(recordings: &Recordings) -> String {
-    // For each step, group the releases by their outcome. The steps of a row stay in order.
+    // Group the releases by their outcome for each command line, and keep the command lines of each
+    // setup in order.
     let mut merged: Vec<(&Step, BTreeMap<String, Vec<&str>>)> = Vec::new();
     for (release, steps) in recordings {
         for step in steps {
@@ -203,7 +204,7 @@ mod tests {
         assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 
-    /// Without this test, an exception with a misspelled table name would go unnoticed.
+    /// Catches exceptions with a misspelled table name, which no other test would ever look at.
     #[test]
     fn each_exception_refers_to_a_recorded_setup_and_gives_a_reason() {
         let steps: Vec<_> = releases().iter().flat_map(|it| read(it)).collect();

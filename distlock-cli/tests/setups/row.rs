@@ -38,13 +38,13 @@ impl<'a> Row<'a> {
         }
     }
 
-    /// Sets a variable for all steps.
+    /// Sets an environment variable for every command in this setup.
     pub(crate) fn env(mut self, name: &str, value: &str) -> Self {
         self.variables.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Starts all steps through another program, such as `setpriv`.
+    /// Runs every command in this setup through a wrapper program, such as `setpriv`.
     pub(crate) fn under(mut self, wrapper: Vec<String>) -> Self {
         self.wrapper = wrapper;
         self
@@ -123,7 +123,8 @@ impl<'a> Row<'a> {
         self.push_run(&line, &ended);
     }
 
-    /// Records a fact that the row read from the store, such as the names of its records.
+    /// Records something that the test has read directly from the store, such as the names of its
+    /// records.
     pub(crate) fn observe(&self, name: &str, fact: &[String]) {
         self.push(name, Verdict::Works, format!("{fact:?}"), "");
     }

@@ -76,7 +76,7 @@ impl Row<'_> {
         }
         let holder = self.start("run moved --ttl 9s HOLD").await;
         name.move_to_second();
-        // Sleep, because we expect the holder to keep its lock, so there is no event to wait for.
+        // The holder should keep its lock, so there is no event to wait for. Sleep instead.
         tokio::time::sleep(AFTER_A_MOVE).await;
         self.end(holder).await;
     }

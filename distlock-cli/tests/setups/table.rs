@@ -9,7 +9,8 @@ use crate::exceptions::{EXCEPTIONS, apply};
 use crate::recordings::{self, Step, Verdict};
 use crate::row::Row;
 
-/// A group of rows that run together, or are all skipped if the machine is missing a dependency.
+/// A group of setups that are tested together. They are all skipped if the machine is missing a
+/// dependency.
 pub(crate) struct Table {
     name: &'static str,
     steps: RefCell<Vec<Step>>,
@@ -23,13 +24,13 @@ impl Table {
         }
     }
 
-    /// Starts a row whose steps use this `DISTLOCK_URL`.
+    /// Adds a setup whose commands use `url` as their `DISTLOCK_URL`.
     pub(crate) fn row(&self, name: &str, url: impl Into<String>) -> Row<'_> {
         Row::new(self, format!("{}: {name}", self.name), url.into())
     }
 
-    /// Adds a step. If a command line repeats within a row, it is numbered to keep step names
-    /// unique.
+    /// Records the outcome of a command line. If the same line runs more than once in a setup, it
+    /// is numbered to keep the names unique.
     pub(crate) fn push(&self, mut step: Step) {
         let mut steps = self.steps.borrow_mut();
         let line = step.name.clone();
@@ -53,8 +54,8 @@ impl Table {
     }
 
     fn record(&self, release: &str, steps: Vec<Step>) {
-        // Print the error messages, because a mistake in a test's setup looks just like a rejection
-        // by the release, and the test's author needs to tell them apart.
+        // Print the error messages, so that the test's author can tell whether the release really
+        // rejected a setup or the test itself has a mistake.
         for step in steps.iter().filter(|step| step.verdict != Verdict::Works) {
             let _ = writeln!(std::io::stderr(), "{step}\n    {}", step.message);
         }

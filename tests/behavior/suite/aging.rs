@@ -46,9 +46,8 @@ async fn expired_objects_do_not_accumulate(test: &Context) {
             "objects pile up: {first:?} after one period, and {second:?} after two"
         );
 
-        // Age the store again, because PostgreSQL may need a second sweep: it deletes a lock's row
-        // only after the rows of its waiters. A new process starts that sweep only after more time
-        // has passed.
+        // Simulate more time passing, so that the next process starts another cleanup. PostgreSQL
+        // may need two, because it deletes a lock's row only after the rows of the lock's waiters.
         cx.fixture.age(&cx.namespace).await;
     }
     if cx.has(Capability::Results) {
@@ -115,8 +114,8 @@ async fn use_locks(cx: &Context, locks: &LockManager, prefix: &str) {
     revoked.release().await.unwrap();
 }
 
-/// Makes idempotent and at-most-once calls. Each at-most-once mark is written with a one-year
-/// expiry, but no key is left in doubt, so the marks must still disappear.
+/// Makes idempotent and at-most-once calls. The in-progress markers of the at-most-once calls have
+/// a one-year expiry, but they must disappear sooner, because no key is left in doubt.
 async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     let key = |name: &str| format!("{prefix}-{name}");
     let charge = async |name, work| {
@@ -176,8 +175,8 @@ async fn crash(cx: &Context, period: &str) {
     .await;
 }
 
-/// Ages the store and starts short-lived processes, until they have deleted every object that is
-/// named after a key from a period or a job run.
+/// Repeatedly simulates the passage of time and starts short-lived processes, until their cleanup
+/// has deleted every object that belongs to one of the test's keys or to a job run.
 async fn until_keys_are_gone(test: &Context, cx: &Context) {
     let is_dead = |object: &Object| {
         let run = object.name.split_once("job@").map(|(_, run)| run);
@@ -208,8 +207,8 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
 
 type Counts = BTreeMap<&'static str, usize>;
 
-/// Returns the counts once they have stopped decreasing for a while. If they decrease later, that
-/// only makes the test less strict.
+/// Returns the object counts once they have stopped decreasing for a while. Returning too early
+/// can't fail the test, and only makes it less strict.
 async fn settled_counts(cx: &Context) -> Counts {
     let (mut last, mut fell) = (counts(cx).await, Instant::now());
     while fell.elapsed() < 4 * SECOND {

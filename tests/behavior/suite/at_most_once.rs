@@ -21,23 +21,23 @@ tests![
     definite_error_does_not_leave_the_key_in_doubt(Results),
     key_is_not_in_doubt_if_the_function_never_started(Results),
     recovered_result_is_saved(Results),
-    function_runs_again_if_recover_finds_nothing_after_the_settle_time(Results),
-    store_reports_the_age_of_a_mark(Results),
-    renewal_does_not_rewrite_the_mark(Results),
-    success_leaves_no_mark(Results),
+    the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(Results),
+    the_store_reports_the_age_of_an_in_progress_marker(Results),
+    renewing_the_lock_does_not_rewrite_the_in_progress_marker(Results),
+    a_successful_call_leaves_no_in_progress_marker_behind(Results),
     a_successful_call_takes_two_to_four_requests(Results),
-    a_dropped_call_updates_its_mark_and_then_releases_its_lock(Results),
-    call_cleans_up_its_mark_before_returning(Results),
+    a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(Results),
+    a_call_deletes_its_in_progress_marker_before_returning(Results),
     recover_replaces_an_unreadable_result(Results),
     recover_keeps_running_after_its_caller_is_dropped(Results),
     many_concurrent_calls_do_not_lose_their_locks(Results, Servers),
     lock_is_not_lost_on_a_slow_link(Results, Proxies),
     late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(Results),
-    marks_work_on_a_store_that_does_not_implement_replace_result(Results),
+    at_most_once_works_on_a_store_that_does_not_implement_replace_result(Results),
     in_doubt_key_rejects_a_different_fingerprint(Results),
-    late_cleanup_does_not_clear_the_next_attempts_mark(Results),
+    a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(Results),
     key_is_not_in_doubt_after_a_short_lived_result_expires(Results),
-    each_nested_attempt_under_one_outer_lock_has_its_own_outcome(Results)
+    nested_attempts_under_the_same_lock_are_tracked_separately(Results)
 ];
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
@@ -82,7 +82,7 @@ async fn doubted(request: LockRequest) -> String {
     }
 }
 
-/// Returns the mark for key `k`, or JSON null if there is none.
+/// Returns the in-progress marker for key `k`, or JSON null if there is none.
 pub(super) async fn mark(cx: &Context) -> serde_json::Value {
     let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
@@ -91,8 +91,8 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
         .unwrap_or_default()
 }
 
-/// Asserts that the mark for `k` is gone. If the mark is on a different shard than the result, it
-/// may instead remain until the result expires.
+/// Asserts that the in-progress marker for `k` is gone. If the marker and the result are on
+/// different shards, the marker may instead remain until the result expires.
 pub(super) async fn assert_mark_ends_with_result(cx: &Context, case: &str) {
     let mark = mark(cx).await;
     let store = cx.other.store();
@@ -173,7 +173,7 @@ async fn error_panic_or_cancellation_leaves_the_key_in_doubt(cx: &Context) {
     }
 }
 
-/// Simulates the crash by expiring the locks, because the store can't tell the difference.
+/// Simulates a crash by expiring the caller's locks, which looks the same to the store.
 async fn crash_leaves_the_key_in_doubt(cx: &Context) {
     let first = Call::of(|work| {
         charge(
@@ -220,10 +220,12 @@ async fn definite_error_does_not_leave_the_key_in_doubt(cx: &Context) {
     assert_eq!(charge(cx.other.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-/// The store has written the mark, but the call is dropped before the reply arrives.
+/// The call is dropped after the store has written its in-progress marker, but before the store's
+/// reply arrives.
 async fn key_is_not_in_doubt_if_the_function_never_started(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // Depending on the store, either the acquisition or the next request creates the mark.
+    // Depending on the store, the in-progress marker is written either when the lock is acquired or
+    // by the next request.
     let method = if is_piggybacked(cx).await {
         "acquire"
     } else {
@@ -272,7 +274,8 @@ async fn recovered_result_is_saved(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-async fn function_runs_again_if_recover_finds_nothing_after_the_settle_time(cx: &Context) {
+/// A lookup that finds nothing is only trusted after the `settle` time has passed.
+async fn the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(cx: &Context) {
     const SETTLE: Duration = Duration::from_secs(2);
     let begin = Instant::now();
     leave_in_doubt(cx.locks.lock("k")).await;
@@ -299,12 +302,12 @@ async fn function_runs_again_if_recover_finds_nothing_after_the_settle_time(cx: 
     assert_eq!(doubted(cx.locks.lock("k")).await, "other");
 }
 
-/// Each attempt to recover uses a new lock manager. It has never seen the mark, so it can only
-/// learn the mark's age from the store.
-async fn store_reports_the_age_of_a_mark(cx: &Context) {
+/// Each recovery attempt uses a new lock manager that has never seen the in-progress marker, so the
+/// marker's age can only come from the store.
+async fn the_store_reports_the_age_of_an_in_progress_marker(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
-    // Kubernetes has no server clock to report the age, so there a single process has to watch the
-    // mark until `settle` has passed.
+    // Kubernetes can't report the marker's age, because it doesn't expose a server clock. On that
+    // store, reuse one lock manager, which observes the marker until `settle` has passed.
     let is_told = cx
         .fixture
         .address("")
@@ -325,7 +328,7 @@ async fn store_reports_the_age_of_a_mark(cx: &Context) {
     .await;
 }
 
-async fn renewal_does_not_rewrite_the_mark(cx: &Context) {
+async fn renewing_the_lock_does_not_rewrite_the_in_progress_marker(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k").ttl(SHORT_TTL), work)).await;
     let before = spy.requests().len();
@@ -341,7 +344,7 @@ async fn renewal_does_not_rewrite_the_mark(cx: &Context) {
 
 /// Covers each way to save a result: with the release, after queueing, with several keys, under an
 /// outer lock, and from `recover`.
-async fn success_leaves_no_mark(cx: &Context) {
+async fn a_successful_call_leaves_no_in_progress_marker_behind(cx: &Context) {
     let assert_no_mark = async |case: &str| {
         assert_mark_ends_with_result(cx, case).await;
         assert!(cx.locks.forget("k").await.unwrap(), "{case}");
@@ -376,7 +379,8 @@ async fn success_leaves_no_mark(cx: &Context) {
     assert_no_mark("after `recover`").await;
 }
 
-/// Returns whether the store creates the mark in the same request that acquires the lock.
+/// Returns whether the store writes the in-progress marker in the same request that acquires the
+/// lock.
 async fn is_piggybacked(cx: &Context) -> bool {
     let (locks, spy) = cx.spied().await;
     let call = Call::of(|work| charge(locks.lock("probe"), work)).await;
@@ -401,9 +405,9 @@ async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
     assert_eq!(spy.requests(), expected);
 }
 
-/// A dropped call sends three requests: it checks for a result, records in the mark that the
-/// attempt has ended, and only then releases the lock.
-async fn a_dropped_call_updates_its_mark_and_then_releases_its_lock(cx: &Context) {
+/// A dropped call sends three requests. It checks for a saved result, updates its in-progress
+/// marker to show that the attempt has ended, and only then releases the lock.
+async fn a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let body = Body::default();
     let mut call = charge(locks.lock("k"), body.returns(1));
@@ -423,11 +427,11 @@ async fn a_dropped_call_updates_its_mark_and_then_releases_its_lock(cx: &Context
     spy.heal();
 }
 
-/// The cleanup can't be left to a background task, because the process may exit as soon as the call
-/// has returned.
-async fn call_cleans_up_its_mark_before_returning(cx: &Context) {
+/// A call must delete its in-progress marker itself instead of leaving that to a background task,
+/// because the process may exit as soon as the call has returned.
+async fn a_call_deletes_its_in_progress_marker_before_returning(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    // With several keys, most stores need a separate request to delete the mark.
+    // If a call locks several keys, most stores need a separate request to delete the marker.
     for keys in [&["k"][..], &["k", "a"]] {
         let request = || locks.lock_all(keys.iter().copied()).wait(LONG);
         let body = Body::default();
@@ -436,7 +440,8 @@ async fn call_cleans_up_its_mark_before_returning(cx: &Context) {
         spy.inject(Fault::HoldRequestsTo("replace_result"));
         body.finish();
         cx.until_saved("k").await;
-        // If the call doesn't wait for the deletion, it returns before this timeout.
+        // The request that deletes the marker is being held back, so the call only returns within
+        // this timeout if it doesn't wait for that request.
         if let Ok(returned) = tokio::time::timeout(Duration::from_millis(200), &mut first).await {
             returned.unwrap().unwrap();
             assert_mark_ends_with_result(cx, "after an early return").await;
@@ -497,8 +502,8 @@ async fn recover_keeps_running_after_its_caller_is_dropped(cx: &Context) {
     }
 }
 
-/// Many at-most-once calls run for longer than their ttl, with 5 ms of latency to the store. An
-/// unrelated call without a mark runs alongside them, and must also keep its lock.
+/// Runs many at-most-once calls for longer than their ttl, with 5 ms of latency to the store. An
+/// ordinary idempotent call runs alongside them, and must also keep its lock.
 async fn many_concurrent_calls_do_not_lose_their_locks(cx: &Context) {
     // Make fewer calls on Kubernetes, because it has no batch requests and its server allows only a
     // few requests per second.
@@ -522,7 +527,8 @@ async fn many_concurrent_calls_do_not_lose_their_locks(cx: &Context) {
     let charges = (0..calls)
         .map(|order| tokio::spawn(charge(request(format!("order:{order}")), work().boxed())));
 
-    // If one call fails, the others wait at the barrier forever, so don't await them in order.
+    // Await the calls in the order in which they finish, because if one fails, the others wait at
+    // the barrier forever.
     let mut charges: futures_util::stream::FuturesUnordered<_> = charges.collect();
     while let Some(call) = futures_util::StreamExt::next(&mut charges).await {
         call.unwrap().unwrap();
@@ -540,8 +546,9 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
         return SHORT_TTL;
     }
 
-    // On a slow machine, three freshly started JVMs can need more than the short ttl for a burst.
-    // Send a trial burst to warm them up and time them. With the default ttl, it needs no renewals.
+    // Send a trial burst to warm up the three ZooKeeper JVMs and measure their speed, because on a
+    // slow machine a burst can take longer than `SHORT_TTL`. The trial uses the default ttl, so its
+    // locks don't need to be renewed.
     let begin = Instant::now();
     let charges = (0..calls).map(|order| {
         let request = cx.locks.lock(format!("warm-up:{order}")).wait(LONG);
@@ -556,10 +563,10 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     (begin.elapsed() * 2).clamp(SHORT_TTL, LONG)
 }
 
-/// The link is so slow that each renewal has time for only a few requests.
+/// Delays the store's replies so much that only a few round trips fit into each renewal.
 async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
-    // Use a shorter delay on MySQL, where every renewal takes several round trips.
-    // `docs/guarantees.md` states that limit.
+    // Use a shorter delay on MySQL, where every renewal takes several round trips. This limitation
+    // is documented in `docs/guarantees.md`.
     let is_mysql = cx
         .fixture
         .address("")
@@ -590,7 +597,8 @@ async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// Another caller holds the lock when the result arrives, but doesn't start the work.
+/// The first call's lock expires, and a second caller acquires it without starting the work. The
+/// first call must keep trying to save its result until the lock is free again.
 async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k"), work)).await;
@@ -615,8 +623,8 @@ async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Contex
     );
 }
 
-/// Wraps a store without forwarding `replace_result`, so marks are updated the way earlier versions
-/// do it.
+/// Wraps a store without forwarding `replace_result`, so that in-progress markers are updated the
+/// same way as in earlier versions.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -627,7 +635,7 @@ impl Store for Wrapper {
     harness::forward_store!(inner: check, connect, forget, status);
 }
 
-async fn marks_work_on_a_store_that_does_not_implement_replace_result(cx: &Context) {
+async fn at_most_once_works_on_a_store_that_does_not_implement_replace_result(cx: &Context) {
     let inner = cx.manager().await.store();
     let builder = LockManager::builder().store(Wrapper { inner });
     let wrapped = builder
@@ -667,12 +675,13 @@ async fn in_doubt_key_rejects_a_different_fingerprint(_: &Context) {
     assert_eq!(pay(1, 100).await.unwrap(), 5);
 }
 
-/// The first call tries to clear its mark only after a second call has started.
-async fn late_cleanup_does_not_clear_the_next_attempts_mark(cx: &Context) {
+/// The first call loses its lock, and only tries to delete its in-progress marker after a second
+/// call has written a new one.
+async fn a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(cx: &Context) {
     let first =
         Call::of(|work| charge(cx.locks.lock("k"), work.map(|_| Err(DECLINED)).boxed())).await;
     cx.expire("k").await;
-    // Simulate the store losing the mark as well.
+    // Simulate the store losing the in-progress marker along with the lock.
     let mut lock = Lock::new("k%distlock.mark", "", TTL);
     lock.timeout = LONG;
     assert!(cx.other.store().forget(lock).await.unwrap());
@@ -681,8 +690,8 @@ async fn late_cleanup_does_not_clear_the_next_attempts_mark(cx: &Context) {
     assert_eq!(doubted(cx.locks.lock("k").wait(LONG)).await, "other");
 }
 
-/// With a short `idempotent` time, the mark is written with a longer expiry than the result. A
-/// leftover mark would therefore put the key in doubt once the result expires.
+/// If the `idempotent` duration is short, the in-progress marker has a longer expiry than the
+/// result. A marker that was left behind would put the key in doubt once the result expires.
 async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     let pay = |value| {
         cx.locks
@@ -695,7 +704,7 @@ async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
-async fn each_nested_attempt_under_one_outer_lock_has_its_own_outcome(cx: &Context) {
+async fn nested_attempts_under_the_same_lock_are_tracked_separately(cx: &Context) {
     under(cx.locks.lock("k"), async {
         charge(cx.locks.lock("k"), fails(DECLINED))
             .await

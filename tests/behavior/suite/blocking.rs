@@ -8,7 +8,7 @@ use super::*;
 tests![
     blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime,
     a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked,
-    the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_panics,
+    dropping_a_guard_or_panicking_releases_the_lock_immediately,
     an_async_call_receives_the_result_that_a_blocking_call_saved(Results),
     blocking_calls_support_reentrancy_and_fencing_tokens,
     shutdown_waits_for_a_blocking_function_to_finish
@@ -92,7 +92,7 @@ async fn a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked(cx: &C
     assert_eq!(lost(outcome), LostReason::Revoked);
 }
 
-async fn the_lock_is_free_immediately_after_a_guard_is_dropped_or_a_function_panics(cx: &Context) {
+async fn dropping_a_guard_or_panicking_releases_the_lock_immediately(cx: &Context) {
     let (locks, other) = (cx.locks.clone(), cx.other.clone());
     on_plain_thread(move || {
         let is_free = || {

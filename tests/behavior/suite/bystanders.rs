@@ -28,7 +28,8 @@ const BYSTANDER_TTL: Duration = Duration::from_secs(5);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Holds a lock in both lock managers while `trouble` runs, and for at least one ttl.
+/// Holds one lock in each lock manager until `trouble` has finished and at least one ttl has
+/// passed. Panics if either lock is lost.
 async fn beside(cx: &Context, trouble: impl Future<Output = ()>) {
     let ours = hold(cx.locks.lock("ours").ttl(BYSTANDER_TTL)).await;
     let theirs = hold(cx.other.lock("theirs").ttl(BYSTANDER_TTL)).await;
@@ -59,9 +60,10 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<Stri
 /// runs to completion, or is polled once more and stalls forever.
 async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     let unconnected = cx.builder().build_lazy().unwrap();
-    // On the memory store, make one call first to start the watchdog. That store replies within one
-    // poll, so if the first poll were spent waiting for the watchdog, the last poll would start the
-    // function. The call would then correctly keep its lock, and the test would fail.
+    // On the memory store, start the watchdog in advance by making one call. Otherwise the stalled
+    // call would spend its first poll waiting for the watchdog. Because this store replies
+    // immediately, its last poll would then start the function, and it would rightly keep its lock,
+    // which would fail the test.
     if cx.fixture.address("").is_none() {
         plain_call(&unconnected).await;
     }
@@ -102,7 +104,7 @@ async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     unconnected.shutdown(LONG).await;
 }
 
-/// A runtime is blocked while it is replaying large results and acquiring a new key. The results
+/// Blocks a runtime while it is fetching large saved results and acquiring a new key. The results
 /// don't fit in the socket buffers, and the request for the new key may be in the same batch.
 async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
     let (is_blocked, blocked) = oneshot::channel();
@@ -119,10 +121,10 @@ async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
                     result.unwrap();
                 }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
-                // Give the requests time to be sent. On a slow machine they may not be sent in
-                // time, which only weakens the test. The outcomes aren't checked, because a replay
-                // may finish early. On Kubernetes, a replay fails because the result was too large
-                // to save.
+                // Poll briefly, so that the requests are sent. If a slow machine doesn't send them
+                // in time, the test is merely less strict. Ignore the outcomes, because a call may
+                // finish early, and on Kubernetes it fails because its result was too large to
+                // save.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -141,7 +143,8 @@ async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
         .unwrap();
 }
 
-/// Transferring all results takes longer than a ttl, both when saving and when replaying them.
+/// The link is so slow that saving all the results takes longer than a ttl, and so does fetching
+/// them again.
 async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
     const CALLS: usize = 40;
     // Kubernetes doesn't support large results.
@@ -166,9 +169,10 @@ async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
             while let Some(result) = calls.next().await {
                 assert!(result.unwrap().starts_with('a'));
                 ended.set(ended.get() + 1);
-                // On a slow machine, results arrive faster than this thread can parse them. The
-                // test itself causes that backlog, so yield to keep the plain call from waiting
-                // behind it. This makes the test weaker on such machines.
+                // Yield, so that the other call doesn't have to wait while this loop parses
+                // results. On a slow machine they arrive faster than they can be parsed, and that
+                // backlog is the test's own fault. Yielding makes the test less strict on such
+                // machines.
                 yield_now().await;
             }
         };
@@ -246,8 +250,8 @@ async fn requests_that_hang_on_one_key_do_not_affect_other_locks(cx: &Context) {
     holder.release().await.unwrap();
 }
 
-/// Replies take 1.2 s. Renewals must succeed even with a short command timeout, and even while
-/// other calls time out.
+/// Delays each reply by 1.2 s. Renewals must still succeed, even with a short command timeout and
+/// while other calls time out.
 async fn slow_store_is_not_treated_as_down(cx: &Context) {
     const LEADER_TTL: Duration = Duration::from_secs(15);
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
@@ -308,8 +312,8 @@ async fn slow_store_is_not_treated_as_down(cx: &Context) {
     tokio::join!(locks.shutdown(LONG), new_process.shutdown(LONG));
 }
 
-/// Replies take 0.9 s. Some calls give up sooner because of their `wait`, their ttl, or an outer
-/// timeout.
+/// Delays each reply by 0.9 s. Some calls give up before their reply arrives, because their `wait`,
+/// their ttl or an outer timeout runs out.
 async fn calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(cx: &Context) {
     const ROUNDS: u32 = 30;
     const CALLS_PER_ROUND: u32 = 4;
@@ -351,8 +355,8 @@ async fn calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(cx: &Co
     assert!(failures.is_empty(), "{failures:?}");
     assert!(closed <= 2, "{closed} connections were closed");
 
-    // Allow more requests on Redlock, which is the only store without results. It acknowledges a
-    // release as soon as a quorum has replied, so the release is sent again.
+    // Allow more requests on Redlock, which is the only store that can't save results. Redlock
+    // returns from a release as soon as a quorum has replied, so each release is sent again.
     let per_call = if cx.has(Capability::Results) { 4 } else { 8 };
     let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");

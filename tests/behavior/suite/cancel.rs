@@ -7,13 +7,13 @@ use std::task::Poll;
 use super::*;
 
 tests![
-    dropping_before_the_first_poll_sends_no_requests,
-    dropping_at_any_await_point_leaks_nothing,
-    dropping_while_the_holder_releases_leaks_nothing,
-    dropping_a_writer_that_waits_for_a_reader_leaks_nothing(Shared),
-    dropping_before_the_grant_arrives_releases_the_lock,
+    a_call_that_is_dropped_before_its_first_poll_sends_no_requests,
+    dropping_a_call_at_any_await_point_leaks_nothing,
+    dropping_a_waiter_while_the_lock_is_being_released_leaks_nothing,
+    dropping_a_waiting_writer_leaks_nothing(Shared),
+    dropping_a_call_before_the_store_replies_releases_the_lock,
     aborting_many_concurrent_calls_leaks_nothing,
-    dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled,
+    dropping_a_call_frees_the_lock_even_if_the_next_waiter_is_not_polled,
     unpolled_waiter_does_not_block_later_waiters(Queue),
     unpolled_multi_key_call_does_not_keep_its_first_key_locked
 ];
@@ -23,7 +23,7 @@ async fn annotated(key: String) -> Outcome {
     returns(1).await
 }
 
-async fn dropping_before_the_first_poll_sends_no_requests(cx: &Context) {
+async fn a_call_that_is_dropped_before_its_first_poll_sends_no_requests(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for mode in cx.modes() {
         drop(mode.of(locks.lock("k")).acquire());
@@ -54,7 +54,7 @@ async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
     .await
 }
 
-async fn dropping_at_any_await_point_leaks_nothing(cx: &Context) {
+async fn dropping_a_call_at_any_await_point_leaks_nothing(cx: &Context) {
     let by_hand = |request: LockRequest| {
         async { request.acquire().await?.release().await.map(|()| 1) }.boxed()
     };
@@ -76,7 +76,7 @@ async fn dropping_at_any_await_point_leaks_nothing(cx: &Context) {
     }
 }
 
-async fn dropping_while_the_holder_releases_leaks_nothing(cx: &Context) {
+async fn dropping_a_waiter_while_the_lock_is_being_released_leaks_nothing(cx: &Context) {
     let case = async |mode: Mode, count: usize, turn: usize| {
         let held = if mode.is_shared() || !cx.has(Capability::Shared) {
             Write
@@ -104,7 +104,7 @@ async fn dropping_while_the_holder_releases_leaks_nothing(cx: &Context) {
     }
 }
 
-async fn dropping_a_writer_that_waits_for_a_reader_leaks_nothing(cx: &Context) {
+async fn dropping_a_waiting_writer_leaks_nothing(cx: &Context) {
     let reader = hold(Read.of(cx.other.lock("k"))).await;
     let slow = distlock::Backoff::new(Duration::from_millis(2), TTL).unwrap();
     for (steps, turn) in (1..=5).flat_map(|steps| [(steps, 0), (steps, 1)]) {
@@ -124,7 +124,7 @@ async fn dropping_a_writer_that_waits_for_a_reader_leaks_nothing(cx: &Context) {
     reader.release().await.unwrap();
 }
 
-async fn dropping_before_the_grant_arrives_releases_the_lock(cx: &Context) {
+async fn dropping_a_call_before_the_store_replies_releases_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     for request in [
         locks.lock("a"),
@@ -155,7 +155,7 @@ async fn aborting_many_concurrent_calls_leaks_nothing(cx: &Context) {
     calls.shutdown().await;
 }
 
-async fn dropping_frees_the_lock_even_if_the_next_waiter_is_not_polled(cx: &Context) {
+async fn dropping_a_call_frees_the_lock_even_if_the_next_waiter_is_not_polled(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let [mut first, mut second] =
         [1, 2].map(|value| locks.lock("k").wait(LONG).run(returns(value)).boxed());

@@ -49,7 +49,8 @@ async fn idle_waiters_stop_polling_without_missing_events(cx: &Context) {
     })
     .await;
     let keeps_readers_out = async || {
-        // On Redis and PostgreSQL, a queue entry would expire in this time without a heartbeat.
+        // Stay idle for longer than a queue entry lasts without a heartbeat on Redis and
+        // PostgreSQL.
         until_idle(&spy, Some("0"), 5_500).await;
         Read.of(cx.other.lock("0"))
             .acquire()

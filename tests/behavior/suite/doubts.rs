@@ -12,14 +12,14 @@ tests![
     resolve_saves_a_result(Results),
     forget_holds_the_lock_while_deleting_a_saved_result(Results),
     forget_is_rejected_while_a_call_is_running(Results),
-    forget_is_rejected_while_a_call_that_lost_its_lock_is_running(Results),
+    forget_is_rejected_even_if_the_running_call_has_lost_its_lock(Results),
     forget_doubt_does_not_clear_a_newer_attempt(Results),
     forget_doubt_is_rejected_before_the_settle_time_has_passed(Results),
     a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(Results),
     in_doubt_key_reports_how_the_attempt_ended(Results),
     an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(Results),
-    keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(Results),
-    resolve_leaves_no_mark(Results)
+    a_key_can_stay_in_doubt_for_longer_than_results_are_retained(Results),
+    resolve_leaves_no_in_progress_marker_behind(Results)
 ];
 
 async fn listed(cx: &Context, prefix: &str) -> Vec<String> {
@@ -126,7 +126,8 @@ async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
     );
 }
 
-/// Without the lock, a delayed deletion could remove the next call's result.
+/// `forget` must hold the lock, because a delayed deletion could otherwise remove the result of the
+/// next call.
 async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     leave_in_doubt(cx.locks.lock("k")).await;
@@ -135,7 +136,8 @@ async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
         !spy.requests().contains(&"forget"),
         "a doubt has no result to delete"
     );
-    // A call without `at_most_once` saves a result and leaves the mark in place.
+    // A call without `at_most_once` saves its result, but doesn't delete the in-progress marker
+    // that the failed attempt left behind.
     leave_in_doubt(cx.locks.lock("k")).await;
     pay(cx.locks.lock("k"), returns(1)).await.unwrap();
     spy.inject(Fault::HoldAnswersTo("forget"));
@@ -146,7 +148,7 @@ async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
     assert!(forgetting.await.unwrap().unwrap());
 }
 
-async fn forget_is_rejected_while_a_call_that_lost_its_lock_is_running(cx: &Context) {
+async fn forget_is_rejected_even_if_the_running_call_has_lost_its_lock(cx: &Context) {
     let running = Call::of(|work| charge(cx.locks.lock("k").on_lost(OnLost::Finish), work)).await;
     cx.expire("k").await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
@@ -202,8 +204,8 @@ async fn forget_doubt_is_rejected_before_the_settle_time_has_passed(cx: &Context
     );
 }
 
-/// Each attempt uses a new lock manager, which hasn't seen the mark before. This mimics an operator
-/// who runs the `distlock` command repeatedly.
+/// Each attempt uses a new lock manager, which hasn't seen the in-progress marker before. This
+/// mimics an operator who runs the `distlock` command repeatedly.
 async fn a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(cx: &Context) {
     let request = once(cx.locks.lock("k")).recover(Duration::from_secs(1), || async { Ok(None) });
     let failed = request.run(fails(LockError::NotInstalled)).await;
@@ -262,8 +264,8 @@ async fn in_doubt_key_reports_how_the_attempt_ended(cx: &Context) {
     assert!(ended("lost").await.unwrap().contains("lock `lost`"));
 }
 
-/// The failed attempt shares its token with the outer call, which is still running, so the attempt
-/// could be mistaken for a running one.
+/// A nested attempt uses the same lock token as its outer call. After it has failed, it must not be
+/// mistaken for a running attempt just because the outer call still holds the lock.
 async fn an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(cx: &Context) {
     under(cx.locks.lock("k"), async {
         leave_in_doubt(cx.locks.lock("k")).await;
@@ -272,7 +274,7 @@ async fn an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(cx: &
     .await;
 }
 
-async fn keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(cx: &Context) {
+async fn a_key_can_stay_in_doubt_for_longer_than_results_are_retained(cx: &Context) {
     let year = 365 * KEEP;
     let request = || {
         let request = cx.locks.lock("k").idempotent(Duration::from_secs(1));
@@ -299,8 +301,8 @@ async fn keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(cx:
         "{refused}"
     );
 
-    // A resolved result is retained for the `idempotent` time, and the key isn't in doubt
-    // afterwards.
+    // The result that `resolve` saves expires after the `idempotent` duration. After that, the
+    // function can run again, because the key is no longer in doubt.
     assert!(cx.other.resolve("k", &1).await.unwrap());
     until("the next run", async || {
         request().run(returns(2)).await.unwrap() == 2
@@ -308,7 +310,7 @@ async fn keep_doubt_can_keep_a_key_in_doubt_for_longer_than_a_result_is_kept(cx:
     .await;
 }
 
-async fn resolve_leaves_no_mark(cx: &Context) {
+async fn resolve_leaves_no_in_progress_marker_behind(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
     for result in [1, 2] {
         assert!(cx.other.resolve("k", &result).await.unwrap());

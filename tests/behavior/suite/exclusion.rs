@@ -7,7 +7,7 @@ tests![
     contending_callers_never_hold_conflicting_modes_together,
     timeout_error_names_the_holder,
     call_polled_after_its_deadline_returns_busy,
-    call_gives_up_when_either_retry_or_wait_runs_out
+    a_call_gives_up_when_it_runs_out_of_either_retries_or_time
 ];
 
 async fn only_one_of_two_racing_callers_wins_unless_they_share_the_lock(cx: &Context) {
@@ -35,7 +35,8 @@ async fn only_one_of_two_racing_callers_wins_unless_they_share_the_lock(cx: &Con
     }
 }
 
-/// The callers are futures in a single task, but they exclude each other just like processes.
+/// All callers are futures in a single task, but they must exclude each other as if they were
+/// separate processes.
 async fn contending_callers_never_hold_conflicting_modes_together(cx: &Context) {
     let inside = RefCell::new(Vec::new());
     let caller = async |number: usize, mode: Mode| {
@@ -71,8 +72,8 @@ async fn contending_callers_never_hold_conflicting_modes_together(cx: &Context) 
     .await;
 }
 
-/// Repeats a short wait until the error names the holder. A slow store may not reply in time on the
-/// first try.
+/// Asserts that a short wait for the lock times out with an error that names `owner` as the holder.
+/// Retries if it doesn't, because a slow store may not reply in time.
 pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
     let wait = Duration::from_millis(300);
     until("a wait that names the holder", async || {
@@ -132,10 +133,10 @@ async fn call_polled_after_its_deadline_returns_busy(cx: &Context) {
     .await;
 }
 
-async fn call_gives_up_when_either_retry_or_wait_runs_out(cx: &Context) {
+async fn a_call_gives_up_when_it_runs_out_of_either_retries_or_time(cx: &Context) {
     let _holder = hold(cx.other.lock("k")).await;
-    // Retry the scenario, because the call only waits as long as its backoff, and a slow store may
-    // not reply in that time.
+    // Repeat until the call reports a busy lock. It gives up after a single backoff delay, and a
+    // slow store may not have replied by then.
     until("a refusal", async || {
         cx.locks
             .lock("k")

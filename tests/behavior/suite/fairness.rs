@@ -7,12 +7,12 @@ use super::*;
 
 tests![
     readers_do_not_starve_writers(Shared),
-    readers_do_not_starve_a_writer_of_two_keys(Shared),
+    readers_do_not_starve_a_writer_that_needs_two_keys(Shared),
     retrying_writer_does_not_starve_readers(Shared),
     a_reserved_lock_admits_only_writers_until_the_reservation_expires(Shared),
     reservation_takes_priority_over_the_queue(Shared, Queue),
-    a_multi_key_call_retrying_for_a_busy_key_leaves_its_other_keys_available(Shared),
-    waiter_leaves_no_reservation(Shared, Queue, Fencing)
+    a_retrying_multi_key_call_does_not_block_the_keys_that_are_free(Shared),
+    a_queued_writer_does_not_block_readers_after_it_releases_the_lock(Shared, Queue, Fencing)
 ];
 
 const RESERVED: &str = "another caller, which waits for it";
@@ -51,9 +51,10 @@ async fn readers_do_not_starve_writers(cx: &Context) {
     .await;
 }
 
-/// Readers start on the second key after the writer has reserved the first. If each key had its own
-/// cycle of reservation and cooldown, the two would never be free at the same time.
-async fn readers_do_not_starve_a_writer_of_two_keys(cx: &Context) {
+/// Readers start using the second key after the writer has reserved the first. The writer must
+/// reserve both keys together, because reservations that start and expire independently would never
+/// leave both keys free at the same time.
+async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
     let every = |millis| {
         let pause = Duration::from_millis(millis);
         Backoff::new(pause, pause).unwrap()
@@ -92,7 +93,7 @@ async fn retrying_writer_does_not_starve_readers(cx: &Context) {
     .await;
 }
 
-async fn a_multi_key_call_retrying_for_a_busy_key_leaves_its_other_keys_available(cx: &Context) {
+async fn a_retrying_multi_key_call_does_not_block_the_keys_that_are_free(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key));
     let _kept = hold(reader("b")).await;
     poll_until(
@@ -145,8 +146,8 @@ async fn a_reserved_lock_admits_only_writers_until_the_reservation_expires(cx: &
     drop(hold(newcomer().wait(LONG)).await);
 }
 
-/// The reservation blocks the waiter, so the caller that holds the reservation must not have to
-/// wait behind the queue.
+/// A caller that has reserved the lock must be able to skip the queue, because the queued waiters
+/// are themselves blocked by its reservation.
 async fn reservation_takes_priority_over_the_queue(cx: &Context) {
     for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
         let newcomer = || held.of(cx.other.lock(key));
@@ -168,7 +169,7 @@ async fn reservation_takes_priority_over_the_queue(cx: &Context) {
     }
 }
 
-async fn waiter_leaves_no_reservation(cx: &Context) {
+async fn a_queued_writer_does_not_block_readers_after_it_releases_the_lock(cx: &Context) {
     for request in [
         cx.locks.lock("k").fencing_token(true),
         cx.locks.lock_all(["k", "l"]),

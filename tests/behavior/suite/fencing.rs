@@ -11,7 +11,7 @@ tests![
     a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(Fencing),
     nested_call_reuses_the_outer_token(Fencing),
     a_call_that_waited_receives_a_fresh_token_and_lease(Fencing),
-    multi_key_token_exceeds_the_counter_of_every_key(Fencing, Proxies)
+    a_multi_key_fencing_token_is_higher_than_the_last_token_of_each_key(Fencing, Proxies)
 ];
 
 /// Acquires and releases locks, and returns their fencing token.
@@ -96,8 +96,8 @@ async fn tokens_increase_after_a_local_handover(cx: &Context) {
     }
 }
 
-/// The waiter must not inherit the fencing token of the first key, because that token may be lower
-/// than the last one issued for the second key.
+/// A multi-key waiter must not inherit the fencing token from the previous holder of its first key,
+/// because that token may be lower than the last one issued for its second key.
 async fn a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(cx: &Context) {
     let first = hold(cx.locks.lock("a").fencing_token(true).wait(LONG)).await;
     let both = waiter(cx.locks.lock_all(["a", "b"])).await;
@@ -144,9 +144,9 @@ async fn a_call_that_waited_receives_a_fresh_token_and_lease(cx: &Context) {
     }
 }
 
-/// Sets the counter hours ahead of the clock. Otherwise, clock-based tokens would hide a bug that
-/// ignores the counter.
-async fn multi_key_token_exceeds_the_counter_of_every_key(cx: &Context) {
+/// Sets a key's fencing counter hours ahead of the clock. Tokens are normally based on the clock,
+/// which would hide a bug that ignores the counter.
+async fn a_multi_key_fencing_token_is_higher_than_the_last_token_of_each_key(cx: &Context) {
     let mut tokens = vec![token_of(&cx.locks, &["b"]).await];
     for turn in 0..2 {
         let ahead = tokens.last().unwrap() + 3_600_000_000;

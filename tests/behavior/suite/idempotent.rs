@@ -26,7 +26,7 @@ async fn charge(shop: &str, id: &str, card: &str) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Makes a call that must return a saved result instead of running its body.
+/// Makes a call that must return a saved result instead of running its function.
 pub(super) fn replay(request: LockRequest) -> Work<'static> {
     pay(request, async { panic!("the function runs again") }.boxed())
 }
@@ -103,7 +103,8 @@ async fn waiter_receives_a_result_saved_by_a_nested_call(cx: &Context) {
     .await;
 }
 
-/// Keeps the local queue busy until every caller receives a result other than 1.
+/// Makes 20 local callers repeat an idempotent call, until each of them receives a new result
+/// instead of the saved value 1.
 async fn replay_until_rerun(cx: &Context) {
     let caller = async |_| {
         while pay(cx.locks.lock("k").wait(LONG), returns(2))
@@ -183,7 +184,7 @@ async fn delayed_forget_does_not_delete_a_newer_result(cx: &Context) {
     assert!(!late.await.unwrap().unwrap());
     assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 2);
 
-    // The store can match an unchanged result, so a single `forget` request is enough.
+    // If the result hasn't changed since it was read, a single `forget` request deletes it.
     let (locks, spy) = cx.spied().await;
     assert!(locks.forget("k").await.unwrap());
     assert_eq!(spy.requests(), ["result", "result", "forget"]);

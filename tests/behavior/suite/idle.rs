@@ -22,8 +22,8 @@ async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
         return;
     }
 
-    // A subscription stays open for a few seconds after its last waiter, so this may take two
-    // attempts.
+    // This check may take two attempts, because a subscription stays open for a few seconds after
+    // its last waiter has left.
     until("closed connections to stay closed", async || {
         let before = until_silent(cx).await;
         for proxy in cx.servers().proxies() {

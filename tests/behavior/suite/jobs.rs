@@ -16,9 +16,9 @@ tests![
     three_replicas_complete_each_scheduled_run_once(Url),
     a_failed_run_is_recorded,
     idle_jobs_share_one_request_per_second,
-    triggers_and_pauses_reach_the_replicas,
+    a_job_can_be_triggered_and_paused_from_another_process,
     jobs_are_listed,
-    a_stopped_and_forgotten_job_finishes_its_run_and_leaves_no_status,
+    removing_a_running_job_lets_the_run_finish_and_leaves_no_status_behind,
     min_hold_keeps_the_lock_held_after_the_function_returns,
     min_hold_survives_a_shutdown,
     the_permit_of_a_dead_process_expires_soon_after_min_hold(Shared)
@@ -35,7 +35,7 @@ fn has_jobs(cx: &Context) -> bool {
         .is_none_or(|(url, _)| !url.starts_with("redlock"))
 }
 
-async fn a_stopped_and_forgotten_job_finishes_its_run_and_leaves_no_status(cx: &Context) {
+async fn removing_a_running_job_lets_the_run_finish_and_leaves_no_status_behind(cx: &Context) {
     if !has_jobs(cx) {
         return assert!(!cx.locks.stop_job("job").await);
     }
@@ -162,8 +162,8 @@ fn all_events(replicas: &[Child], event: &str) -> Vec<(u128, u128)> {
         .collect()
 }
 
-/// Returns each occurrence of an event as a pair: the run's due time in seconds, and the event's
-/// timestamp in microseconds.
+/// Returns two values for each occurrence of `event`: the run's scheduled time in seconds, and the
+/// event's timestamp in microseconds.
 fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
     let numbers = |line: &str| {
         let (due, time) = line.strip_prefix(event)?.trim().split_once(' ')?;
@@ -270,7 +270,7 @@ async fn idle_jobs_share_one_request_per_second(cx: &Context) {
     locks.shutdown(LONG).await;
 }
 
-async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
+async fn a_job_can_be_triggered_and_paused_from_another_process(cx: &Context) {
     if !has_jobs(cx) {
         let refused = cx.locks.trigger_job("job").await;
         return assert!(matches!(refused, Err(LockError::UnknownJob { .. })));
@@ -317,8 +317,8 @@ async fn triggers_and_pauses_reach_the_replicas(cx: &Context) {
     locks.shutdown(LONG).await;
 }
 
-/// Triggers a job and returns the outcome. If nobody picks up the trigger within 10 s, it is
-/// withdrawn. This function then tries again, but only if a read from the store was slow enough to
+/// Triggers a job and returns the outcome of the run. A trigger is withdrawn if no process picks it
+/// up within 10 s. In that case this function retries, but only if the store was slow enough to
 /// explain the delay.
 async fn trigger_unless_stalled(locks: &LockManager, key: &str) -> JobRunStatus {
     loop {

@@ -36,8 +36,8 @@ async fn result_is_saved_even_if_the_runtime_is_blocked(cx: &Context) {
     );
 }
 
-/// The release is overdue, so the watchdog saves the result and frees the lock instead. By the time
-/// the original release arrives, the result is gone too, as if it had expired.
+/// The call's release is delayed, so the watchdog saves the result and frees the lock instead. The
+/// test then deletes the result, as if it had expired, before the delayed release completes.
 async fn release_by_the_watchdog_is_not_reported_as_a_lost_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let mut call = pay(locks.lock("k").ttl(SHORT_TTL), returns(7));
@@ -82,10 +82,11 @@ async fn late_result_is_discarded_if_another_call_holds_the_lock(cx: &Context) {
     assert_eq!(replay(cx.locks.lock("k")).await.unwrap(), 8);
 }
 
-/// A save can need several round trips and exceed its timeout, even while renewals still succeed.
+/// On a slow link, saving a result can take several round trips and time out, even though renewals
+/// still succeed.
 async fn result_is_saved_over_a_slow_link(cx: &Context) {
-    // Use a shorter delay on MySQL, where a renewal takes several round trips and queues behind the
-    // save. `docs/guarantees.md` states that limit.
+    // Use a shorter delay on MySQL, where a renewal takes several round trips and has to wait for
+    // the save. This limitation is documented in `docs/guarantees.md`.
     let is_mysql = cx
         .fixture
         .address(&cx.namespace)

@@ -8,12 +8,12 @@ use super::*;
 use crate::context::connect_to;
 
 tests![
-    only_one_of_five_candidates_leads_at_a_time_despite_faults(Url),
+    there_is_never_more_than_one_leader_even_when_candidates_fail(Url),
     a_leader_campaigns_again_after_an_outage(Proxies),
     a_blocking_closure_may_outlive_the_leader_task
 ];
 
-async fn only_one_of_five_candidates_leads_at_a_time_despite_faults(cx: &Context) {
+async fn there_is_never_more_than_one_leader_even_when_candidates_fail(cx: &Context) {
     let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
     let arguments = [url.as_str(), prefix.as_deref().unwrap_or_default()];
     let candidates = join_all((0..5).map(|_| Child::spawn("candidate", &arguments))).await;
@@ -46,7 +46,7 @@ async fn only_one_of_five_candidates_leads_at_a_time_despite_faults(cx: &Context
     );
 }
 
-/// Waits for a term whose fencing token is above `token`.
+/// Waits for a leader whose fencing token is higher than `token`, and returns it with its token.
 async fn next_leader(candidates: &[Child], token: u128) -> (&Child, u128) {
     let latest = || {
         candidates
@@ -121,8 +121,8 @@ pub(crate) async fn candidate(arguments: &[String]) {
                 "leads",
                 format!("{} {}", lease.fencing_token().unwrap(), micros()),
             );
-            // The clock is read before the check, so that a pause in between only shortens the
-            // term.
+            // Read the clock before checking the lease, so that a pause between the two can only
+            // make the reported leadership period shorter.
             while let (now, false) = (micros(), lease.is_stopping()) {
                 emit("valid", now + lease.remaining().as_micros());
                 drop(tokio::time::timeout(Duration::from_millis(100), lease.stopping()).await);

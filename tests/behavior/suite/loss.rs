@@ -5,10 +5,10 @@ use super::*;
 
 tests![
     the_function_is_cancelled_when_a_renewal_finds_the_lock_gone,
-    the_on_lost_option_decides_whether_an_annotated_function_stops_or_finishes,
+    annotated_functions_respect_the_on_lost_option,
     a_multi_key_call_that_loses_one_key_releases_its_other_keys,
     a_nested_function_is_cancelled_when_the_lock_is_lost,
-    a_loss_detected_at_release_fails_the_call_unless_on_lost_is_finish,
+    a_call_fails_if_its_release_finds_that_the_lock_was_lost,
     stale_release_does_not_free_the_next_holders_lock,
     expired_holder_does_not_release_the_next_holders_lock
 ];
@@ -46,7 +46,7 @@ async fn the_function_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Conte
     .await;
 }
 
-async fn the_on_lost_option_decides_whether_an_annotated_function_stops_or_finishes(cx: &Context) {
+async fn annotated_functions_respect_the_on_lost_option(cx: &Context) {
     #[distributed_lock(key = key, ttl = SHORT_TTL)]
     async fn stops(cx: &Context, key: &str) -> Outcome {
         cx.expire(key).await;
@@ -93,7 +93,7 @@ async fn a_nested_function_is_cancelled_when_the_lock_is_lost(cx: &Context) {
             async {
                 let nested = || inner.of(cx.locks.lock(&key));
                 lost(tokio::join!(nested().run(pending().boxed() as Work<'_>), cx.expire(&key)).0);
-                // A body must not start under a lock that is known to be lost.
+                // A nested function must not start if its lock is already known to be lost.
                 lost(nested().on_lost(OnLost::Finish).run(returns(1)).await);
             },
         )
@@ -103,8 +103,8 @@ async fn a_nested_function_is_cancelled_when_the_lock_is_lost(cx: &Context) {
         let call = cx.locks.lock("k").ttl(SHORT_TTL).run(async {
             let mut nested = cx.locks.lock("k").run(Body::default().returns(1)).boxed();
             poll_until(&mut nested, yield_now()).await;
-            // Losing the lock must still wake the outer body, even though another task is polling
-            // the nested call.
+            // Move the nested call to another task. The outer call must still be woken when the
+            // lock is lost.
             tokio::spawn(nested);
             cx.expire("k").await;
             pending::<Outcome>().await
@@ -120,7 +120,8 @@ async fn a_nested_function_is_cancelled_when_the_lock_is_lost(cx: &Context) {
     );
 }
 
-async fn a_loss_detected_at_release_fails_the_call_unless_on_lost_is_finish(cx: &Context) {
+/// With `OnLost::Finish`, the call returns the function's result instead.
+async fn a_call_fails_if_its_release_finds_that_the_lock_was_lost(cx: &Context) {
     for mode in cx.modes() {
         let end = async |on_lost, outcome: Outcome| {
             let work = cx.expire("k").map(|()| outcome);

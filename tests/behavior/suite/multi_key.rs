@@ -5,7 +5,7 @@ use super::*;
 tests![
     all_keys_are_held_while_the_function_runs,
     a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy,
-    waiter_keeps_its_earlier_keys,
+    a_multi_key_waiter_keeps_the_keys_that_it_has_already_acquired,
     calls_that_list_keys_in_opposite_orders_do_not_deadlock,
     acquire_is_retried_after_a_lost_reply
 ];
@@ -68,8 +68,9 @@ async fn a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy(cx: &Con
     }
 }
 
-/// Some stores release all the keys of a refused request, even those that the caller already held.
-async fn waiter_keeps_its_earlier_keys(cx: &Context) {
+/// When some stores reject a request, they release all of its keys, including those that the caller
+/// already held. The waiter must still end up holding those keys.
+async fn a_multi_key_waiter_keeps_the_keys_that_it_has_already_acquired(cx: &Context) {
     for mode in cx.modes() {
         let (locks, spy) = cx.spied().await;
         let first = hold(cx.other.lock("a").wait(LONG)).await;

@@ -106,7 +106,8 @@ async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
     let locks = cx.builder_at(&url).build().await.unwrap();
     let _successor = hold(new.other.lock("k")).await;
 
-    // There is no event for the process becoming idle or noticing the move, so sleep instead.
+    // Sleep here and below, because the test can't observe when the process becomes idle or when it
+    // notices the DNS change.
     sleep(3 * LOOKUP_PERIOD).await;
     name.answer(&ADDRESSES[1..2]);
     until("a lookup", async || name.lookups() > 0).await;
@@ -188,7 +189,8 @@ async fn a_process_finds_the_new_primary_while_dns_flaps(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// The calls don't use `retry`, and some of them are in flight whenever the address changes.
+/// Some calls are in flight whenever the address changes, and they must succeed without the `retry`
+/// option.
 async fn calls_succeed_when_dns_moves_to_another_address_of_the_same_server(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
@@ -247,7 +249,8 @@ async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Contex
         proxies.iter().all(|proxy| proxy.open_connections() == 0)
     })
     .await;
-    // There is no event for the idle connections noticing that they were closed, so sleep instead.
+    // Give the client time to notice that its idle connections were closed. The test can't observe
+    // when that happens.
     sleep(LOOKUP_PERIOD / 2).await;
 
     let mut successors = Vec::new();

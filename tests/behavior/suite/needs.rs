@@ -24,7 +24,8 @@ async fn work_does_not_start_if_a_required_permission_is_missing(cx: &Context) {
     }
     let (kinds, urls) = (&kinds, cx.servers().restrict(&cx.namespace).await);
     let count_calls = async |(number, (right, url)): (usize, &(String, String))| {
-        // A lazy manager runs the same checks as one that connects up front, so this covers both.
+        // Testing a lazily connected lock manager is enough, because it runs the same permission
+        // checks as one that connects up front.
         let locks = cx.builder_at(url).build_lazy().unwrap();
         let calls = kinds.iter().map(|kind| {
             let (locks, key) = (&locks, format!("k{number}-{kind:?}"));
@@ -44,8 +45,8 @@ async fn work_does_not_start_if_a_required_permission_is_missing(cx: &Context) {
     );
 }
 
-/// Makes a call and returns whether its body started. If it did, checks that the lock was renewed
-/// and released, and that the result was saved.
+/// Makes a call and returns whether its function started. If it did, checks that the lock was
+/// renewed and released, and that the result was saved.
 async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, right: &str) -> bool {
     let body = Body::default();
     let call = |work: Work<'static>| match kind {
@@ -73,7 +74,7 @@ async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, ri
         matches!(outcome, Ok(1)),
         "{kind:?} without {right}: {outcome:?}"
     );
-    // This call would fail if the lock hadn't been released.
+    // Make a second call, which only succeeds if the first one released the lock.
     let is_saved = matches!(kind, Kind::Idempotent | Kind::AtMostOnce);
     let second = call(returns(2)).await;
     assert_eq!(

@@ -11,7 +11,7 @@ tests![
     a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(Results),
     outer_call_does_not_wait_for_a_dropped_nested_call(Results),
     shutdown_waits_for_a_dropped_call_to_finish(Results),
-    locks_stay_held_until_a_blocking_closure_finishes_even_if_its_call_is_dropped,
+    a_running_blocking_closure_keeps_its_locks_even_after_the_call_has_been_dropped,
     blocking_closure_can_acquire_locks_during_a_shutdown,
     result_is_saved_while_a_blocking_closure_is_still_running(Results)
 ];
@@ -71,7 +71,7 @@ async fn outer_call_does_not_wait_for_a_dropped_nested_call(cx: &Context) {
 
 async fn shutdown_waits_for_a_dropped_call_to_finish(cx: &Context) {
     let body = Body::default();
-    // The dropped call can still acquire more locks.
+    // After it has been dropped, this call acquires a second lock, which must still be allowed.
     poll_until(
         charge(
             "k",
@@ -108,7 +108,7 @@ fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
         .boxed()
 }
 
-async fn locks_stay_held_until_a_blocking_closure_finishes_even_if_its_call_is_dropped(
+async fn a_running_blocking_closure_keeps_its_locks_even_after_the_call_has_been_dropped(
     cx: &Context,
 ) {
     #[distributed_lock(key = "outer", global)]
@@ -119,7 +119,8 @@ async fn locks_stay_held_until_a_blocking_closure_finishes_even_if_its_call_is_d
     let body = Body::default();
     poll_until(render(body.returns(1)), body.started()).await;
     let mut shutdown = cx.locks.shutdown(LONG).boxed();
-    // Without the closure, the shutdown would return as soon as both locks are free.
+    // Check that the shutdown keeps waiting. If the blocking closure didn't keep both locks held,
+    // the shutdown would return as soon as they were released.
     poll_until(&mut shutdown, sleep(Duration::from_millis(200))).await;
     assert_eq!([cx.holders("outer").await, cx.holders("k").await], [1, 1]);
     body.finish();

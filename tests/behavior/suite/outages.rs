@@ -19,7 +19,7 @@ tests![
     result_is_saved_after_the_outage(Servers, Results),
     result_is_saved_even_if_the_lock_expires_in_the_store(Proxies, Results),
     result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results),
-    a_process_paused_past_its_lease_reports_a_lost_lock_but_saves_its_result(Results),
+    a_process_that_pauses_for_too_long_loses_its_lock_but_saves_its_result(Results),
     release_and_shutdown_wait_until_the_result_is_saved(Results),
     result_survives_a_lost_reply(Results),
     result_survives_cancellation_during_the_save(Results)
@@ -60,8 +60,8 @@ async fn a_disconnected_holder_stops_before_another_can_acquire_the_lock(cx: &Co
 
 async fn unresponsive_connections_are_all_replaced_together(cx: &Context) {
     let locks = cx.impatient().await;
-    // On a slow machine, new connections may time out too, so retry. A pool that replaced its
-    // connections one at a time would never pass.
+    // Retry, because on a slow machine new connections may time out too. Retrying can't hide a bug,
+    // because a pool that replaced its connections one at a time would fail every attempt.
     until(
         "a call with fewer attempts than silent connections",
         async || {
@@ -77,7 +77,8 @@ async fn unresponsive_connections_are_all_replaced_together(cx: &Context) {
     .await;
 }
 
-/// A process that was suspended only notices a reset when it next uses the connection.
+/// Resets each connection just as the next request is sent, because that is when a process that was
+/// suspended would first notice the reset.
 async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
     cx.other.shutdown(LONG).await;
     let calls = if cx.has(Capability::Results) { 8 } else { 5 };
@@ -99,7 +100,8 @@ async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
                 6 => assert_eq!(charge(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
                 _ => assert!(!cx.locks.forget(key).await.unwrap()),
             }
-            // Disarm the proxy, because two faults in a row are allowed to fail a call.
+            // Disarm the proxy, so that the next call can't hit two resets in a row, which would be
+            // a valid reason to fail.
             proxy.arm("", u32::MAX, Trip::Reset);
         }
     }
@@ -184,7 +186,7 @@ async fn result_is_saved_after_the_outage(cx: &Context) {
     );
 }
 
-/// A customer taps "pay" twice, and the outage lasts longer than the lease.
+/// Simulates a customer who taps "pay" twice during an outage that lasts longer than the lease.
 async fn result_is_saved_even_if_the_lock_expires_in_the_store(cx: &Context) {
     let first = Call::idempotent(cx.locks.lock("k").wait(LONG)).await;
     let second = start(replay(cx.locks.lock("k").wait(LONG))).await;
@@ -198,7 +200,7 @@ async fn result_is_saved_even_if_the_lock_expires_in_the_store(cx: &Context) {
     assert_eq!(replay(cx.other.lock("k").wait(LONG)).await.unwrap(), 7);
 }
 
-/// In this test, the leases also expire according to the holder's own clock.
+/// The outage lasts so long that the leases expire both in the store and on the holder's own clock.
 async fn result_is_saved_even_if_the_outage_is_longer_than_the_ttl(cx: &Context) {
     let locks = cx.impatient().await;
     let lock = |key| locks.lock(key).ttl(SHORT_TTL).wait(LONG);
@@ -218,9 +220,9 @@ async fn result_is_saved_even_if_the_outage_is_longer_than_the_ttl(cx: &Context)
     }
 }
 
-/// The release fails only after the lease has expired, as it would in a paused process. Another
-/// process may have done the work in the meantime.
-async fn a_process_paused_past_its_lease_reports_a_lost_lock_but_saves_its_result(cx: &Context) {
+/// Simulates a paused process by making its release fail only after the lease has expired. The call
+/// must report the lost lock, because another process may have repeated the work by then.
+async fn a_process_that_pauses_for_too_long_loses_its_lock_but_saves_its_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k").ttl(SHORT_TTL)).await;
     spy.inject(Fault::HoldRequests);

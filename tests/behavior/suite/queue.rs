@@ -17,7 +17,7 @@ tests![
     a_queued_reader_acquires_the_lock_when_the_writer_ahead_gives_up(Queue, Shared),
     waiter_leaves_the_queue_on_timeout(Queue),
     waiters_leave_the_queue_on_shutdown(Queue),
-    local_waiter_inherits_the_queue_position_of_one_that_timed_out(Queue)
+    local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out(Queue)
 ];
 
 /// Asserts that the waiters acquire the lock in order, in groups of the given sizes.
@@ -95,7 +95,8 @@ async fn stalled_waiter_keeps_its_position(cx: &Context) {
     poll_until(&mut first, spy.until_queued("k")).await;
     let second = waiter(cx.locks.lock("k")).await;
     cx.until_waiters("k", 2).await;
-    // The first waiter stalls for longer than the default command timeout, but less than its own.
+    // Stall the first waiter for longer than the default command timeout, but not for as long as
+    // the timeout that it was configured with.
     sleep(Duration::from_millis(1_500)).await;
     let (asks, first) = (spy.asks(None), start(first).await);
     until("two heartbeats", async || spy.asks(None) >= asks + 2).await;
@@ -223,7 +224,7 @@ async fn waiters_leave_the_queue_on_shutdown(cx: &Context) {
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 
-async fn local_waiter_inherits_the_queue_position_of_one_that_timed_out(cx: &Context) {
+async fn local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let first = tokio::spawn(refused(cx.locks.lock("k").wait(SHORT_TTL / 2)));
     cx.until_waiters("k", 1).await;

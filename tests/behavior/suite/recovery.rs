@@ -11,14 +11,14 @@ use super::*;
 tests![
     a_result_found_by_the_lookup_is_returned_to_later_calls(Results),
     a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(Results),
-    a_lookup_that_finds_nothing_is_trusted_only_after_a_day_if_settle_is_unset(Results),
-    a_wrong_lookup_does_not_cause_the_work_to_run_twice(Results),
+    the_settle_time_defaults_to_one_day(Results),
+    a_lookup_that_misses_the_result_does_not_cause_the_work_to_run_twice(Results),
     resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(Results),
-    after_an_empty_lookup_a_retry_does_one_more_lookup_and_then_runs(Results),
+    a_retry_repeats_the_lookup_once_before_running_the_work_again(Results),
     recover_skips_a_key_whose_state_has_changed(Results),
     a_failed_lookup_leaves_the_key_in_doubt(Results),
     retries_are_rejected_while_a_lookup_is_running(Results),
-    recover_does_not_clear_the_mark_of_a_running_attempt_that_lost_its_lock(Results),
+    recover_leaves_a_running_attempt_alone_even_if_it_has_lost_its_lock(Results),
     a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(Results)
 ];
 
@@ -80,7 +80,7 @@ async fn a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(cx: &
     assert_eq!(charge(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
 }
 
-async fn a_lookup_that_finds_nothing_is_trusted_only_after_a_day_if_settle_is_unset(cx: &Context) {
+async fn the_settle_time_defaults_to_one_day(cx: &Context) {
     leave_in_doubt(cx.locks.lock("k")).await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
 
@@ -93,7 +93,7 @@ async fn a_lookup_that_finds_nothing_is_trusted_only_after_a_day_if_settle_is_un
     assert!(is_in_doubt(cx).await);
 }
 
-async fn a_wrong_lookup_does_not_cause_the_work_to_run_twice(cx: &Context) {
+async fn a_lookup_that_misses_the_result_does_not_cause_the_work_to_run_twice(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 
@@ -121,9 +121,9 @@ async fn resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(cx: &Con
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 9);
 }
 
-/// The retry has different parameters from the first call, and a `settle` time longer than the
-/// test.
-async fn after_an_empty_lookup_a_retry_does_one_more_lookup_and_then_runs(cx: &Context) {
+/// The retry must run even though its parameters differ from those of the first call, and its own
+/// `settle` time hasn't passed.
+async fn a_retry_repeats_the_lookup_once_before_running_the_work_again(cx: &Context) {
     let request = |cents: u64| {
         let request = cx.locks.lock("k").idempotent(TTL);
         request.fingerprint(&cents).at_most_once()
@@ -186,7 +186,7 @@ async fn retries_are_rejected_while_a_lookup_is_running(cx: &Context) {
     assert_eq!(recovered.unwrap(), Recovery::NotDone);
 }
 
-async fn recover_does_not_clear_the_mark_of_a_running_attempt_that_lost_its_lock(cx: &Context) {
+async fn recover_leaves_a_running_attempt_alone_even_if_it_has_lost_its_lock(cx: &Context) {
     let running = Call::of(|work| {
         let request = once(cx.locks.lock("k").on_lost(OnLost::Finish));
         request
@@ -209,8 +209,8 @@ async fn recover_does_not_clear_the_mark_of_a_running_attempt_that_lost_its_lock
     assert_eq!(retry.await.unwrap(), 7);
 }
 
-/// Each attempt uses a new lock manager, which hasn't seen the at-most-once mark before. This
-/// mimics a recovery command that runs on a schedule.
+/// Each attempt uses a new lock manager, which hasn't seen the at-most-once call's in-progress
+/// marker before. This mimics a recovery command that runs on a schedule.
 async fn a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(cx: &Context) {
     let doubt = doubt_with(cx, Duration::from_secs(1)).await;
 

@@ -6,7 +6,7 @@ use super::*;
 
 tests![
     extra_keys_are_held_only_while_the_nested_call_runs,
-    the_outer_lock_stays_held_if_a_nested_call_finds_its_extra_key_busy,
+    the_outer_lock_stays_held_if_a_nested_call_cannot_acquire_another_key,
     nested_call_can_combine_keys_from_two_outer_calls(Fencing),
     fencing_tokens_increase_across_nested_calls(Fencing),
     a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock(Fencing),
@@ -25,7 +25,7 @@ async fn extra_keys_are_held_only_while_the_nested_call_runs(cx: &Context) {
     .await;
 }
 
-async fn the_outer_lock_stays_held_if_a_nested_call_finds_its_extra_key_busy(cx: &Context) {
+async fn the_outer_lock_stays_held_if_a_nested_call_cannot_acquire_another_key(cx: &Context) {
     let _holder = hold(cx.other.lock("a")).await;
     under(cx.locks.lock("b"), async {
         let nested = cx.locks.lock_all(["a", "b"]).run(returns(1)).await;

@@ -70,7 +70,8 @@ async fn a_multi_key_lease_starts_when_the_last_key_is_acquired(cx: &Context) {
                 .max_hold(SHORT_TTL),
         )
         .await;
-        // Before it queues, a call may acquire the first key and release it again.
+        // Wait until the call has queued for the second key. Before that, it may acquire the first
+        // key and release it again.
         cx.until_waiters(keys[1], usize::from(cx.has(Capability::Queue)))
             .await;
         until("the requests for single keys", async || {

@@ -5,7 +5,7 @@ use super::*;
 tests![
     revoked_holders_stop_before_the_next_holder_starts,
     revoke_alone_does_not_free_the_lock,
-    revoke_token_revokes_only_the_holder_with_that_token,
+    revoking_by_token_affects_only_the_matching_holder,
     an_unknown_token_revokes_nothing,
     revoked_lock_stays_held_until_its_lease_expires,
     result_is_saved_even_if_the_lock_was_revoked(Results),
@@ -66,7 +66,7 @@ async fn revoke_alone_does_not_free_the_lock(cx: &Context) {
 }
 
 /// Revokes one of three permit holders. On a store without permits, it revokes the only holder.
-async fn revoke_token_revokes_only_the_holder_with_that_token(cx: &Context) {
+async fn revoking_by_token_affects_only_the_matching_holder(cx: &Context) {
     let (mode, count) = if cx.has(Capability::Shared) {
         (Permits(3), 3)
     } else {
@@ -124,7 +124,7 @@ async fn revoked_lock_stays_held_until_its_lease_expires(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-/// If the result weren't saved, the next caller would repeat the work.
+/// A revoked holder must still save its result, or the next caller would repeat the work.
 async fn result_is_saved_even_if_the_lock_was_revoked(cx: &Context) {
     let call = Call::idempotent(cx.locks.lock("k")).await;
     cx.other.revoke("k").await.unwrap();

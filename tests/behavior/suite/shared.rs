@@ -4,7 +4,7 @@ use super::*;
 
 tests![
     a_semaphore_admits_only_as_many_holders_as_it_has_permits(Shared),
-    a_lower_permit_limit_applies_until_all_holders_that_use_it_have_released(Shared),
+    the_lowest_permit_limit_among_the_current_holders_applies(Shared),
     local_callers_send_their_requests_concurrently(Shared),
     annotated_functions_support_read_locks_and_permits(Shared)
 ];
@@ -20,7 +20,7 @@ async fn a_semaphore_admits_only_as_many_holders_as_it_has_permits(cx: &Context)
     }
 }
 
-async fn a_lower_permit_limit_applies_until_all_holders_that_use_it_have_released(cx: &Context) {
+async fn the_lowest_permit_limit_among_the_current_holders_applies(cx: &Context) {
     let permit = |permits| cx.locks.lock("k").permits(permits);
     let mut large = Vec::new();
     for small in [hold(permit(2)).await, hold(permit(2)).await] {

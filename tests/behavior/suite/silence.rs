@@ -34,8 +34,8 @@ async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
     assert_is_renewed(guard.lease()).await;
 }
 
-/// A pool is the harder case, because each retry could pick another dead connection, and the
-/// unanswered requests could exhaust the pool.
+/// A connection pool is harder to recover than a single connection, because each retry could pick
+/// another dead connection, and the unanswered requests could exhaust the pool.
 async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
     let lock = |key: u32| hold(cx.locks.lock(key.to_string()).ttl(RENEWED_TTL));

@@ -45,9 +45,9 @@ async fn standby_acquires_a_released_permit(cx: &Context) {
 }
 
 async fn a_standby_polls_about_once_a_second(cx: &Context) {
-    // The limit depends on the store, because the proxy counts all packets, and some stores send
-    // others besides the standby's poll. In the steady state, each limit holds for any window,
-    // regardless of when it starts.
+    // The allowed packet rate depends on the store, because the proxy counts all packets and not
+    // just the standby's polls. Once startup is over, each limit holds no matter when the
+    // measurement begins.
     let packets_a_second = match cx.url().split_once("://").unwrap().0 {
         // Skip this store, because Sentinel traffic goes through the same proxies and can't be told
         // apart from the standby's.

@@ -9,7 +9,7 @@ use super::*;
 
 tests![
     status_reports_holders_and_waiters,
-    the_since_field_of_a_holder_is_the_time_when_it_acquired_the_lock,
+    status_reports_when_each_holder_acquired_the_lock,
     status_reports_a_saved_result_and_its_expiry(Results),
     list_treats_the_prefix_as_a_literal_string,
     list_returns_keys_from_every_page,
@@ -85,7 +85,7 @@ async fn status_reports_holders_and_waiters(cx: &Context) {
     join_all(cx.modes().into_iter().map(case)).await;
 }
 
-async fn the_since_field_of_a_holder_is_the_time_when_it_acquired_the_lock(cx: &Context) {
+async fn status_reports_when_each_holder_acquired_the_lock(cx: &Context) {
     let case = async |turn| {
         let key = format!("k{turn}");
         let first = hold(cx.other.lock(&key)).await;

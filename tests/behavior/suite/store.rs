@@ -17,7 +17,8 @@ async fn conformance(cx: &Context) {
     distlock::conformance::check(cx.locks.store()).await;
     for (key, entry) in cx.entries().await {
         assert_ne!(entry, Entry::Result, "{key}");
-        // Unlike a lock manager, the conformance checks don't clean up after a rejected attempt.
+        // Expire any lock that a rejected attempt left on a minority of the servers. A lock manager
+        // would clean it up, but the conformance checks don't.
         if entry == Entry::Minority {
             cx.expire(&key).await;
         }

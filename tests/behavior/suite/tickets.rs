@@ -7,16 +7,16 @@ use super::*;
 
 tests![
     tickets_either_work_or_are_rejected_as_unsupported,
-    exactly_one_of_many_resumers_wins(Tickets),
+    only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds(Tickets),
     wrong_tickets_are_refused_without_waiting(Tickets),
     used_and_expired_tickets_are_refused(Tickets),
-    an_expired_ticket_is_refused_whoever_holds_the_lock(Tickets),
+    an_expired_ticket_is_rejected_no_matter_who_holds_the_lock(Tickets),
     suspending_a_lost_lock_fails(Tickets),
     revoke_frees_a_suspended_lock(Tickets),
     a_suspension_can_be_extended(Tickets),
     a_resumed_lock_is_renewed(Tickets),
     the_fencing_token_increases_when_a_lock_is_resumed(Tickets, Fencing),
-    waiters_acquire_a_suspended_lock_only_after_it_is_resumed_and_released(Tickets, Queue),
+    waiters_stay_queued_while_a_lock_is_suspended_and_resumed(Tickets, Queue),
     an_annotated_function_reenters_a_resumed_lock(Tickets),
     suspend_and_resume_retry_after_a_lost_reply(Tickets, Fencing),
     dropping_a_suspend_or_resume_call_releases_the_lock(Tickets),
@@ -70,7 +70,7 @@ async fn tickets_either_work_or_are_rejected_as_unsupported(cx: &Context) {
     cx.until_holders("k", 0).await;
 }
 
-async fn exactly_one_of_many_resumers_wins(cx: &Context) {
+async fn only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds(cx: &Context) {
     let issuer = cx.manager().await;
     let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
     let tickets = join_all(keys.iter().map(|key| suspend(issuer.lock(key)))).await;
@@ -117,7 +117,8 @@ async fn used_and_expired_tickets_are_refused(cx: &Context) {
     guard.release().await.unwrap();
     assert_eq!(refusal(cx, &used).await, 410);
 
-    // Wait for a real expiry, which also shows that the duration replaces the ttl.
+    // Let a suspension expire in real time. This also shows that the duration passed to `suspend`
+    // replaces the lock's ttl.
     let guard = hold(cx.locks.lock("k")).await;
     let expired = guard.suspend(Duration::from_millis(100)).boxed().await;
     cx.until_holders("k", 0).await;
@@ -125,7 +126,7 @@ async fn used_and_expired_tickets_are_refused(cx: &Context) {
     assert_eq!(cx.holders("k").await, 0);
 }
 
-async fn an_expired_ticket_is_refused_whoever_holds_the_lock(cx: &Context) {
+async fn an_expired_ticket_is_rejected_no_matter_who_holds_the_lock(cx: &Context) {
     let ticket = suspend(cx.locks.lock("k")).await;
     cx.expire("k").await;
 
@@ -211,7 +212,7 @@ async fn the_fencing_token_increases_when_a_lock_is_resumed(cx: &Context) {
     assert!(first < second && second < third, "{first} {second} {third}");
 }
 
-async fn waiters_acquire_a_suspended_lock_only_after_it_is_resumed_and_released(cx: &Context) {
+async fn waiters_stay_queued_while_a_lock_is_suspended_and_resumed(cx: &Context) {
     let resumer = cx.manager().await;
     let guards = [
         hold(cx.locks.lock("free").wait(LONG)).await,
@@ -224,7 +225,8 @@ async fn waiters_acquire_a_suspended_lock_only_after_it_is_resumed_and_released(
         let wait = |locks: &LockManager| start(locks.lock(&key).wait(LONG).run(returns(7)).boxed());
         let waiters = [wait(&cx.locks).await, wait(&cx.other).await];
 
-        // The local waiter must join the store's queue, instead of taking the lock over.
+        // After the suspension, the waiter on the same lock manager must join the store's queue
+        // instead of taking over the lock.
         let ticket = suspend_guard(guard).await;
         cx.until_waiters(&key, 2).await;
         let guard = hold(resumer.lock(&key).resume(ticket)).await;
@@ -297,8 +299,8 @@ async fn suspend_and_resume_retry_after_a_lost_reply(cx: &Context) {
     }
 }
 
-/// Drops a suspension, and then a resumption, after the store has already replaced the lock's
-/// token.
+/// Drops a `suspend` call and then a `resume` call, each after the store has already replaced the
+/// lock's token.
 async fn dropping_a_suspend_or_resume_call_releases_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let until_suspended = async |expected: bool| {

@@ -30,8 +30,8 @@ const NAMES: &[[&str; 2]] = &[
 const OWNER: u32 = 7_001;
 const GROUP: u32 = 7_000;
 
-/// A wrapper that runs a command as a member of the folder's group. Without its capabilities, root
-/// acts like an ordinary user but can still access the binary.
+/// A wrapper that runs a command as a member of the folder's group. It drops all capabilities, so
+/// that root is treated like an ordinary user but can still access the binary.
 const MEMBER: &str = "setpriv --groups=7000 --bounding-set=-all --inh-caps=-all";
 
 #[tokio::test]

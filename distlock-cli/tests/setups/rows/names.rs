@@ -1,4 +1,5 @@
-//! Tests unusual prefixes and keys. The tests use Redis, because its keys contain both verbatim.
+//! Tests unusual prefixes and keys. The tests use Redis, because it stores prefixes and keys
+//! without escaping them.
 
 use futures_util::future::join_all;
 use harness::server::Server;
@@ -18,8 +19,8 @@ const PREFIXES: &[[&str; 2]] = &[
     ["läden:", "l%C3%A4den:"],
     ["本\u{3000}店:", "%E6%9C%AC%E3%80%80%E5%BA%97:"],
     ["app$prod:", "app%24prod:"],
-    // Only URLs are percent-decoded, so in a variable or a flag, this prefix differs from
-    // `Acme Corp:`.
+    // In an environment variable or a flag, this prefix is different from `Acme Corp:`, because
+    // only URLs are percent-decoded.
     ["Acme%20Corp:", "Acme%2520Corp:"],
 ];
 
