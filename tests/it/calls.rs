@@ -159,7 +159,8 @@ impl<T: Send + 'static> Call<T> {
         Self { body, task }
     }
 
-    /// Waits for the call to return on its own, and asserts that its body was dropped.
+    /// Waits for the call to return without letting its function finish, and asserts that the
+    /// function's future was dropped.
     pub(crate) async fn ended(self) -> Result<T, Failure> {
         let outcome = soon("the call to end", self.task).await.unwrap();
         assert!(

@@ -66,7 +66,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for CaptureLayer {
             span: span.unwrap_or_default(),
             at: Instant::now(),
         };
-        // An event about a server has no key.
+        // Events that concern a server rather than a lock have no `key` field.
         let key = event.fields.get("key").cloned().unwrap_or_default();
         EVENTS
             .lock()
@@ -152,7 +152,8 @@ pub(crate) async fn expect_event(key: &str, result: &str, level: Level) -> Logge
         event.fields.contains_key("ttl") && event.fields.contains_key("attempt"),
         "{event:?}"
     );
-    // A key may contain personal data, which must not be exported with a span.
+    // Check that the span doesn't include the key. Spans are exported, and a key may contain
+    // personal data.
     assert!(!event.span.contains_key("key"), "{event:?}");
     event
 }

@@ -328,7 +328,8 @@ async fn trigger_polling_can_be_slowed_down_or_turned_off() {
             "{error}"
         );
     }
-    // This interval is longer than the time for which a trigger normally waits to be picked up.
+    // Use a poll interval that is longer than the time that a trigger normally waits to be picked
+    // up.
     let interval = Duration::from_secs(13);
     let locks = daily_jobs(builder().trigger_poll(Some(interval)), 1).await;
     let status = async || locks.job_status("0").await.unwrap();

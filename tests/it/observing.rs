@@ -152,7 +152,7 @@ async fn a_listener_is_notified_when_a_waiting_call_is_dropped() {
     assert_eq!(names(&heard, 1), ["Acquired"]);
     let mut call = Box::pin(locks.lock("k").wait(FOREVER).acquire());
     assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
-    // The call waits for at least this long.
+    // Let the call wait for this long before dropping it.
     let waits = Duration::from_millis(20);
     assert!(tokio::time::timeout(waits, call).await.is_err());
     let cancelled = std::iter::repeat_with(|| next(&heard).1.kind).find_map(|kind| match kind {
@@ -163,7 +163,7 @@ async fn a_listener_is_notified_when_a_waiting_call_is_dropped() {
     drop(guard);
 }
 
-/// A panic payload that panics again when it is dropped.
+/// A panic payload that causes another panic when it is dropped.
 struct Worse;
 
 impl Drop for Worse {
@@ -233,8 +233,8 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
     }
 }
 
-/// While it waits, the call first acquires its keys one at a time. Those intermediate acquisitions
-/// aren't reported to the listener.
+/// A multi-key call that waits first acquires its keys one at a time. Those intermediate
+/// acquisitions aren't reported to the listener.
 #[tokio::test]
 async fn a_listener_receives_only_the_final_tokens_of_a_waiting_multi_key_call() {
     let (locks, heard) = heard().await;

@@ -187,8 +187,9 @@ async fn held_keys_lists_the_locks_that_the_code_runs_under() {
     drop(guard);
 }
 
+/// `exclusively_held_keys` also omits read locks.
 #[tokio::test]
-async fn held_keys_omits_lost_locks_and_exclusively_held_keys_omits_read_locks() {
+async fn the_lists_of_held_keys_omit_lost_locks() {
     let (locks, store) = manager().await;
     let nested = async {
         locks

@@ -1,8 +1,9 @@
 //! Tests that a payment with `recover` charges exactly once. The payment provider has no
 //! idempotency keys, and lists a charge only after a delay.
 //!
-//! Each attempt is recorded in the store as a *mark*. The mark's *horizon* is the deadline after
-//! which other calls assume that the attempt has stopped. A *step* is one poll of a task.
+//! Each attempt is recorded in the store by an in-progress marker, which the code calls a *mark*.
+//! The marker contains a deadline, after which other calls assume that the attempt has stopped. A
+//! *step* is one poll of a task.
 //!
 //! The wall clocks of the processes are days apart.
 
@@ -20,8 +21,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The provider lists each charge within this time. It is longer than the ttl, because otherwise a
-/// charge would always be listed by the time a crashed call's lock expires.
+/// The maximum delay before the payment provider lists a new charge. It exceeds the ttl, so that a
+/// charge can still be unlisted when the lock of a crashed call expires.
 const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
@@ -41,7 +42,7 @@ impl From<LockError> for PayError {
     }
 }
 
-/// The provider's response to an attempt.
+/// How the payment provider responds to a charge request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Answer {
     Receipt,
@@ -60,13 +61,13 @@ const ANSWERS: [Answer; 4] = [
 #[derive(Clone)]
 struct World {
     link: Link,
-    /// The time at which each charge appears in the provider's list.
+    /// The time at which each charge becomes visible in the payment provider's list of charges.
     charges: Arc<Mutex<Vec<Instant>>>,
 }
 
 impl World {
-    /// `carries_marks` controls whether the store creates and deletes marks as part of acquiring
-    /// and releasing the lock.
+    /// If `carries_marks` is true, the store creates and deletes at-most-once markers in the same
+    /// requests that acquire and release the lock.
     fn new(carries_marks: bool) -> World {
         let server = Server::new(Process::new(0, 0.0));
         server.carries_marks.store(carries_marks, Ordering::Relaxed);
@@ -135,8 +136,8 @@ impl World {
             .await
     }
 
-    /// Makes a call in a process that crashes after the given number of steps. Returns whether the
-    /// call finished before the crash.
+    /// Makes a payment in a process that crashes after `steps` task polls. Returns whether the
+    /// payment finished before the crash.
     async fn pay_until_crash(&self, steps: u64, work: Duration, answer: Answer) -> bool {
         let process = Process::new(1, 0.0);
         process.crash_after(steps);
@@ -147,7 +148,8 @@ impl World {
         call.is_finished()
     }
 
-    /// Describes the charges, the locks, the result and the mark, without tokens and times.
+    /// Returns a summary of the charges, the locks, the saved result and the at-most-once marker.
+    /// Tokens and timestamps are left out.
     fn state(&self) -> String {
         let key = |key| {
             let lock = Lock::new(key, "", TTL);
@@ -190,18 +192,18 @@ impl World {
 }
 
 #[test]
-fn charges_once_despite_a_crash_at_any_step_of_the_call_or_recovery() {
+fn charges_once_wherever_the_payment_or_its_recovery_crashes() {
     crash_at_each_step(true);
 }
 
 #[test]
-fn charges_once_despite_a_crash_at_any_step_with_separate_mark_requests() {
+fn charges_once_despite_crashes_when_markers_are_written_separately() {
     crash_at_each_step(false);
 }
 
-/// Crashes a first call at each of its steps, and then a second call at each of its steps. The
-/// first call runs for longer than its `ttl`, and in one case long enough to rewrite its mark. The
-/// second call runs `recover`, and may then run the payment function.
+/// Tests every combination of crash points in a payment and its retry. The payment runs for longer
+/// than its `ttl`, and in one case long enough to rewrite its at-most-once marker. The retry runs
+/// `recover`, and may then run the payment function.
 fn crash_at_each_step(carries_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
@@ -220,8 +222,8 @@ fn crash_at_each_step(carries_marks: bool) {
                     .await;
                 ended
             });
-            // Many steps have no effect outside their process, so test recovery only once for each
-            // distinct state that a crash can leave.
+            // Many crash points leave the same state behind, so test recovery only once for each
+            // distinct state.
             let mut is_swept = !states.insert(state);
             let mut second = 0;
             while !is_swept {
@@ -245,15 +247,16 @@ fn crash_at_each_step(carries_marks: bool) {
             }
         }
     }
-    // If deleting the mark takes a separate request, the mark is still there when the result is
-    // saved.
+    // If the at-most-once marker is deleted by a separate request, it still exists when the result
+    // is saved.
     let result = if carries_marks {
         "Some(None)), (0, None))"
     } else {
         "Some(None)), (0, Some("
     };
-    // Check that the crashes covered each state: a mark with its initial horizon, one with an
-    // extended horizon, an ended mark, a cleared mark, and a result.
+    // Check that the crashes left the store in every possible state. The at-most-once marker can
+    // have its initial deadline or an extended one, and it can be ended or cleared. The last state
+    // is a saved result.
     for part in [":60000,", ":120000,", "ended", "(0, Some(None)))", result] {
         assert!(
             states.iter().any(|state| state.contains(part)),
@@ -290,10 +293,10 @@ fn charges_once_under_random_faults() {
     }
 }
 
-/// The longer cases extend the mark's horizon at least twice. The payment function makes the charge
-/// in its last step before the crash.
+/// In the longer cases, the deadline in the at-most-once marker is extended at least twice. The
+/// payment function makes the charge immediately before the crash.
 #[test]
-fn a_long_payment_that_crashes_is_not_repeated_before_the_settle_time() {
+fn a_long_payment_is_not_charged_twice_after_a_crash() {
     for seconds in [19, 21, 59, 61, 150, 400] {
         run(0, async || {
             let world = World::new(true);
@@ -314,7 +317,8 @@ fn a_long_payment_that_crashes_is_not_repeated_before_the_settle_time() {
     }
 }
 
-/// The store loses only the lock, so the first call keeps running until its next renewal.
+/// The test removes the first call's lock from the store, but leaves its at-most-once marker. That
+/// call keeps running, because it doesn't notice the loss until its next renewal.
 #[test]
 fn the_next_holder_waits_until_the_lost_lease_would_have_expired() {
     run(0, async || {
@@ -362,16 +366,17 @@ fn a_payment_that_outlives_its_lease_is_not_repeated() {
     });
 }
 
-/// The first process is frozen before it reads the reply that grants the lock. Meanwhile, a second
-/// process replaces its mark and makes the charge.
+/// The first process is frozen before it reads the reply that grants it the lock. Meanwhile, a
+/// second process overwrites the first one's at-most-once marker and makes the charge.
 #[test]
-fn a_frozen_caller_does_not_charge_again_after_another_process_replaced_its_mark() {
+fn a_frozen_caller_does_not_charge_after_another_process_has_taken_over() {
     run(0, async || {
         let world = World::new(true);
         let frozen = Process::new(1, 0.0);
         let payer = world.clone();
         let first = frozen.spawn(async move {
-            // Avoid `wait`, because it would retry with a new token and therefore a new mark.
+            // Use `retry` instead of `wait`, because `wait` would try again with a new token, and
+            // therefore with a new at-most-once marker.
             let request = payer.request().await.wait(Duration::ZERO).retry(3);
             payer.pay_by(request, Duration::ZERO, Answer::Receipt).await
         });

@@ -7,7 +7,7 @@
 //!
 //! A scenario checks the responses as it goes, and returns the number of charges that the order
 //! must end up with. [`World::audit`] then checks the charges, the result, the locks and the
-//! *mark*, which is the store's record that an at-most-once attempt has started.
+//! in-progress marker. The marker, or *mark*, records that an at-most-once attempt has started.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -53,7 +53,7 @@ fn concurrent_payments_charge_once() {
 }
 
 #[test]
-fn a_long_payment_keeps_its_lock_and_its_mark() {
+fn a_long_payment_holds_its_lock_and_charges_once() {
     sweep(LateMark::IsRefused, async |world| {
         let paid = world.pay(Payer::Waits, Body::ChargesSlowly).await;
         expect("the payment", paid?, Some(1))?;
@@ -82,12 +82,13 @@ fn a_declined_payment_can_be_retried() {
     }
 }
 
-/// The outage lasts longer than the call and its lease, so the mark has to be cleaned up without
-/// holding the lock.
+/// The outage lasts longer than the call and its lease, so distlock has to delete the at-most-once
+/// marker without holding the lock.
 #[test]
-fn an_outage_after_any_request_leaves_no_mark() {
+fn the_at_most_once_marker_is_cleaned_up_after_an_outage_at_any_point() {
     let scenario = async |world: &World| {
-        // The call fails if the outage starts before its body runs.
+        // Ignore the result, because the call fails if the outage starts before the payment
+        // function runs.
         drop(world.pay(Payer::GivesUp, Body::Charges).await);
         Ok(world.last_charge().unwrap_or(0))
     };
@@ -126,9 +127,10 @@ fn resolve_saves_a_result_for_an_in_doubt_key() {
     }
 }
 
-/// The operator corrects a wrong receipt, or enters the right one twice.
+/// An operator calls `resolve` twice, either to correct a wrong receipt or to enter the same
+/// receipt again.
 #[test]
-fn resolve_can_overwrite_an_earlier_resolve() {
+fn a_second_resolve_overwrites_the_first() {
     for first in [7, 1] {
         sweep(LateMark::MayStay, async |world| {
             world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
@@ -175,7 +177,7 @@ fn recover_saves_the_charge_that_it_finds() {
 }
 
 #[test]
-fn recover_lets_an_uncharged_payment_run_again_after_the_settle_time() {
+fn recover_allows_a_new_attempt_if_it_finds_no_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -184,7 +186,8 @@ fn recover_lets_an_uncharged_payment_run_again_after_the_settle_time() {
     });
 }
 
-/// The recovery job looks up the wrong order's charge. Only the retry looks up the right one.
+/// A recovery job misses the charge, as if it had looked up the wrong order. The client's retry
+/// then does its own lookup, and finds the charge.
 #[test]
 fn a_wrong_lookup_in_recover_does_not_cause_a_second_charge() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
@@ -207,8 +210,7 @@ fn a_retry_charges_if_neither_lookup_finds_a_charge() {
     });
 }
 
-/// The order has either a saved result, a mark from a failed attempt, or a mark from a crashed
-/// attempt.
+/// Covers three outcomes of the first attempt: it succeeded, it timed out, or it crashed.
 #[test]
 fn a_retry_with_a_different_amount_is_rejected() {
     for body in [
@@ -231,7 +233,7 @@ fn a_retry_with_a_different_amount_is_rejected() {
 }
 
 #[test]
-fn a_retry_with_a_different_amount_is_still_rejected_after_a_lookup() {
+fn a_retry_with_a_different_amount_is_still_rejected_after_recovery() {
     for recovery in [Recovery::NotDone, Recovery::Found(1)] {
         sweep(LateMark::MayStay, async |world| {
             let doubt = world.leave_in_doubt(Body::TimesOutAfterCharge).await?;
@@ -245,7 +247,7 @@ fn a_retry_with_a_different_amount_is_still_rejected_after_a_lookup() {
 }
 
 #[test]
-fn a_retry_with_a_different_amount_is_accepted_if_the_first_attempt_did_not_charge() {
+fn the_amount_may_change_if_the_first_attempt_did_not_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;
@@ -255,7 +257,8 @@ fn a_retry_with_a_different_amount_is_accepted_if_the_first_attempt_did_not_char
     });
 }
 
-/// The operator gives up, but a delayed request from the command may still change the mark.
+/// The operator's `recover` command fails, but one of its requests may be delayed and change the
+/// at-most-once marker later.
 #[test]
 fn a_retry_recovers_after_a_failed_lookup() {
     sweep(LateMark::MayStay, async |world| {
@@ -277,8 +280,8 @@ async fn resolve(world: &World, receipt: u32) -> Checked<()> {
     resolve.await?.expect("`resolve`", true, true)
 }
 
-/// Calls `LockManager::recover`, and calls it again after `settle` if it was too early. If
-/// `NotDone` is expected, the lookup finds nothing, even if there was a charge.
+/// Calls `LockManager::recover`, and tries again after the settle time if it returns `TooEarly`. If
+/// `expected` is `NotDone`, the lookup finds nothing, even if there was a charge.
 async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Checked<()> {
     let found = match expected {
         Recovery::NotDone => None,
@@ -297,17 +300,19 @@ async fn recover(world: &World, doubt: &Doubt, expected: Recovery<u32>) -> Check
         .expect("`recover`", expected, Recovery::Changed)
 }
 
-/// The expected outcome if the write that creates a mark arrives after its attempt has finished.
+/// What to expect if the write that creates an at-most-once marker is delayed until after its
+/// attempt has finished.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LateMark {
-    /// The scenario has only one attempt, which must prevent its own late write from taking effect.
+    /// The delayed write must have no effect. This applies to scenarios with only one attempt.
     IsRefused,
-    /// The write may wrongly leave the key in doubt, as the guarantees page describes.
+    /// The delayed write may wrongly leave the key in doubt, as the guarantees page describes.
     MayStay,
 }
 
-/// Runs `scenario` with each fault at each request. It does so both on a store that changes marks
-/// as part of acquiring and releasing a lock, and on one that needs separate requests.
+/// Runs `scenario` once for every combination of a fault and a request. It tests two kinds of
+/// store: one updates at-most-once markers while acquiring and releasing the lock, and the other
+/// needs separate requests for that.
 fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
     let mut cases = 0;
     let mut failures = Vec::new();
@@ -321,8 +326,8 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
         for (request, may_write) in faultless.requests.into_iter().enumerate() {
             for fault in faults(may_write) {
                 let played = play(Some((request, fault)));
-                // The late request was never delivered, because too few requests followed it. That
-                // is the same as losing it, so stop trying longer delays.
+                // Stop trying longer delays once the scenario ends before the delayed request is
+                // delivered, because that is the same as losing the request.
                 if matches!(fault, Fault::Late(_)) && played.change.is_none() {
                     break;
                 }
@@ -360,15 +365,15 @@ fn faults(may_write: bool) -> impl Iterator<Item = Fault> {
 /// One run of a scenario.
 struct Played {
     checked: Checked<()>,
-    /// For each request, whether it may write.
+    /// One flag per request, which is true if the request may write to the store.
     requests: Vec<bool>,
-    /// The mark before and after the faulty request, or `None` if the store never applied the
-    /// request.
+    /// The at-most-once marker before and after the faulty request, or `None` if the store never
+    /// applied the request.
     change: Option<[Option<String>; 2]>,
 }
 
 impl Played {
-    /// Returns whether a late request has created a mark.
+    /// Returns whether a delayed request has created an at-most-once marker.
     fn has_late_mark(&self, fault: Fault) -> bool {
         let is_mark = |text: &Option<String>| text.as_ref().is_some_and(|it| !is_cleared_mark(it));
         let has_created = |[before, after]: &[_; 2]| !is_mark(before) && is_mark(after);

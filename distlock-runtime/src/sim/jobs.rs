@@ -65,9 +65,9 @@ impl World {
         }
     }
 
-    /// Starts a replica whose clock is `ahead` seconds fast. `job` is the schedule and the duration
-    /// of each run. A run records its progress once per second, and then returns the result of
-    /// `ends`.
+    /// Starts a replica whose clock is `ahead` seconds fast. `job` holds the schedule and the
+    /// duration of each run. Each run records its progress once per second, and finally calls
+    /// `ends` to get its result.
     async fn start(
         &self,
         name: usize,
@@ -121,7 +121,8 @@ impl World {
         status.await.unwrap().expect("the job has a state")
     }
 
-    /// Returns the history, oldest entry first, as pairs of due time in minutes and outcome.
+    /// Returns the job's history, oldest run first. Each entry holds the run's scheduled time in
+    /// minutes and its outcome.
     async fn history(&self) -> Vec<(u64, JobOutcome)> {
         let entry = |run: &JobRunStatus| (since_beginning(run.due).as_secs() / 60, run.outcome);
         self.status()
@@ -220,8 +221,9 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
         }
         2 => {
             world.server.cut(time);
-            // A shorter outage can't cause a repeat, because at least two thirds of the ttl remain
-            // on the lease. The renewal needs part of that time.
+            // An outage of up to 10 s can't cause the run to be repeated. The lease has at least
+            // two thirds of its ttl left when the outage starts, which leaves time to renew it
+            // afterwards.
             time > 10 * SECOND
         }
         3 => {
@@ -254,8 +256,8 @@ fn year(seed: u64) {
             replicas.push(replica(&world, name).await);
         }
         for due in (1..=365).map(|number| PERIOD * number) {
-            // Freeze the replicas while they are idle. They would only read their clocks, but that
-            // would take most of this test's running time.
+            // Freeze the replicas between runs to speed up the test. Idle replicas only read their
+            // clocks, but simulating that would take most of the test's running time.
             until(due.saturating_sub(23 * HOUR)).await;
             for replica in &replicas {
                 replica.process.freeze(22 * HOUR);

@@ -7,13 +7,13 @@ use crate::FencingToken;
 use crate::lease::Lease;
 use crate::store::{Lock, Store};
 
-/// Checks every step that a function takes while holding its locks, and records the first violation
-/// of a guarantee.
+/// Checks distlock's guarantees whenever a locked function makes progress, and records the first
+/// violation.
 #[derive(Default)]
 pub(super) struct Judge {
     pub(super) history: Vec<(u128, usize, String)>,
     pub(super) fault: Option<String>,
-    /// The highest fencing token for each key, and the key and token pairs seen so far.
+    /// The highest fencing token for each key. `fenced` holds every (key, token) pair seen so far.
     tokens: BTreeMap<String, FencingToken>,
     fenced: BTreeSet<(String, FencingToken)>,
     used_tickets: BTreeSet<String>,
@@ -33,7 +33,7 @@ impl Judge {
         }
     }
 
-    /// Checks the guarantees just before a function takes a step.
+    /// Checks distlock's guarantees just before a locked function does its next piece of work.
     pub(super) fn step(&mut self, lease: &Lease, link: &Link) {
         self.note(format!("step under {}", lease.token()));
         if !lease.is_held() {

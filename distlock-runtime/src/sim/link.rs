@@ -43,18 +43,19 @@ pub(super) enum Flaw {
     ShortLease,
     /// A failed renewal is treated as successful.
     IgnoresFailedRenewals,
-    /// A release sometimes does nothing, so a dropped call can leak its lock.
+    /// Releases sometimes have no effect, so a dropped call can leak its lock.
     LeavesLocksBehind,
     /// A result is saved even though another caller holds the lock.
     SavesForAnybody,
-    /// A transfer acquires the lock if it is free.
+    /// A transfer succeeds even if nobody holds the lock.
     TransfersFreeLocks,
 }
 
 pub(super) struct Server {
     pub(super) process: Arc<Process>,
     pub(super) locks: MemoryStore,
-    /// Whether acquisitions and releases also create and delete at-most-once marks.
+    /// Whether the requests that acquire and release a lock also create and delete its at-most-once
+    /// marker.
     pub(super) carries_marks: AtomicBool,
     /// The number of requests that were sent to the server.
     pub(super) requests: AtomicUsize,
@@ -75,8 +76,9 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
-/// Copies locks for the server, and gives each copy its own at-most-once mark. This way, the caller
-/// only learns that the server changed a mark when a reply arrives, through [`confirm_marks`].
+/// Copies `locks` for the server, including their at-most-once markers. Because the markers aren't
+/// shared, the caller doesn't see the server's changes to them until a reply arrives and
+/// [`confirm_marks`] runs.
 fn sent(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     let copy = |lock: &Lock<'_>| {
         let mark = lock.mark.map(|mark| {
@@ -487,7 +489,8 @@ impl Store for Link {
     }
 }
 
-/// Polls once on behalf of a waiter. The waiter keeps its queue position for a while afterwards.
+/// Tries once to acquire a lock for a waiter. If the lock is busy, the waiter keeps its place in
+/// the queue for a while.
 pub(super) fn look(store: &MemoryStore, lock: Lock<'_>) -> Acquired {
     let refusal = Mutex::new(None);
     let report = |report: WaitEvent<'_>| {

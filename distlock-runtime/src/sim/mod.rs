@@ -30,14 +30,14 @@ use crate::base::clock::Time;
 /// A simulated process with two threads: one for the application and one for the watchdog.
 pub(crate) struct Process {
     pub(crate) name: usize,
-    /// The speed of its clock, relative to the global time.
+    /// The speed of the process's clock, relative to global time.
     rate: f64,
-    /// The value of its clock at the start of the simulation, in nanoseconds.
+    /// The value of the process's clock at the start of the simulation, in nanoseconds.
     start: u64,
-    /// The offset of its wall clock from its monotonic clock, in microseconds.
+    /// The offset of the process's wall clock from its monotonic clock, in microseconds.
     wall_offset: Mutex<i64>,
     thaws: [Mutex<Option<Instant>>; 2],
-    /// The number of task polls left before it crashes.
+    /// The number of task polls left before the process crashes.
     steps_left: Mutex<u64>,
 }
 
@@ -52,7 +52,7 @@ thread_local! {
     static READINGS: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// Runs `world`, with all randomness derived from `seed`.
+/// Runs the simulation in `world`, with all randomness derived from `seed`.
 pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output {
     fastrand::seed(seed);
     READINGS.set(None);
@@ -93,8 +93,9 @@ pub(crate) fn now() -> Option<Time> {
     Some(Time::from_nanos(here.start + since_start + readings))
 }
 
-/// Makes each clock reading in this run a nanosecond later than the previous one. A real clock also
-/// advances between readings, so a paused one can hide a mistake in comparing them.
+/// Makes the clock advance by a nanosecond each time it is read, for the rest of this simulation. A
+/// real clock also advances between reads, so a paused clock could hide bugs in code that compares
+/// two timestamps.
 fn advance_between_readings() {
     READINGS.set(Some(0));
 }

@@ -23,7 +23,7 @@ const KEYS: [&str; 3] = ["a", "b", "c"];
 struct Outcome {
     history: Vec<(u128, usize, String)>,
     fault: Option<String>,
-    /// How many requests shared a batch.
+    /// The number of requests that shared a batch with other requests.
     batched: usize,
 }
 
@@ -97,7 +97,8 @@ async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError
 }
 
 async fn call(world: World, locks: LockManager) {
-    // Batches only form if calls start at the same time.
+    // If batching is enabled, start the calls at the same times, because otherwise no batches would
+    // form.
     let start = if world.link.batches.is_some() {
         fastrand::u64(..2) * 1_500
     } else {
@@ -143,7 +144,7 @@ async fn suspend_and_resume(world: World, locks: LockManager) {
 }
 
 async fn note_outcome(world: &World, call: Boxed<'_, Result<(), LockError>>) {
-    // Some callers time out and drop their call.
+    // Give some callers a short timeout, so that they drop their call.
     let patience = if fastrand::u8(..4) == 0 {
         fastrand::u64(..3_000)
     } else {
@@ -183,7 +184,7 @@ async fn process(world: World) {
     for call in calls {
         drop(call.await);
     }
-    // Dropped calls may still be finishing.
+    // Wait for any functions that are still running after their call was dropped.
     drop(world);
     all_ended.recv().await;
 }

@@ -86,8 +86,9 @@ async fn fencing_tokens_increase_across_single_key_and_multi_key_requests() {
     assert!(tokens[0] < tokens[1] && tokens[1] < tokens[2], "{tokens:?}");
 }
 
+/// A second release of the same waiter has no effect.
 #[tokio::test]
-async fn releasing_a_waiter_removes_it_from_the_queue_and_a_second_release_does_nothing() {
+async fn releasing_a_waiter_removes_it_from_the_queue() {
     let (backend, ben) = (held_by_anna().await, entry(BEN).with_waiter(MANAGER));
     assert!(matches!(
         backend.wait(ben, &mut None).await,

@@ -41,7 +41,7 @@ async fn the_error_kind_determines_whether_to_retry(
 }
 
 #[tokio::test]
-async fn an_acquire_request_that_arrives_after_its_release_does_not_leave_the_lock_held() {
+async fn an_acquire_request_that_arrives_after_its_release_does_not_leak_the_lock() {
     let backend = Wrapper::around(MemoryBackend::new());
     let locks = manager(backend.clone()).await;
     backend.state().error = Some(BackendError::unanswered("timeout"));

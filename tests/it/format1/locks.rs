@@ -38,7 +38,7 @@ pub(super) async fn permits_held_by_the_old_version_count_toward_the_limit(
         .acquire()
         .await
         .unwrap();
-    // The current holders' limit applies even to a caller that passes a higher limit.
+    // The permit limit of the existing holders applies even if a new caller passes a higher limit.
     for permits in [3, 4] {
         let fourth = locks.lock("held:permits").permits(permits).acquire().await;
         assert!(fourth.as_ref().is_err_and(LockError::is_busy), "{fourth:?}");
@@ -98,7 +98,8 @@ pub(super) async fn fencing_tokens_keep_rising(
         .await
         .unwrap();
     let token = guard.lease().fencing_token().unwrap().get();
-    // The old process may have given the next 15 tokens to callers in its in-process queue.
+    // The new token must skip 15 values, because the old version may have handed those out to
+    // callers in its in-process queue.
     assert!(token >= last_fence + 16, "{token} follows {last_fence}");
     guard.release().await.unwrap();
 }

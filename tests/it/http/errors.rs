@@ -81,7 +81,7 @@ async fn retrying_after_the_function_was_renamed_returns_a_server_error() {
     capture_logs();
     let locks = LockManager::in_memory();
 
-    // The first order has a result, and the second one is in doubt.
+    // Order 1 ends up with a saved result, and order 2 is left in doubt.
     for (id, cents) in [(1, 500), (2, 0)] {
         assert_eq!(locks.scope(pay(id, cents)).await.is_ok(), cents > 0);
 
@@ -94,7 +94,7 @@ async fn retrying_after_the_function_was_renamed_returns_a_server_error() {
 }
 
 #[tokio::test]
-async fn at_most_once_does_not_rerun_a_handler_after_a_busy_inner_lock() {
+async fn at_most_once_does_not_rerun_a_handler_that_failed_on_a_busy_lock() {
     let locks = LockManager::in_memory();
     let _held = locks.lock("mail").acquire().await.unwrap();
 

@@ -92,8 +92,8 @@ async fn steps_of_all_orders(redis: &Server) -> Vec<Steps> {
 
 /// Completes when it is time for the client of `order` to disconnect.
 async fn patience(order: usize, mut provider: MultiplexedConnection) {
-    // Every second client starts its timer only when the charge begins. Otherwise, on a slow
-    // machine, all clients might disconnect before their charges begin.
+    // Half of the clients start their timer only when their charge begins. Otherwise, on a slow
+    // machine, all clients might disconnect before any charge begins.
     let begun = format!("begun:{order}");
     while order.is_multiple_of(2) && !provider.exists::<_, bool>(&begun).await.unwrap() {
         sleep(CHARGE_TIME / 4).await;
@@ -173,9 +173,10 @@ async fn with_finish_layer_every_started_charge_completes_despite_disconnects(
     }
 }
 
+/// Disconnects do leave keys in doubt.
 #[rstest]
 #[tokio::test]
-async fn without_finish_layer_disconnects_leave_keys_in_doubt_but_never_charge_twice(
+async fn without_finish_layer_a_disconnect_never_causes_a_double_charge(
     #[values("axum", "tonic")] protocol: &'static str,
 ) {
     let redis = Server::start().await;

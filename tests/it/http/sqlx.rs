@@ -219,8 +219,8 @@ async fn the_sqlx_macros_return_the_right_lock_errors() {
             .contains("only hold locks that are stored in PostgreSQL")
     );
 
-    // The key is chosen to look like the message for a lost lock. The error message below includes
-    // the key, and must not be mistaken for a lost lock.
+    // Use a key that looks like the error message for a lost lock. The error below quotes the key,
+    // and must not be mistaken for a lost lock because of that.
     let twice = locks
         .lock("the lock `x` is not held any more")
         .idempotent(LONG)
@@ -239,7 +239,7 @@ async fn the_sqlx_macros_return_the_right_lock_errors() {
 }
 
 #[tokio::test]
-async fn a_retry_returns_500_and_logs_an_error_if_the_handler_saved_the_wrong_type() {
+async fn a_retry_returns_500_if_the_handler_saved_a_result_of_the_wrong_type() {
     async fn pay(State(pool): State<PgPool>, Extension(lease): Extension<Lease>) {
         let mut transaction = pool.begin().await.unwrap();
         sqlx_save!(&mut transaction, &lease, &"receipt")

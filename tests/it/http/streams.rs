@@ -91,7 +91,7 @@ fn streamed(chunks: &[&'static str]) -> Body {
 }
 
 #[tokio::test]
-async fn a_retry_returns_the_saved_streamed_response_if_it_is_within_the_size_limit() {
+async fn a_streamed_response_within_the_size_limit_is_replayed() {
     for (head, chunks) in [
         (
             Response::builder().header("content-length", 7),
@@ -166,8 +166,9 @@ async fn a_retry_returns_500_if_the_streamed_response_was_not_saved() {
     }
 }
 
+/// A retry must not run the handler again either.
 #[tokio::test]
-async fn exceeding_max_hold_does_not_cut_off_a_stream_or_let_a_retry_rerun_the_handler() {
+async fn a_stream_that_outlives_max_hold_is_not_cut_off() {
     let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
     let response = first(&layer, Response::new(body)).await;
     assert!(retry(&layer).await.1.contains("response-not-saved"));
@@ -177,7 +178,7 @@ async fn exceeding_max_hold_does_not_cut_off_a_stream_or_let_a_retry_rerun_the_h
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_does_not_block_a_retry() {
+async fn a_client_that_never_reads_its_response_does_not_block_a_retry() {
     let layer = layer();
     let _unread = first(&layer, Response::new(streamed(&["rec", "eipt"]))).await;
     assert_eq!(retry(&layer).await, (200, "receipt".to_owned()));
@@ -242,7 +243,7 @@ async fn a_problem_response_links_to_the_documentation() {
 
 /// Tests the recipe in `docs/recipes/shared-locks.md#limit-concurrency`.
 #[tokio::test]
-async fn a_response_body_that_owns_a_permit_holds_it_until_the_body_ends_or_is_dropped() {
+async fn a_response_body_holds_its_permit_until_it_ends_or_is_dropped() {
     use futures_util::StreamExt as _;
 
     let locks = LockManager::in_memory();

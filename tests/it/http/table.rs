@@ -68,8 +68,9 @@ async fn all_rows(store: &Fixture) {
     only_final_responses_are_saved(&pair).await;
     work_is_done_once_without_its_response(&pair).await;
     let warnings = pair.0.get("/warnings/api:").await + &pair.1.get("/warnings/api:").await;
-    // Reusing a key is the only client mistake that logs a warning. It deserves one because, if the
-    // client keeps retrying, the handler runs a second time once the saved response expires.
+    // Reusing an idempotency key is the only client mistake that logs a warning. It matters because
+    // a client that keeps retrying will run the handler a second time once the saved response
+    // expires.
     let mut warnings = warnings.split_inclusive('}');
     let other = warnings.find(|warning| !warning.contains("belongs to another request"));
     assert_eq!(other, None, "a client's mistake is a warning");

@@ -98,8 +98,9 @@ async fn a_charge_made_before_a_crash_is_recovered_immediately() {
     assert_eq!(provider.charges(), 1);
 }
 
+/// The crash happens before the charge, so `recover` finds nothing.
 #[tokio::test(start_paused = true)]
-async fn if_a_crash_precedes_the_charge_the_retry_waits_for_the_ttl_plus_the_settle_time() {
+async fn a_retry_after_a_crash_waits_for_the_ttl_plus_the_settle_time() {
     let (store, locks, provider) = start().await;
     let begin = Instant::now();
     timeout(
@@ -164,7 +165,7 @@ async fn a_retry_long_after_a_crash_does_not_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_at_most_once_mark_that_the_store_loses_during_the_settle_time_is_rewritten() {
+async fn a_retry_rewrites_the_at_most_once_marker_if_the_store_loses_it() {
     let (store, locks, provider) = start().await;
     timeout(
         SECOND / 2,
@@ -231,10 +232,10 @@ async fn results_and_in_doubt_keys_expire_after_the_idempotent_period() {
     );
 }
 
-/// If the at-most-once mark lasted only for the idempotent period, it would expire before a retry
-/// could acquire the lock.
+/// The at-most-once marker has to outlive the idempotent period here. Otherwise it would expire
+/// before a retry could acquire the lock.
 #[tokio::test(start_paused = true)]
-async fn a_crash_leaves_the_key_in_doubt_even_if_the_ttl_exceeds_the_idempotent_period() {
+async fn a_crash_leaves_the_key_in_doubt_even_with_a_very_short_idempotent_period() {
     let (store, locks, provider) = start().await;
     let pay = |locks: LockManager| {
         locks
@@ -253,7 +254,7 @@ async fn a_crash_leaves_the_key_in_doubt_even_if_the_ttl_exceeds_the_idempotent_
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_before_the_work_starts_fails_the_call_without_leaving_the_key_in_doubt() {
+async fn an_outage_before_the_work_starts_does_not_leave_the_key_in_doubt() {
     let (store, locks, provider) = start().await;
     let call = || {
         locks
@@ -263,7 +264,8 @@ async fn an_outage_before_the_work_starts_fails_the_call_without_leaving_the_key
             .run(provider.charge())
     };
     let refused = locks.lock("k").run(async {
-        // The nested call takes 10 ms to look for a result, and then writes its at-most-once mark.
+        // The nested call takes 10 ms to look for a result, and then writes its at-most-once
+        // marker.
         store.delay(SECOND / 100);
         let outage = async {
             sleep(SECOND / 200).await;
@@ -300,8 +302,8 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
         .unwrap_err()
 }
 
-/// The error is timed to coincide with the first renewal after 20 s, which rewrites the
-/// at-most-once mark.
+/// The function's error is timed to coincide with a renewal that rewrites the at-most-once marker.
+/// This is the first renewal after the 20 s point.
 #[tokio::test(start_paused = true)]
 async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
     let (store, locks, _) = start().await;
@@ -325,7 +327,7 @@ async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_waits_until_the_at_most_once_mark_is_cleared_after_a_definite_error() {
+async fn a_shutdown_waits_for_the_cleanup_after_a_definite_error() {
     let (store, locks, _) = start().await;
     let outage = async {
         sleep(SECOND).await;
@@ -340,8 +342,8 @@ async fn a_shutdown_waits_until_the_at_most_once_mark_is_cleared_after_a_definit
     assert!(matches!(decline(&next, async {}).await, PayError::Declined));
 }
 
-/// Each retry uses a new lock manager, like a new process that has never seen the at-most-once
-/// mark.
+/// Each retry uses a new lock manager, to simulate a process that has never seen the first
+/// attempt's at-most-once marker.
 #[tokio::test(start_paused = true)]
 async fn retries_from_other_processes_do_not_restart_the_settle_time() {
     let (store, _, provider) = start().await;
@@ -383,7 +385,7 @@ async fn forget_waits_for_one_ttl_after_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forget_reports_busy_while_a_body_keeps_running_without_its_lock() {
+async fn forget_reports_busy_while_a_function_is_still_running_after_losing_its_lock() {
     let (store, locks, _) = start().await;
     let request = locks.lock("k").ttl(5 * SECOND).on_lost(OnLost::Finish);
     let work = async {

@@ -76,7 +76,7 @@ async fn the_work_continues_when_its_caller_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_function_can_replay_a_result_only_with_the_name_that_the_error_suggests() {
+async fn a_moved_function_can_replay_its_results_by_using_the_suggested_name() {
     #[once(key = "order:<id>")]
     async fn refund(id: u64, cents: u64) -> Result<u32, LockError> {
         panic!("the refund has run under the key of the charge")
@@ -98,8 +98,8 @@ async fn another_function_can_replay_a_result_only_with_the_name_that_the_error_
     assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
 }
 
-/// The test simulates a crashed process whose lock remains for a full `ttl`. The retrying lock
-/// manager has the same `ttl` as its default.
+/// The test simulates a crashed process whose lock remains for a full `ttl`. The lock manager that
+/// retries the call uses the same `ttl` by default.
 #[tokio::test(start_paused = true)]
 async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
     #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]
@@ -118,7 +118,7 @@ async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
 }
 
 #[tokio::test]
-async fn once_shares_results_and_in_doubt_keys_with_the_equivalent_distributed_lock() {
+async fn once_is_compatible_with_the_equivalent_distributed_lock_attribute() {
     macro_rules! pair {
         ($key:literal, ($($parameter:ident),*), $($fingerprint:tt)*) => {{
             #[once(key = $key, name = $key)]

@@ -48,7 +48,7 @@ async fn a_duplicate_name_option_logs_one_warning_even_across_processes() {
 }
 
 #[tokio::test]
-async fn an_idempotent_function_warns_once_if_it_shares_keys_with_an_at_most_once_function() {
+async fn sharing_keys_between_idempotent_and_at_most_once_functions_warns_once() {
     #[once(key = "invoice:<id>")]
     async fn marked(id: u64) -> Result<(), LockError> {
         Ok(())

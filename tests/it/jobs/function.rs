@@ -28,8 +28,8 @@ async fn manager(store: &TestStore) -> LockManager {
     builder.build().await.unwrap()
 }
 
-/// Returns the key of the outer lock, which decides which instance of the service executes this
-/// run.
+/// Returns the key of the per-run lock, which determines which instance of the service executes
+/// this run.
 fn outer_key(run: &JobRun) -> String {
     let due = run.due.duration_since(UNIX_EPOCH).unwrap();
     format!("job@{}", due.as_secs())
@@ -108,6 +108,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
     }
 }
 
+/// The run's future must also be dropped before its failure is recorded.
 #[rstest]
 #[case(Cancellation::MaxHold(OnLost::Cancel))]
 #[case(Cancellation::MaxHold(OnLost::Finish))]
@@ -115,7 +116,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 #[case(Cancellation::Shutdown)]
 #[case(Cancellation::JobDropped)]
 #[tokio::test]
-async fn a_cancelled_run_is_dropped_before_unlocking_or_recording_the_failure(
+async fn a_cancelled_run_is_dropped_before_its_lock_is_released(
     #[case] cancellation: Cancellation,
 ) {
     let store = &TestStore::new();
@@ -172,7 +173,7 @@ async fn a_cancelled_run_is_dropped_before_unlocking_or_recording_the_failure(
 }
 
 #[tokio::test]
-async fn a_run_that_returns_right_after_losing_the_outer_lock_succeeds() {
+async fn a_run_succeeds_if_it_returns_right_after_losing_its_per_run_lock() {
     let store = &TestStore::new();
     let locks = &manager(store).await;
 

@@ -61,8 +61,9 @@ async fn assert_accepted(locks: &LockManager, key: &str) {
     assert!(locks.forget(key).await.expect(key), "{key}");
 }
 
+/// These are the keys of at-most-once markers, and the key of the trigger list.
 #[tokio::test(start_paused = true)]
-async fn the_keys_of_at_most_once_marks_and_the_trigger_list_are_reserved_even_without_jobs() {
+async fn some_internal_keys_are_reserved_even_if_there_are_no_jobs() {
     let locks = with_jobs(&[]).await;
     pay(&locks, "order:1", None).await.unwrap_err();
 
@@ -114,7 +115,8 @@ async fn keys_that_only_look_reserved_work_for_calls_and_jobs() {
         "pay@1798765200/1",
         "pay@1798765200/101",
         "pay@1798765200000",
-        // This timestamp is on the hour, but it is from before the job existed.
+        // This looks like the key of an hourly run, but its timestamp is from before the job
+        // existed.
         "pay@1798758000",
         "pay@copy",
         "pay@example.org",
@@ -139,7 +141,7 @@ async fn keys_that_only_look_reserved_work_for_calls_and_jobs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn data_under_a_reserved_key_can_be_replayed_resolved_and_forgotten() {
+async fn existing_results_stay_accessible_after_their_key_becomes_reserved() {
     let locks = with_jobs(&[]).await;
     let [saved, resolved, recovered, cleared] =
         [0, 1, 2, 3].map(|hour| format!("pay@{}", 1_798_765_200 + 3_600 * hour));
@@ -195,7 +197,7 @@ impl Store for Frozen {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_reserved_key_check_reads_each_job_once_and_respects_the_wait_timeout() {
+async fn checking_for_reserved_keys_reads_each_job_once_and_honors_the_wait_timeout() {
     follow_tokio_clock(UNIX_EPOCH);
     let wait = Duration::from_secs(1);
     for (jobs, idle) in [(1, Duration::ZERO), (16, Duration::ZERO), (4, LONG)] {
@@ -217,8 +219,9 @@ async fn the_reserved_key_check_reads_each_job_once_and_respects_the_wait_timeou
     }
 }
 
+/// The key of the removed job is also the key of the other job's status record.
 #[tokio::test(start_paused = true)]
-async fn removing_a_job_whose_key_is_another_jobs_status_key_leaves_the_other_job_intact() {
+async fn removing_a_job_does_not_affect_another_job_with_a_colliding_key() {
     let locks = with_jobs(&["report:acme@status", "report:acme"]).await;
     locks.pause_job("report:acme", None).await.unwrap();
 

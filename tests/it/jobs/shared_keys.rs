@@ -74,7 +74,7 @@ async fn a_program_that_shares_a_job_key_warns_again_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instances_that_run_the_same_job_with_different_type_arguments_do_not_warn() {
+async fn using_different_type_arguments_for_the_same_job_does_not_warn() {
     fn start<T: 'static>(locks: &LockManager, _client: T) {
         let work = |_| async { Ok::<_, LockError>(()) };
         locks.spawn_job(

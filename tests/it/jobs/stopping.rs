@@ -1,5 +1,5 @@
-//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after a time at
-//! which the job was due.
+//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after one of the
+//! job's scheduled times.
 
 use std::sync::Mutex;
 
@@ -20,8 +20,8 @@ struct World {
     key: String,
     store: TestStore,
     replicas: [LockManager; 2],
-    /// The due time of each run in minutes, recorded once when the run starts and again when it
-    /// ends.
+    /// The scheduled time of each run in minutes, recorded once when the run starts and again when
+    /// it ends.
     runs: Arc<Mutex<Vec<u64>>>,
 }
 
@@ -124,8 +124,8 @@ async fn a_job_can_stop_and_forget_itself() {
     world.assert_no_warning();
 }
 
-/// One instance is waiting for the job's lock. The other is waiting for the lock that decides which
-/// instance executes the scheduled run.
+/// One instance is waiting for the job's lock. The other is waiting for the per-run lock, which
+/// determines which instance executes a scheduled run.
 #[tokio::test(start_paused = true)]
 async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     let world = World::new("stopping:waiting");
@@ -145,9 +145,9 @@ async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     world.assert_no_warning();
 }
 
-/// Two instances each call `stop_job` and `forget`. The test tries all 24 orders of these four
-/// calls. It starts them at each stage of the job, with and without pauses between the calls, on
-/// both a fast and a slow store.
+/// Two instances each call `stop_job` and `forget`, and the test tries all 24 orderings of these
+/// four calls. It also varies the stage that the job is in, the pause between the calls, and the
+/// latency of the store.
 #[test]
 fn stopping_and_forgetting_in_any_order_leaves_no_records() {
     let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
@@ -219,8 +219,8 @@ async fn only_the_instance_that_executes_a_run_logs_it() {
     let _jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
     sleep(150 * SECOND).await;
 
-    // Both instances log their schedule. Each of the two runs logs its start and its end. It also
-    // logs that it held its lock for a long time, which isn't counted here.
+    // Expect one line per instance for its schedule, and two lines per run for its start and end.
+    // Ignore the lines that report a lock being held for a long time.
     let mut lines = logs_containing(Level::INFO, &world.key);
     lines.retain(|line| !line.contains("held_for"));
     assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");

@@ -71,8 +71,9 @@ async fn a_zero_wait_disables_the_default_retry_but_not_an_explicit_one() {
     }
 }
 
+/// Calls that hold a read lock never warn.
 #[tokio::test(start_paused = true)]
-async fn a_dropped_call_warns_once_unless_on_drop_is_set_or_it_holds_a_read_lock() {
+async fn a_dropped_call_warns_once_unless_on_drop_is_set() {
     slow!(dropped_lock);
     slow!(dropped_permit, permits = 2);
     slow!(chosen_cancel, on_drop = cancel);
@@ -108,7 +109,7 @@ async fn a_dropped_call_warns_once_unless_on_drop_is_set_or_it_holds_a_read_lock
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_on_drop_warning_is_logged_if_a_lost_outer_lock_or_a_shutdown_stops_the_call() {
+async fn a_call_stopped_by_a_lost_lock_or_a_shutdown_logs_no_on_drop_warning() {
     slow!(stopped_by_a_loss);
     slow!(stopped_in_a_shutdown);
     let (_, locks) = start().await;

@@ -107,7 +107,7 @@ pub(crate) fn tool(arguments: &[&str]) {
 #[case::redis(Fixture::redis())]
 #[cfg_attr(feature = "postgres", case::postgres(Fixture::postgres()))]
 #[tokio::test]
-async fn a_process_that_exits_right_after_a_blocking_call_does_not_leave_the_lock_held(
+async fn exiting_right_after_a_blocking_call_does_not_leave_the_lock_held(
     #[case] store: impl Future<Output = Fixture>,
 ) {
     let store = store.await;

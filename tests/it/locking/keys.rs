@@ -71,8 +71,8 @@ impl std::fmt::Display for Broken {
     }
 }
 
-/// Library code must not panic. A key that can't be rendered returns `InvalidKey`, as it does in a
-/// template.
+/// A key that can't be formatted must return `InvalidKey` instead of panicking, just as it does in
+/// a key template.
 #[tokio::test]
 async fn a_key_expression_that_fails_to_render_does_not_panic() {
     #[distributed_lock(key = id)]
@@ -86,9 +86,9 @@ async fn a_key_expression_that_fails_to_render_does_not_panic() {
 
 #[tokio::test]
 async fn a_multi_key_lease_reports_the_first_key_given() {
-    // Users derive the idempotency key for their payment provider from the lease's key. Reporting
-    // the key that sorts first wouldn't work, because here that key identifies an account instead
-    // of the transfer.
+    // The lease must report the first key as given, and not the first in sorted order. Users derive
+    // their payment provider's idempotency key from it, and here the key that sorts first
+    // identifies an account instead of the transfer.
     let guard = LockManager::in_memory()
         .lock_all(["transfer:1", "account:8", "account:9"])
         .acquire()

@@ -45,7 +45,7 @@ async fn a_lost_outer_lock_is_not_reacquired() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_keeps_its_span_and_manager_and_can_still_reenter_outer_locks() {
+async fn a_dropped_call_keeps_its_span_its_manager_and_its_outer_locks() {
     use tracing_subscriber::filter::filter_fn;
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::keep_callsites_enabled();
@@ -214,8 +214,8 @@ async fn every_kind_of_method_finishes_after_its_call_is_dropped() {
     }
 }
 
-/// This can happen in practice, because a web framework may shut down its worker runtimes before
-/// the application calls `LockManager::shutdown`.
+/// A runtime shutdown can interrupt a function in practice, because a web framework may stop its
+/// worker runtimes before the application calls `LockManager::shutdown`.
 #[rstest::rstest]
 fn a_runtime_shutdown_is_logged_if_it_interrupts_a_function(
     #[values(true, false)] is_detached: bool,

@@ -15,7 +15,7 @@ async fn under<T>(
 }
 
 #[tokio::test]
-async fn losing_a_key_that_only_the_nested_call_holds_does_not_stop_the_outer_call() {
+async fn losing_a_nested_calls_extra_key_does_not_stop_the_outer_call() {
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())
@@ -39,7 +39,7 @@ async fn losing_a_key_that_only_the_nested_call_holds_does_not_stop_the_outer_ca
 }
 
 #[tokio::test]
-async fn a_nested_call_uses_the_mode_of_the_outer_call_that_holds_all_its_keys() {
+async fn a_read_lock_does_not_stop_a_nested_call_from_reentering_an_outer_write_lock() {
     let locks = LockManager::in_memory();
     let innermost = locks
         .lock_all(["a", "b"])

@@ -379,7 +379,7 @@ async fn stacked_locks_are_acquired_top_down_and_released_in_reverse() {
 }
 
 #[tokio::test]
-async fn if_one_stacked_lock_is_busy_the_error_names_it_and_the_other_lock_is_released() {
+async fn a_busy_stacked_lock_is_named_in_the_error_and_leaves_no_lock_held() {
     let probe = Probe::start().await;
     for refused in ["outer:2", "inner:2"] {
         let holder = probe.manager.lock(refused).acquire().await.unwrap();

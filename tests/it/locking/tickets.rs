@@ -96,8 +96,8 @@ async fn a_lock_is_not_suspended_while_a_blocking_closure_runs() {
     store.until_free("k").await;
 }
 
-/// If the nested call were allowed to reenter the lock, it would succeed with a ticket that has
-/// already been used.
+/// A nested `resume` must not reenter the lock, because it would then succeed with a ticket that
+/// has already been used.
 #[tokio::test]
 async fn a_task_cannot_resume_a_key_that_it_holds() {
     let store = Fixture::memory().await;

@@ -64,7 +64,8 @@ async fn standby_instances_of_jobs_and_leaders_do_not_trigger_the_long_wait_aler
         tokio::spawn(locks.lock("leader").lead(|_| std::future::pending::<()>()));
     }
 
-    // This is the only wait that should count.
+    // Wait for an ordinary lock. This is the only wait that should count toward the long-wait
+    // alert.
     let _held = locks.lock("k").acquire().await.unwrap();
     locks.lock("k").wait(MINUTE).acquire().await.unwrap_err();
     sleep(10 * MINUTE).await;

@@ -62,7 +62,7 @@ async fn call(keys_in_spans: bool) {
             .instrument(info_span!("request")),
     );
     tokio::task::yield_now().await;
-    // The call waits for at least this long, and its trace must show that.
+    // Keep the call waiting for a while, so that its trace has a measurable wait.
     tokio::time::sleep(WAITED).await;
     drop(guard);
     assert_eq!(call.await.unwrap().unwrap(), 4_711);

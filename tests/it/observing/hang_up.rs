@@ -51,8 +51,8 @@ pub(crate) fn serve(arguments: &[&str]) {
     drop(runtime);
 
     info!("{OF_PROGRAM}");
-    // This goes to the same stream as the log, so once the test sees this line, it has read the
-    // whole log.
+    // Print an end marker to the same stream as the log. Once the test sees the marker, it has read
+    // the whole log.
     eprintln!("{END}");
 }
 

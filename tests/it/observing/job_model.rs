@@ -20,8 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// How long after a run is due the test checks the job. At that point, it is not yet too late to
-/// start the run.
+/// The delay between a run's scheduled time and the test's check of the job. It is shorter than
+/// `START_WITHIN`, so the run can still start at that point.
 const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
 const START_WITHIN: Duration = Duration::from_secs(7 * 60);
 
@@ -96,8 +96,8 @@ struct World {
     fails: Arc<AtomicBool>,
     is_slow: Arc<AtomicBool>,
     is_paused: bool,
-    /// The number of the latest period. `unpaused_period` is the latest one in which the job wasn't
-    /// paused.
+    /// The index of the current period. `unpaused_period` is the index of the last period in which
+    /// the job wasn't paused.
     period: u32,
     unpaused_period: u32,
 }
@@ -272,7 +272,8 @@ fn each_sequence_of_three_events_agrees_with_the_model() {
     }
 }
 
-/// The job's state stores only the latest pause, so testing several pauses takes longer sequences.
+/// This test uses longer sequences so that it covers several pauses. That matters because the job's
+/// state stores only the latest pause.
 #[test]
 fn each_sequence_of_pauses_and_missed_runs_agrees_with_the_model() {
     for bits in 0..1 << 7 {

@@ -201,7 +201,7 @@ async fn each_acquisition_records_exactly_one_outcome() {
     Said::begin();
     let locks = LockManager::in_memory();
     let guard = locks.lock("gauged:ended").acquire().await.unwrap();
-    // The call waits for this long, and is then dropped.
+    // Let the call wait for 5 ms, and then drop it.
     let dropped = tokio::time::timeout(Duration::from_millis(5), locks.scope(metered_ends())).await;
     assert!(dropped.is_err());
     let waits = tokio::spawn(locks.scope(metered_ends()));
@@ -307,7 +307,7 @@ async fn each_metric_of_a_call_and_a_job_has_a_description() {
 /// The test runs a separate simulation for each point in time, because taking a snapshot resets the
 /// gauges.
 #[test]
-fn a_running_job_exports_its_overrun_time_and_a_paused_job_raises_no_alert() {
+fn job_gauges_show_when_a_run_overruns_and_raise_no_alert_during_a_pause() {
     const START: u32 = 1_798_761_600;
     const MINUTE: Duration = Duration::from_secs(60);
     let hour = |hours: u32| DebugValue::Gauge(f64::from(START + hours * 3_600).into());

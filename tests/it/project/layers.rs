@@ -24,8 +24,8 @@ const LAYERS: &[&str] = &[
     "base",
 ];
 
-/// The layers whose modules are ordered like layers themselves. The `mod` lines in each of these
-/// layers list its modules from top to bottom.
+/// The layers whose modules are themselves layered. In each of these, the `mod` declarations list
+/// the modules from top to bottom.
 const GROUPS: [&str; 2] = ["types", "base"];
 
 /// The `LAYERS`, with each group replaced by its modules.

@@ -24,8 +24,8 @@ pub(super) const SETTLE: Duration = Duration::from_secs(1);
 const CENTS: u32 = 500;
 const OTHER_CENTS: u32 = 9_000;
 
-/// How long the audit waits. This is long enough for all background retries to finish, and for all
-/// locks and cleared at-most-once marks to expire.
+/// How long `audit` waits before it checks the store. This is long enough for all background
+/// retries to finish, and for all locks and cleared at-most-once markers to expire.
 const QUIET: Duration = Duration::from_secs(120);
 
 /// The maximum number of times that an operator tries a command.
@@ -54,7 +54,7 @@ pub(super) enum Payer {
     Waits,
     Retries,
     Recovers,
-    /// Waits for only one `ttl`.
+    /// Waits for the lock for at most one `ttl`.
     GivesUp,
 }
 
@@ -62,7 +62,7 @@ pub(super) enum Payer {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Body {
     Charges,
-    /// Runs for so long that the deadline in its at-most-once mark has to be extended.
+    /// Runs for so long that the deadline in its at-most-once marker has to be extended.
     ChargesSlowly,
     IsDeclined,
     TimesOutAfterCharge,
@@ -85,7 +85,7 @@ impl From<LockError> for PayError {
 /// The result of an operator's command.
 pub(super) struct Answer<T> {
     value: T,
-    /// Whether an earlier attempt failed, but may still have taken effect.
+    /// Whether the command was retried after a failed attempt that may still have taken effect.
     is_repeated: bool,
 }
 
@@ -107,8 +107,8 @@ pub(super) struct World {
 }
 
 impl World {
-    /// `carries_marks` controls whether the store creates and deletes marks as part of acquiring
-    /// and releasing the lock.
+    /// If `carries_marks` is true, the store creates and deletes at-most-once markers in the same
+    /// requests that acquire and release the lock.
     pub(super) fn new(carries_marks: bool, fault: Option<PlannedFault>) -> World {
         let server = Server::new(Process::new(0, 0.0));
         server.carries_marks.store(carries_marks, Ordering::Relaxed);
@@ -127,7 +127,8 @@ impl World {
         }
     }
 
-    /// Returns one flag per request so far, which says whether the request may write.
+    /// Returns one flag for each request so far, which is true if the request may write to the
+    /// store.
     pub(super) fn requests(&self) -> Vec<bool> {
         let server = &self.link.server;
         let reads = server.reads.lock().unwrap();
@@ -151,15 +152,15 @@ impl World {
 
     /// Makes a payment that doesn't save a result, and returns the details of the in-doubt key.
     pub(super) async fn leave_in_doubt(&self, body: Body) -> Checked<Doubt> {
-        // A call in a crashed process never returns. By the time this timeout fires, its lock has
-        // expired.
+        // Use a timeout, because a call in a crashed process never returns. The call's lock has
+        // expired by the time the timeout fires.
         if let Ok(paid) = timeout(3 * TTL, self.pay(Payer::Recovers, body)).await {
             expect("the interrupted payment", paid?, None)?;
             sleep(2 * TTL).await;
         }
 
-        // Query twice, because a delayed acquisition can recreate the attempt's lock. The key then
-        // isn't reported as in doubt for one `ttl`.
+        // Query up to twice. A delayed acquire request can recreate the payment's lock, and the key
+        // isn't reported as in doubt until that lock expires.
         for _ in 0..2 {
             let doubt = self.operate(async |locks| locks.doubt(KEY).await).await?;
             if let Some(doubt) = doubt.value {
@@ -170,7 +171,7 @@ impl World {
         Err(Failure::Other("the payment has left no doubt".to_owned()))
     }
 
-    /// Makes a payment. Returns its receipt, or `None` if its body failed.
+    /// Makes a payment. Returns its receipt, or `None` if the payment function failed.
     pub(super) async fn pay(&self, payer: Payer, body: Body) -> Checked<Option<u32>> {
         Self::receipt(self.call(payer, body, CENTS).await)
     }
@@ -186,8 +187,8 @@ impl World {
 
     async fn call(&self, payer: Payer, body: Body, cents: u32) -> Result<u32, PayError> {
         let paid = self.in_process(async |locks| {
-            // Give a slow payment a longer ttl, because each renewal multiplies the number of
-            // cases.
+            // Give a slow payment a longer ttl so that it needs fewer renewals. Every additional
+            // request adds more fault cases to test.
             let ttl = if body == Body::ChargesSlowly {
                 5 * TTL
             } else {

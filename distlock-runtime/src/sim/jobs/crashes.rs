@@ -5,8 +5,8 @@ use super::*;
 
 const EVERY: Duration = Duration::from_secs(10 * 60);
 
-/// Runs `script` with a crash after 1, 2, 3, ... steps, until the process under test finishes its
-/// work without crashing. The script returns whether that process crashed.
+/// Runs `script` with a crash after 1, 2, 3, ... task polls, until the process under test finishes
+/// its work without crashing. The script returns whether that process crashed.
 fn at_each_step(script: impl AsyncFn(&World, u64) -> bool) {
     let has_crashed = move |steps: &u64| {
         run(*steps, async || {
@@ -25,8 +25,8 @@ impl World {
         self.join(name, Schedule::every(EVERY), SECOND).await
     }
 
-    /// Asserts that runs are in order and don't overlap, that each due time has exactly one final
-    /// outcome, and that every start is recorded in the history.
+    /// Asserts that the runs are in order and don't overlap, that each scheduled run has exactly
+    /// one final outcome, and that the history records every start.
     async fn check(&self, steps: u64) {
         let (runs, status) = (self.runs(), self.status().await);
         let context = format!("after {steps} steps: {runs:#?} {status:#?}");
@@ -65,8 +65,8 @@ impl World {
 }
 
 #[test]
-fn job_survives_a_crash_at_any_step_of_a_run() {
-    // The replacement replica starts either immediately or only after the next due time.
+fn a_job_survives_a_crash_at_any_point_in_a_run() {
+    // The replacement replica starts either immediately or only after the next run is due.
     for back in [EVERY + 5 * SECOND, 2 * EVERY + MINUTE] {
         at_each_step(async |world, steps| {
             let victim = world.add_replica(0).await;
@@ -79,7 +79,8 @@ fn job_survives_a_crash_at_any_step_of_a_run() {
             world.add_replica(1).await;
             let mut dues = world.dues_at(35).await;
             dues.dedup();
-            // If the victim never started the run, it is skipped once the next one is due.
+            // If the crashed replica never started the run, that run is skipped once the next one
+            // is due.
             let is_missed = back > 2 * EVERY && world.history().await[0] == (10, Skipped);
             assert_eq!(
                 dues,
@@ -92,7 +93,7 @@ fn job_survives_a_crash_at_any_step_of_a_run() {
 }
 
 #[test]
-fn job_survives_a_crash_at_any_step_of_a_triggered_run() {
+fn a_job_survives_a_crash_at_any_point_in_a_triggered_run() {
     at_each_step(async |world, steps| {
         let victim = world.add_replica(0).await;
         until(90 * SECOND).await;
@@ -106,7 +107,7 @@ fn job_survives_a_crash_at_any_step_of_a_triggered_run() {
         let (run, has_crashed) = tokio::join!(world.operate(trigger), successor);
         let mut dues = world.dues_at(15).await;
         dues.dedup();
-        // The trigger is withdrawn if the victim crashed while holding the lock, but before
+        // The trigger is withdrawn if the replica crashed after acquiring the lock, but before
         // recording the start of the run.
         match run {
             Ok(run) => assert_eq!((run.outcome, dues), (Succeeded, vec![1, 10]), "{steps}"),
@@ -118,14 +119,14 @@ fn job_survives_a_crash_at_any_step_of_a_triggered_run() {
 }
 
 #[test]
-fn job_survives_a_crash_at_any_step_of_sending_a_trigger() {
+fn a_job_survives_a_crash_while_it_is_being_triggered() {
     at_each_step(async |world, steps| {
         world.add_replica(0).await;
         until(MINUTE).await;
         let trigger = async |locks: LockManager| locks.trigger_job("job").await.unwrap();
         let has_crashed = world.crash_during(steps, trigger).await;
-        // If the process crashed before announcing its trigger, the triggered run must not start
-        // later, at the next due time.
+        // The triggered run must start promptly or not at all. If the operator's process crashed
+        // before announcing the trigger, the run must not start later along with a scheduled run.
         let dues = world.dues_at(15).await;
         assert!(
             dues == [1, 10] || has_crashed && dues == [10],
@@ -142,10 +143,10 @@ fn job_survives_a_crash_at_any_step_of_sending_a_trigger() {
 }
 
 #[test]
-fn job_survives_a_crash_at_any_step_of_pausing_it_during_a_run() {
+fn a_job_survives_a_crash_while_it_is_being_paused() {
     at_each_step(async |world, steps| {
         world.add_replica(0).await;
-        // The pause races with the write at the start of the run.
+        // Pause the job just as a run starts, so that both write to the job's state concurrently.
         until(EVERY).await;
         let pause = async |locks: LockManager| locks.pause_job("job", None).await.unwrap();
         let has_crashed = world.crash_during(steps, pause).await;
@@ -157,7 +158,7 @@ fn job_survives_a_crash_at_any_step_of_pausing_it_during_a_run() {
 }
 
 #[test]
-fn job_survives_a_crash_at_any_step_of_skipping_a_paused_run() {
+fn a_paused_job_survives_a_crash_while_it_skips_a_run() {
     at_each_step(async |world, steps| {
         let victim = world.add_replica(0).await;
         until(MINUTE).await;

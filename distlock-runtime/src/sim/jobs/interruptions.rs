@@ -24,11 +24,11 @@ impl World {
     }
 }
 
-/// Each round trip takes 100 ms, so freezing the process at 50 ms intervals covers every request
-/// that is needed to start a run. With `on_lost = finish`, nothing would stop the run once it had
-/// started.
+/// The test freezes the replica at 50 ms intervals. Each round trip takes 100 ms, so this covers
+/// every request that is needed to start a run. The job uses `on_lost = finish`, so nothing would
+/// stop a run once it had started.
 #[test]
-fn a_replica_frozen_while_starting_a_run_does_not_run_without_its_lock() {
+fn a_frozen_replica_does_not_start_a_run_after_losing_its_lock() {
     const LATENCY: Duration = Duration::from_millis(50);
 
     for step in 0..12 {
@@ -63,7 +63,8 @@ fn waiting_for_a_trigger_returns_interrupted_if_the_only_replica_crashes() {
     });
 }
 
-/// The crashed run's locks expire more than 30 minutes after the next due time.
+/// With this ttl, the crashed run's locks don't expire until more than 30 minutes after the next
+/// run is due.
 #[test]
 fn a_crashed_run_is_retried_even_with_a_long_ttl() {
     run(0, async || {

@@ -21,14 +21,15 @@ fn a_run_takes_six_requests_plus_two_per_extra_replica() {
             for name in 0..replicas {
                 world.join(name, Schedule::every(MINUTE), SECOND).await;
             }
-            // Don't count the first run, because until then a replica hasn't seen the replicas that
-            // registered after it.
+            // Don't count the requests for the first run, because the replicas are still
+            // discovering each other at that point.
             world.requests_until(90 * SECOND).await;
             let requests = world.requests_until(270 * SECOND).await;
 
-            // Expect one extra request whenever the job moves to another replica. That replica only
-            // inferred that the previous run happened, so it reads the job's state before it starts
-            // a run itself. This doesn't apply after the first run, which is never inferred.
+            // Expect one extra request whenever the job moves to another replica. The new replica
+            // has only inferred that the previous run happened, so it reads the job's state before
+            // it starts a run. The first run is never inferred, so a move right after it costs
+            // nothing extra.
             let runs = world.runs();
             let changes = runs
                 .windows(2)
@@ -93,9 +94,10 @@ fn overloaded_jobs_take_turns_without_delaying_other_locks() {
     }
 }
 
-/// Each request takes 0.9 s, so a job whose turn comes late in a period can't start in time.
+/// Each request takes 0.9 s, so the jobs at the back of the queue can't start before their next run
+/// is due.
 #[test]
-fn all_jobs_run_about_equally_often_if_the_store_is_too_slow_to_start_them_all() {
+fn jobs_run_about_equally_often_when_the_store_is_too_slow() {
     const JOBS: usize = 24;
     const PERIOD: Duration = Duration::from_secs(6);
     run(0, async || {

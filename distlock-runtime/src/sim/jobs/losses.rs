@@ -45,7 +45,7 @@ fn a_store_rollback_does_not_repeat_an_old_run() {
 }
 
 #[test]
-fn a_pause_that_a_rollback_erased_is_restored() {
+fn a_pause_is_restored_after_a_store_rollback() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;
@@ -76,7 +76,7 @@ fn a_pause_set_after_a_rollback_is_preserved() {
 }
 
 #[test]
-fn a_pause_made_indefinite_stays_indefinite_after_a_rollback() {
+fn an_indefinite_pause_stays_indefinite_after_a_store_rollback() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(70 * MINUTE).await;

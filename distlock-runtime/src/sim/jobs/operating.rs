@@ -80,7 +80,7 @@ fn a_job_that_is_always_late_can_still_be_triggered() {
 }
 
 #[test]
-fn a_triggered_run_starts_between_retries_and_is_not_retried_itself() {
+fn a_triggered_run_can_start_between_retries_and_is_not_retried() {
     script(async |world| {
         let job = (Schedule::every(PERIOD).attempts(12), Duration::ZERO);
         world.start(0, 0, job, || Err("no paper".to_owned())).await;
@@ -113,7 +113,7 @@ fn a_trigger_is_withdrawn_if_no_replica_is_up() {
 }
 
 #[test]
-fn a_trigger_behind_a_hanging_run_does_not_fire_hours_later() {
+fn a_trigger_queued_behind_a_hung_run_does_not_fire_hours_later() {
     script(async |world| {
         world.start_hanging(0, Schedule::every(PERIOD)).await;
         until(PERIOD + MINUTE).await;
@@ -231,8 +231,9 @@ fn a_timed_pause_expires_automatically() {
     });
 }
 
+/// The runs are dropped even though no replica was up to skip them during the pause.
 #[test]
-fn runs_missed_while_paused_are_not_caught_up_even_if_no_replica_was_up() {
+fn runs_missed_during_a_pause_are_not_caught_up() {
     script(async |world| {
         for replica in world.three_replicas(SECOND).await {
             replica.shut_down(MINUTE).await;
@@ -260,7 +261,7 @@ fn a_paused_job_does_not_repeat_a_revoked_run() {
 }
 
 #[test]
-fn a_revoked_run_stays_stopped_after_a_short_pause() {
+fn a_revoked_run_does_not_restart_after_a_short_pause() {
     script(async |world| {
         world.start_hanging(0, hourly()).await;
         until(61 * MINUTE).await;
@@ -286,7 +287,7 @@ fn a_run_that_crashes_during_a_pause_is_not_retried() {
 }
 
 #[test]
-fn a_later_pause_prevents_a_crashed_triggered_run_from_being_retried() {
+fn pausing_a_job_prevents_the_retry_of_a_crashed_triggered_run() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         sleep(MINUTE).await;

@@ -8,8 +8,10 @@ fn each_minute() -> (Schedule, Duration) {
     (Schedule::every(MINUTE), SECOND)
 }
 
+/// The second replica's clock is so far behind that runs from before the job's first run become due
+/// on it.
 #[test]
-fn a_replica_with_a_slow_clock_skips_runs_due_before_the_jobs_first_run() {
+fn a_replica_with_a_slow_clock_does_not_start_runs_from_the_past() {
     script(async |world| {
         until(10 * MINUTE + 30 * SECOND).await;
         world.start(0, 0, each_minute(), || Ok(())).await;
@@ -30,8 +32,8 @@ fn a_job_keeps_running_after_its_clock_is_set_back() {
             set_clock(&replica.process, 0);
             until(190 * SECOND).await;
             let mut dues = world.dues_at(3).await;
-            // Ignore any other runs, because the replica only notices the clock change when it
-            // wakes up, which is close to a due time.
+            // Check only the expected runs. There may be others, because the replica doesn't notice
+            // the clock change until it wakes up for its next run.
             dues.retain(|due| expected.contains(due));
             assert_eq!(dues, expected);
         });
@@ -39,7 +41,7 @@ fn a_job_keeps_running_after_its_clock_is_set_back() {
 }
 
 #[test]
-fn a_future_dated_run_delays_a_restarted_job_by_one_period() {
+fn a_run_dated_in_the_future_delays_a_restarted_job_by_one_period() {
     script(async |world| {
         let ahead = world.start(0, 30 * 60, each_minute(), || Ok(())).await;
         until(150 * SECOND).await;
@@ -74,10 +76,10 @@ fn runs_stay_in_order_when_a_clock_is_almost_an_hour_behind() {
     });
 }
 
-/// If a clock is set back to a run that has dropped out of the history, only the saved outcome
-/// prevents that run from repeating.
+/// A run's outcome has to be kept in case a clock is set back. Once the run has dropped out of the
+/// job's history, only its saved outcome prevents it from being repeated.
 #[test]
-fn an_outcome_is_kept_for_three_periods_and_an_hour() {
+fn a_runs_outcome_is_kept_for_three_periods_plus_one_hour() {
     run(0, async || {
         let world = World::new();
         let replica = world.join(0, Schedule::every(5 * MINUTE), SECOND).await;
@@ -100,7 +102,8 @@ fn a_run_in_the_history_is_not_repeated_after_its_outcome_is_lost() {
         let delete = async move |locks| older::delete_record(&locks, &key).await;
         assert!(world.operate(delete).await);
 
-        // According to this replica's clock, the same run isn't due yet.
+        // This replica's clock is 20 s behind, so the run that has just finished is about to become
+        // due on it.
         world.start(1, -20, each_minute(), || Ok(())).await;
         until(100 * SECOND).await;
         assert_eq!(world.dues_at(1).await, [1]);

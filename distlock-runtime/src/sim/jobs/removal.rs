@@ -81,7 +81,7 @@ fn live_replicas_restore_a_removed_job_without_repeating_runs() {
 }
 
 #[test]
-fn a_job_stays_paused_after_it_is_removed_whether_or_not_a_replica_is_up() {
+fn a_removed_job_stays_paused_whether_or_not_a_replica_is_up() {
     for is_restarted in [false, true] {
         script(async |world| {
             let replica = world.join(0, hourly(), SECOND).await;

@@ -1,5 +1,5 @@
-//! Tests when a standby takes over as the leader or runs a job, and what it knows about runs that
-//! it never read from the job's state.
+//! Tests when a standby takes over as the leader or runs a job, and how it tracks the runs of other
+//! replicas without reading the job's state.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -38,7 +38,7 @@ fn a_standby_takes_over_after_each_shutdown_or_crash() {
             assert_eq!(terms.lock().unwrap().len(), expected);
         }
 
-        // The lease started with the term, and hasn't been renewed yet.
+        // The leader's lease hasn't been renewed yet, so it expires one ttl after its term began.
         leader().process.crash();
         sleep(MINUTE).await;
         let [.., (_, crashed), (_, next)] = terms.lock().unwrap()[..] else {
@@ -52,7 +52,7 @@ fn a_standby_takes_over_after_each_shutdown_or_crash() {
 }
 
 #[test]
-fn a_leader_that_steps_down_does_not_win_again_before_the_standby() {
+fn a_standby_takes_over_when_the_leader_steps_down() {
     script(async |world| {
         let terms = Terms::default();
         for name in 0..2 {
@@ -69,10 +69,11 @@ fn a_leader_that_steps_down_does_not_win_again_before_the_standby() {
 #[test]
 fn a_replica_that_never_ran_the_job_restores_its_lost_history() {
     // Take the snapshot either between two runs or during one. From the second run on, the snapshot
-    // is newer than anything the replica has read, so only a missing run reveals the data loss.
+    // is newer than any state that the standby has read. The standby can then only detect the data
+    // loss by noticing that a run is missing.
     for minute in [70, 61, 130, 121, 241] {
         script(async |world| {
-            // The replica whose clock is ahead wins every run.
+            // Set the first replica's clock ahead, so that it executes every run.
             let job = (hourly(), 2 * MINUTE);
             let runner = world.start(0, 2, job, || Ok(())).await;
             world.join(1, hourly(), 2 * MINUTE).await;
@@ -115,14 +116,15 @@ fn other_waiters_for_the_jobs_lock_do_not_starve_its_next_run() {
 }
 
 #[test]
-fn steady_readers_do_not_starve_a_job_after_an_interrupted_run() {
+fn continuous_readers_do_not_starve_a_job_after_an_interrupted_run() {
     script(async |world| {
         let job = || (Schedule::every(5 * MINUTE), MINUTE);
         let first = world.start(0, 0, job(), || Ok(())).await;
         until(5 * MINUTE + 10 * SECOND).await;
         first.shut_down(Duration::ZERO).await;
 
-        // From now on, a reader always holds the job's lock, unless a writer queues for it.
+        // Start overlapping readers, so that the job's lock is never free unless a writer queues
+        // for it.
         until(9 * MINUTE).await;
         for name in 2..5 {
             let Replica { process, locks } = world.process(name, 0).await;
@@ -167,7 +169,7 @@ fn a_restarted_leader_does_not_overtake_the_standby() {
 }
 
 #[test]
-fn busy_error_names_the_leader_even_when_queued_behind_a_standby() {
+fn a_busy_error_names_the_leader_and_not_a_waiting_standby() {
     script(async |world| {
         let terms = Terms::default();
         candidate(&world, 0, HOUR, &terms).await;

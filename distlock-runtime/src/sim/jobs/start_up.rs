@@ -13,15 +13,16 @@ use crate::store::Store;
 /// The number of infrequent jobs. The simulated store needs several seconds to register them.
 const JOBS: usize = 1_000;
 
-/// The time from the start of the simulation to the next era. An era starts every 100 days.
+/// The time from the start of the simulation until jobs next register again, which they do every
+/// 100 days.
 const UNTIL_NEW_ERA: Duration = Duration::from_secs(81 * 86_400);
 
-/// The delay of each run of the frequent job.
+/// How late each run of the once-per-second job started.
 type Delays = Arc<Mutex<Vec<Duration>>>;
 
 impl World {
-    /// Starts a replica whose clock is `ahead`. It schedules `JOBS` jobs with the given `period`,
-    /// followed by one job that runs every second.
+    /// Starts a replica whose clock is fast by `ahead`. The replica schedules `JOBS` jobs with the
+    /// given `period`, followed by one job that runs every second.
     async fn start_many(&self, ahead: Duration, period: Duration) -> Delays {
         let ahead = ahead.as_secs().try_into().unwrap();
         let Replica { process, locks } = self.process(0, ahead).await;
@@ -49,7 +50,8 @@ impl World {
         delays
     }
 
-    /// Returns the era recorded in the job list for the last of the infrequent jobs.
+    /// Returns the era (the 100-day period) in which the last of the infrequent jobs was most
+    /// recently registered.
     async fn listed_era(&self) -> Value {
         let key = format!("job:{}%distlock.job", JOBS - 1);
         let read = async move |locks| get_or_save(&locks, &key, Value::Null).await;
@@ -101,8 +103,9 @@ fn due_runs_take_priority_over_the_periodic_re_registration_of_jobs() {
             .start_many(UNTIL_NEW_ERA.saturating_sub(30 * SECOND), PERIOD)
             .await;
 
-        // Eight seconds are only enough for all runs if they go first. The simulated store can
-        // start 150 runs per second, but far fewer if jobs register at the same time.
+        // All runs can only finish within eight seconds if they take priority over registration.
+        // The simulated store can start 150 runs per second, but far fewer while jobs are
+        // registering.
         until(38 * SECOND).await;
         for number in 0..JOBS {
             let key = format!("job:{number}@{}", (BEGINNING + UNTIL_NEW_ERA).as_secs());

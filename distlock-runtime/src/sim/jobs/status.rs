@@ -30,7 +30,7 @@ impl World {
 }
 
 #[test]
-fn a_missed_run_is_caught_up_even_if_a_canary_briefly_used_another_schedule() {
+fn a_canary_with_another_schedule_does_not_prevent_a_catch_up_run() {
     script(async |world| {
         world.run_once().await;
         let canary = world.join(1, Schedule::every(7 * HOUR), SECOND).await;
@@ -73,7 +73,7 @@ fn a_monthly_job_without_a_replica_is_overdue_within_minutes() {
 
 #[cfg(feature = "cron")]
 #[test]
-fn a_monthly_run_that_crashes_after_a_trigger_is_reported_as_overdue() {
+fn a_monthly_job_is_overdue_after_a_crash_despite_a_recent_trigger() {
     script(async |world| {
         let monthly = Schedule::cron("0 2 1 * *", "UTC").unwrap();
         let replica = world.join(0, monthly, 10 * MINUTE).await;
@@ -106,7 +106,7 @@ fn a_trigger_does_not_hide_a_run_missed_because_of_a_shutdown() {
 }
 
 #[test]
-fn a_run_that_a_trigger_delays_past_its_deadline_is_reported_as_overdue() {
+fn a_job_is_overdue_if_a_trigger_makes_a_run_miss_its_deadline() {
     script(async |world| {
         world
             .join(0, hourly().start_within(MINUTE), 10 * MINUTE)
@@ -121,7 +121,7 @@ fn a_run_that_a_trigger_delays_past_its_deadline_is_reported_as_overdue() {
 }
 
 #[test]
-fn a_run_that_crashes_after_a_rerun_of_an_earlier_period_is_reported_as_overdue() {
+fn rerunning_an_earlier_period_does_not_hide_a_crashed_run() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(115 * MINUTE).await;
@@ -136,7 +136,7 @@ fn a_run_that_crashes_after_a_rerun_of_an_earlier_period_is_reported_as_overdue(
 }
 
 #[test]
-fn a_run_that_crashes_after_a_late_run_is_reported_as_overdue() {
+fn a_late_run_does_not_hide_a_crash_of_the_next_run() {
     script(async |world| {
         world.run_once().await;
         until(175 * MINUTE).await;
@@ -202,7 +202,7 @@ fn a_long_backoff_is_not_reported_as_a_problem() {
 }
 
 #[test]
-fn a_job_that_keeps_killing_its_process_is_overdue_while_it_runs() {
+fn a_job_in_a_crash_loop_is_reported_as_overdue() {
     script(async |world| {
         until(PERIOD.saturating_sub(MINUTE)).await;
         for crashes in 0..7 {
@@ -298,9 +298,10 @@ fn a_missed_run_is_caught_up_after_switching_to_an_equivalent_schedule() {
     });
 }
 
+/// Only one of the two cron expressions has a seconds field.
 #[cfg(feature = "cron")]
 #[test]
-fn a_job_runs_once_when_cron_schedules_with_and_without_seconds_are_both_due() {
+fn overlapping_cron_schedules_do_not_run_a_job_twice() {
     script(async |world| {
         until(SECOND).await;
         for (name, expression) in [(0, "* * * * *"), (1, "*/20 * * * * *")] {

@@ -21,8 +21,8 @@ impl World {
         replica
     }
 
-    /// Makes the run at minute 60 hang on one replica. Returns at `minute`, shortly after a healthy
-    /// replica has joined.
+    /// Makes the run at minute 60 hang on one replica, and then starts a healthy replica. Returns
+    /// at the given `minute`, which is one minute after the healthy replica started.
     async fn hang_until(&self, schedule: Schedule, minute: u32) -> Replica {
         let hanging = self.start_hanging(0, schedule.clone()).await;
         until((minute - 1) * MINUTE).await;
@@ -37,7 +37,8 @@ impl World {
     }
 }
 
-/// The key of the lock that the run at minute 60 holds in addition to the job's own lock.
+/// Returns the key of the per-run lock for the run at minute 60. A run holds this lock in addition
+/// to the job's lock.
 fn outer_key() -> String {
     format!("job@{}", (BEGINNING + HOUR).as_secs())
 }
@@ -76,7 +77,7 @@ fn a_crashed_run_is_retried_even_if_its_replica_restarts_quickly() {
 }
 
 #[test]
-fn an_interrupted_run_is_retried_before_a_later_run_that_queued_first() {
+fn an_interrupted_run_is_retried_before_later_runs_start() {
     script(async |world| {
         let slow = world.join(0, Schedule::every(MINUTE), 5 * MINUTE).await;
         until(190 * SECOND).await;
@@ -112,7 +113,7 @@ fn a_retry_that_is_too_late_is_recorded_as_skipped() {
 }
 
 #[test]
-fn a_run_revoked_after_the_next_one_is_due_is_not_retried() {
+fn a_revoked_run_is_not_retried_once_the_next_run_is_due() {
     for key in ["job".to_owned(), outer_key()] {
         script(async |world| {
             world.hang_until(hourly(), 125).await;
@@ -127,20 +128,20 @@ fn a_run_revoked_after_the_next_one_is_due_is_not_retried() {
 }
 
 #[test]
-fn a_run_revoked_after_the_next_one_is_due_is_not_retried_if_it_blocks_its_thread() {
+fn a_stale_revoked_run_is_not_retried_even_if_it_blocks_its_thread() {
     script(async |world| {
         let hanging = world.hang_until(hourly(), 125).await;
         hanging.process.block(PERIOD);
         world.revoke("job".to_owned()).await;
         assert_eq!(world.dues_at(128).await, [60, 120]);
-        // Each run also holds a lock for its due time. Killing the process frees that lock.
+        // The blocked run still holds its per-run lock. Kill its process to free that lock.
         hanging.process.crash();
         assert_eq!(world.dues_at(185).await, [60, 120, 180]);
     });
 }
 
 #[test]
-fn a_run_revoked_after_the_next_one_is_due_is_not_retried_when_its_process_restarts() {
+fn a_stale_revoked_run_is_not_retried_after_a_restart() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         until(125 * MINUTE).await;
@@ -167,7 +168,7 @@ fn a_retry_after_a_schedule_change_does_not_start_an_extra_run() {
 }
 
 #[test]
-fn a_run_that_is_revoked_before_the_next_one_is_due_is_repeated() {
+fn a_revoked_run_is_retried_if_the_next_run_is_not_due_yet() {
     script(async |world| {
         world.hang_until(hourly(), 62).await;
         world.revoke("job".to_owned()).await;
@@ -187,9 +188,10 @@ fn a_run_whose_only_replica_crashed_is_shown_as_interrupted() {
     });
 }
 
-/// Older versions only revoke the lock, without recording that in the job's state.
+/// Older versions of distlock revoke a run's lock without recording the revocation in the job's
+/// state.
 #[test]
-fn a_run_revoked_by_an_older_version_after_the_next_one_is_due_is_not_repeated() {
+fn a_stale_run_revoked_by_an_older_version_is_not_retried() {
     run(0, async || {
         let world = World::new();
         world.hang_until(hourly(), 125).await;

@@ -18,7 +18,7 @@ impl World {
         self.start(name, 0, (schedule, time), || Ok(())).await
     }
 
-    /// Waits until `minute`, and returns the due times of all runs so far, in minutes.
+    /// Waits until `minute`, and returns the scheduled times of all runs so far, in minutes.
     pub(super) async fn dues_at(&self, minute: u32) -> Vec<u64> {
         until(minute * MINUTE).await;
         self.runs()
@@ -82,7 +82,8 @@ fn changing_the_schedule_does_not_start_an_extra_run() {
         new.shut_down(MINUTE).await;
         until(185 * MINUTE).await;
         world.join(2, hourly(), SECOND).await;
-        // Minute 180 was due under both schedules, and no replica was up.
+        // The run at minute 180 is caught up, because both schedules include it and no replica was
+        // up at that time.
         assert_eq!(world.dues_at(245).await, [60, 120, 150, 180, 240]);
     });
 }
@@ -239,8 +240,8 @@ fn max_hold_lets_later_runs_start_when_a_run_blocks_its_thread() {
         until(10 * MINUTE + 10 * SECOND).await;
         blocked.process.block(HOUR);
         world.join(1, schedule(), SECOND).await;
-        // The job's lock expires at minute 21. The blocked process still holds the separate lock
-        // for the run that was due at minute 10.
+        // The job's lock expires at minute 21, so later runs can start. The blocked process still
+        // holds the per-run lock for the run at minute 10.
         assert_eq!(world.dues_at(45).await, [10, 20, 30, 40]);
         assert_eq!(
             world.history().await[..2],

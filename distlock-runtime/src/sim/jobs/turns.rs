@@ -1,5 +1,5 @@
-//! Tests the order of triggered and scheduled runs, and triggers that *redo* an earlier period,
-//! which means running the job again with that period's due time.
+//! Tests the order of triggered and scheduled runs. Also tests triggers that *redo* a past run,
+//! which means running the job again with that run's scheduled time.
 
 use super::traps::{hourly, script};
 use super::*;
@@ -80,14 +80,14 @@ fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
 }
 
 #[test]
-fn a_past_run_can_be_redone_repeatedly_with_its_original_due_time() {
+fn a_past_run_can_be_redone_repeatedly_with_its_original_scheduled_time() {
     script(async |world| {
         world.join(0, hourly(), 5 * MINUTE).await;
         until(190 * MINUTE).await;
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Running);
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Queued);
-        // Triggers for any other time are rejected, because they would share the queued run and
-        // process the wrong period.
+        // A trigger for any other scheduled time is rejected. Otherwise it would be merged with the
+        // queued run, which processes a different period.
         assert!(world.redo(2 * HOUR).await.unwrap_err().is_busy());
         assert!(world.trigger().await.unwrap_err().is_busy());
         for wrong in [HOUR + SECOND, 4 * HOUR] {
@@ -105,7 +105,7 @@ fn a_past_run_can_be_redone_repeatedly_with_its_original_due_time() {
 }
 
 #[test]
-fn a_redo_is_retried_with_the_same_due_time_after_a_crash() {
+fn a_redone_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
     script(async |world| {
         let hanging = world.start_hanging(0, Schedule::every(PERIOD)).await;
         until(3 * HOUR).await;
@@ -117,7 +117,7 @@ fn a_redo_is_retried_with_the_same_due_time_after_a_crash() {
 }
 
 #[test]
-fn redoing_a_run_clears_the_failure_only_if_it_is_the_run_that_failed() {
+fn only_redoing_the_failed_run_clears_the_jobs_failure() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;

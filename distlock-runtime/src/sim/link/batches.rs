@@ -29,7 +29,7 @@ pub(crate) enum Kind {
 pub(crate) struct Batches {
     /// The connection pool of each thread of each process.
     pools: Mutex<BTreeMap<(usize, usize), Arc<Pool>>>,
-    /// How many requests were sent together with others.
+    /// The number of requests that shared a batch with other requests.
     pub(crate) members: AtomicUsize,
 }
 
@@ -48,7 +48,7 @@ struct Member {
 }
 
 impl Link {
-    /// Sends a request in a batch, if this link has batches.
+    /// Sends a request as part of a batch, or on its own if batching is disabled for this link.
     pub(crate) async fn ask_in_batch<T: Send + 'static>(
         &self,
         kind: Kind,

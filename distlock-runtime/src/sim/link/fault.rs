@@ -27,9 +27,10 @@ pub(crate) struct PlannedFault {
     /// The zero-based index of the request, counted across all processes.
     pub(crate) request: usize,
     pub(crate) fault: Fault,
-    /// The key whose result is recorded in `change`.
+    /// The key whose stored value is recorded in `change`.
     pub(crate) watched: &'static str,
-    /// The watched result before and after the request. Empty until the server has applied it.
+    /// The value of the `watched` key before and after the faulty request. This is empty until the
+    /// server has applied the request.
     pub(crate) change: OnceLock<[Option<String>; 2]>,
 }
 

@@ -98,7 +98,7 @@ fn a_short_wait_tolerates_a_slow_first_request_after_an_idle_period() {
 }
 
 #[test]
-fn a_busy_error_recommends_the_wait_option_unless_the_call_opted_out_of_waiting() {
+fn a_busy_error_recommends_wait_unless_the_caller_chose_not_to_wait() {
     scenario(async |locks, _| {
         let _guard = locks.lock("k").acquire().await.unwrap();
         let lock = || locks.lock("k");
@@ -122,7 +122,7 @@ fn a_busy_error_recommends_the_wait_option_unless_the_call_opted_out_of_waiting(
 }
 
 #[test]
-fn a_busy_error_suggests_a_crash_if_an_earlier_process_had_the_same_name() {
+fn a_busy_error_suggests_that_an_older_holder_with_the_same_name_crashed() {
     scenario(async |predecessor, store| {
         let _guard = predecessor.lock("k").acquire().await.unwrap();
         tokio::time::sleep(ms(5_000)).await;

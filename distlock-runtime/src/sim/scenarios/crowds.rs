@@ -53,7 +53,7 @@ fn a_stalled_process_still_uses_only_one_queue_entry() {
 }
 
 #[test]
-fn only_one_waiter_takes_over_from_an_unpolled_first_waiter() {
+fn only_one_waiter_takes_over_if_the_first_waiter_stops_being_polled() {
     with_slow_store(async |locks, store| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let mut unpolled = Box::pin(locks.lock("k").wait(ms(60_000)).acquire());

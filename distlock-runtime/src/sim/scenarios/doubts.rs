@@ -20,8 +20,8 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
     );
 }
 
-/// If the retention time is less than 10 × (`ttl` + `settle`), it is extended by `ttl` + `settle`.
-/// All times are in seconds.
+/// An in-doubt period is short if it is less than 10 × (`ttl` + `settle`). All times in the test
+/// cases are in seconds.
 #[test]
 fn a_short_in_doubt_period_is_extended_by_the_ttl_plus_the_settle_time() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
@@ -40,11 +40,12 @@ fn a_short_in_doubt_period_is_extended_by_the_ttl_plus_the_settle_time() {
 }
 
 #[test]
-fn in_doubt_period_starts_at_the_attempts_deadline_if_its_end_was_not_recorded() {
+fn the_in_doubt_period_starts_at_the_deadline_of_an_unfinished_attempt() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
 
-        // The store never learns that the attempt has finished, just as after a crash.
+        // Drop the writes that would record the end of the attempt, so that it looks like a crash
+        // to the store.
         let first = pay().run(async {
             store.lose_all(|method, _| method == "replace_result");
             fail_after(30 * SECOND).await

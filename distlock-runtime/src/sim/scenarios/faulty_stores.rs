@@ -19,7 +19,7 @@ enum Fault {
     Panics,
     /// Doesn't reply to two out of three batches.
     NoAnswers,
-    /// The process is paused between a renewal and its answer.
+    /// Pauses the process between a renewal request and its reply.
     Paused,
     /// Fails to renew the first lock in a batch, and reports the others as lost.
     HalfLost,
@@ -27,8 +27,8 @@ enum Fault {
     HalfRenewed,
     /// Rejects every renewal that includes a result.
     RefusesResults,
-    /// Replies to the first release that it must be sent again, and keeps the lock held, as if a
-    /// late request had acquired it again.
+    /// Keeps the lock held after the first release, and asks the caller to send the release again.
+    /// This mimics a delayed request that has reacquired the lock.
     Unsettled,
     SilentQueue,
     /// Never replies to a result lookup.
@@ -190,7 +190,7 @@ fn a_lost_key_is_reported_even_if_another_key_has_no_reply() {
 }
 
 #[test]
-fn a_waiter_fails_with_busy_if_the_store_never_answers_the_waiter_ahead() {
+fn a_queued_waiter_fails_with_busy_even_if_the_store_stops_replying() {
     with(Fault::SilentQueue, async |locks| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let (_, second) = tokio::join!(
@@ -250,7 +250,7 @@ fn a_nested_call_returns_after_one_ttl_if_the_store_rejects_its_result() {
 }
 
 #[test]
-fn a_release_is_sent_again_if_the_store_reports_it_as_unsettled() {
+fn a_release_is_sent_again_if_the_store_asks_for_it() {
     with(Fault::Unsettled, async |locks| {
         locks.lock("k").run(work(ms(0))).await.unwrap();
         sleep(ms(100)).await;

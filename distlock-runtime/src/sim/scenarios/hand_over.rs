@@ -70,8 +70,8 @@ fn a_handover_is_cancelled_if_the_store_reports_the_lock_lost() {
 fn a_handover_is_cancelled_if_a_renewal_finds_the_lock_lost() {
     scenario(async |locks, store| {
         let release = async |holder: LockGuard| {
-            // The first renewal has been sent by now. The second follows after a third of the ttl,
-            // when 195 ms remain.
+            // Wait until the first renewal has been sent. The second renewal follows a third of the
+            // ttl later, when the lease has 195 ms left.
             sleep(ms(101)).await;
             store
                 .release(&[Lock::new("k", holder.lease().token(), ms(0))], &|_, _| ())

@@ -84,7 +84,8 @@ fn a_shutdown_neither_waits_for_min_hold_nor_cuts_it_short() {
                 let _ = tokio::join!(call, shutdown);
                 assert!(age() < ms(end_of_shutdown + 100), "{:?}", age());
 
-                // The lock must expire when `min_hold` is over, rather than after its 30 s ttl.
+                // The lock must expire as soon as `min_hold` has passed, rather than after its 30 s
+                // ttl.
                 let next = lock(&manager(&store).await).wait(ms(60_000));
                 next.run(work(ms(0))).await.unwrap();
                 assert!((ms(5_000)..ms(5_200)).contains(&age()), "{:?}", age());

@@ -48,7 +48,7 @@ fn a_shutdown_hands_over_leadership_after_the_leader_cleans_up() {
 }
 
 #[test]
-fn a_shutdown_stops_a_candidate_immediately_and_a_stuck_leader_at_the_deadline() {
+fn a_shutdown_stops_candidates_immediately_and_leaders_by_the_deadline() {
     scenario(async |locks, _| {
         let lead = async || {
             (
@@ -117,7 +117,7 @@ fn a_task_that_returns_after_losing_its_lock_runs_again() {
 }
 
 #[test]
-fn the_future_returned_by_stopping_completes_when_the_lock_is_released() {
+fn releasing_the_lock_completes_the_stopping_future() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let lease = guard.lease().clone();

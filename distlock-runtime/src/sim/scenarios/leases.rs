@@ -61,7 +61,7 @@ async fn fail_before_a_renewal(lease: &Lease, store: &TestStore) {
 }
 
 #[test]
-fn an_outage_just_before_a_renewal_loses_the_lock_after_two_thirds_of_the_ttl() {
+fn a_lock_survives_an_outage_for_about_two_thirds_of_its_ttl_in_the_worst_case() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         fail_before_a_renewal(guard.lease(), &store).await;
@@ -86,7 +86,8 @@ fn the_work_can_run_twice_if_an_outage_lasts_over_two_thirds_of_the_ttl() {
             assert_eq!(first.await.unwrap(), 1);
             sleep(outage).await;
             store.fail(0);
-            // This call reaches the store before the next attempt to save the first result.
+            // The second call reaches the store before the first call's next attempt to save its
+            // result.
             let second = request(&other).run(async { Ok::<_, LockError>(2) });
             assert_eq!(second.await.unwrap(), expected, "after {outage:?}");
         });
@@ -138,8 +139,9 @@ fn max_hold_limits_the_remaining_time_that_a_lease_reports() {
     });
 }
 
+/// The call returns when the command timeout fires or the lease expires, whichever comes first.
 #[test]
-fn a_call_waits_for_an_unanswered_release_only_until_the_timeout_or_lease_expiry() {
+fn a_call_does_not_wait_indefinitely_for_an_unanswered_release() {
     for (worked, returned) in [(ms(0), ms(3_000)), (ms(29_598), ms(29_688))] {
         scenario(async |locks, store| {
             let call = locks.lock("k").watchdog(false).run(async {
@@ -176,7 +178,7 @@ fn acquire_fails_if_the_reply_is_read_after_the_lease_has_expired() {
     });
 }
 
-/// Some of the releases happen while a renewal is in flight.
+/// The releases are timed so that some of them happen while a renewal is in flight.
 #[test]
 fn a_release_during_a_renewal_is_not_reported_as_a_lost_lock() {
     scenario(async |locks, store| {
@@ -206,7 +208,7 @@ fn a_panicking_waker_does_not_kill_the_watchdog() {
 }
 
 #[test]
-fn renewals_stop_if_a_cleanup_is_dropped_because_the_queue_is_full() {
+fn renewals_stop_even_if_the_watchdogs_release_queue_is_full() {
     scenario(async |locks, _| {
         let guard = locks.lock("k").acquire().await.unwrap();
         let lease = guard.lease();
@@ -233,8 +235,8 @@ fn a_renewed_lease_is_measured_from_when_the_renewal_was_sent() {
     });
 }
 
-/// The lease has expired locally, but the store still holds the lock. The release may run before
-/// the watchdog notices that the process was paused.
+/// The process is paused until its lease has expired locally, although the store still holds the
+/// lock. The release must report the loss even if it runs before the watchdog has noticed.
 #[test]
 fn a_release_just_after_expiry_reports_the_lock_as_lost() {
     scenario(async |locks, _| {
@@ -278,7 +280,7 @@ fn a_failed_release_is_retried() {
 }
 
 #[test]
-fn a_loss_stops_a_nested_call_that_has_moved_to_another_task() {
+fn losing_the_lock_stops_a_nested_call_that_has_moved_to_another_task() {
     scenario(async |locks, store| {
         let outer = locks.lock("k").on_lost(crate::OnLost::Finish).run(async {
             let mut nested = Box::pin(locks.lock("k").run(hang()));

@@ -1,8 +1,8 @@
 //! Tests that on a slow store, an at-most-once call keeps its lock just like any other call, and
-//! cleans up its mark in time.
+//! deletes its in-progress marker in time.
 //!
-//! The *mark* is the store's record that an attempt has started. It includes a *horizon*, the
-//! deadline after which other calls assume that the attempt has stopped.
+//! The marker, which the code calls a *mark*, records in the store that an attempt has started. It
+//! contains a deadline, after which other calls assume that the attempt has stopped.
 
 use futures_util::future::join_all;
 use tokio::time::sleep;
@@ -39,8 +39,8 @@ async fn has_mark(locks: &LockManager, key: &str) -> bool {
         .is_some()
 }
 
-/// If every renewal sent one request per mark, the store would need longer than a lease to process
-/// them.
+/// Renewals must not rewrite every call's at-most-once marker. With this many calls, the store
+/// would need longer than one ttl to process those writes.
 #[test]
 fn many_long_calls_keep_their_locks() {
     with_slow_store(async |locks, store| {
@@ -80,7 +80,7 @@ fn no_lock_is_lost_on_a_high_latency_link() {
 }
 
 #[test]
-fn an_hour_long_call_rewrites_its_mark_only_a_few_times() {
+fn an_hour_long_call_rewrites_its_at_most_once_marker_only_a_few_times() {
     with_slow_store(async |locks, store| {
         pay(&locks, "k".to_owned(), ms(3_600_000)).await.unwrap();
         sleep(ms(1_000)).await;
@@ -88,9 +88,10 @@ fn an_hour_long_call_rewrites_its_mark_only_a_few_times() {
     });
 }
 
-/// If the call kept running, the next holder would mistake it for one that finished long ago.
+/// A call must stop before the deadline in its at-most-once marker. If it kept running, the next
+/// lock holder would wrongly assume that it had already finished.
 #[test]
-fn a_call_stops_before_its_marks_deadline_if_it_cannot_extend_the_deadline() {
+fn an_at_most_once_call_stops_if_it_cannot_extend_its_deadline() {
     with_slow_store(async |locks, store| {
         let begin = age();
         let refuse_marks = async {
@@ -106,9 +107,10 @@ fn a_call_stops_before_its_marks_deadline_if_it_cannot_extend_the_deadline() {
     });
 }
 
-/// Each write of the mark times out after a second. The retries must then use the call's backoff.
+/// Each write of the at-most-once marker times out after a second. The elapsed time shows that the
+/// retries used the call's backoff.
 #[test]
-fn mark_writes_are_retried_with_the_calls_backoff() {
+fn writes_of_the_at_most_once_marker_are_retried_with_the_calls_backoff() {
     with_slow_store(async |locks, store| {
         store.lose_all(|method, _| method == "replace_result");
         let backoff = crate::Backoff::new(ms(8_000), ms(8_000)).unwrap();
@@ -120,7 +122,8 @@ fn mark_writes_are_retried_with_the_calls_backoff() {
     });
 }
 
-/// The store becomes slower than the call's timeout, which is a third of its ttl.
+/// While the function runs, the store's latency rises above the call's request timeout, which is a
+/// third of the ttl.
 #[test]
 fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
     with_slow_store(async |locks, store| {
@@ -141,10 +144,10 @@ fn background_cleanup_does_not_keep_retrying_on_a_slow_store() {
     });
 }
 
-/// The function runs past its mark's initial horizon, on a store that takes longer to reply than
-/// the call's timeout.
+/// The function runs past the initial deadline in its at-most-once marker, while the store's
+/// latency is above the call's request timeout.
 #[test]
-fn a_marks_deadline_is_extended_even_on_a_slow_store() {
+fn an_at_most_once_call_extends_its_deadline_even_on_a_slow_store() {
     with_slow_store(async |locks, store| {
         let request = locks.lock("k").ttl(ms(7_000)).idempotent(ms(3_600_000));
         let slow_down = async {
@@ -155,10 +158,10 @@ fn a_marks_deadline_is_extended_even_on_a_slow_store() {
     });
 }
 
-/// The deletion can't be left to a background task, because the process may exit as soon as the
-/// call has returned.
+/// Deleting the at-most-once marker can't be left to a background task, because the process may
+/// exit as soon as the call has returned.
 #[test]
-fn a_call_deletes_its_mark_before_it_returns() {
+fn an_at_most_once_call_deletes_its_marker_before_it_returns() {
     with_slow_store(async |locks, store| {
         let pay = async |key: &str, retains_lock: bool| {
             let mut retentions = Vec::new();
@@ -182,10 +185,10 @@ fn a_call_deletes_its_mark_before_it_returns() {
     });
 }
 
-/// If the call released the lock first, the next holder would see an attempt that appears to be
-/// still running.
+/// A dropped call must record the end of its attempt before it releases the lock. Otherwise the
+/// next holder would see an attempt that appears to be still running.
 #[test]
-fn a_dropped_call_updates_its_mark_before_releasing_the_lock() {
+fn a_dropped_call_updates_its_at_most_once_marker_before_releasing_the_lock() {
     with_slow_store(async |locks, store| {
         let call = pay(&locks, "k".to_owned(), ms(1_000));
         tokio::time::timeout(ms(100), call).await.unwrap_err();
@@ -199,9 +202,10 @@ fn a_dropped_call_updates_its_mark_before_releasing_the_lock() {
 }
 
 #[test]
-fn a_shutdown_waits_until_a_mark_left_by_a_transaction_is_deleted() {
+fn a_shutdown_waits_for_marker_cleanup_after_a_transaction_saves_the_result() {
     scenario(async |locks, store| {
-        // Simulate a PostgreSQL transaction that saves the result but can't delete the mark.
+        // Simulate a PostgreSQL transaction that saves the result, but can't delete the
+        // at-most-once marker.
         let commit = async {
             let lease = Lease::current().unwrap();
             let mut lock = Lock::new("k", lease.token(), ms(30_000));

@@ -15,7 +15,7 @@ fn start(request: LockRequest) -> JoinHandle<Result<(), LockError>> {
     here().spawn(request.run(work(ms(0))))
 }
 
-/// Pauses the store, and waits until the lock manager knows that it is down.
+/// Pauses the store, and waits until the lock manager has detected the outage.
 async fn take_down(locks: &LockManager, store: &SlowStore) {
     store.pause(true);
     locks.lock("first").acquire().await.unwrap_err();
@@ -62,8 +62,8 @@ fn only_pings_are_sent_to_a_store_that_is_down() {
     });
 }
 
-/// The delay is just under half a ttl. That is the limit, because the next renewal isn't sent until
-/// the previous one has completed.
+/// Replies are delayed by just under half the ttl. A longer delay would lose the lock, because a
+/// renewal isn't sent until the previous one has completed.
 #[test]
 fn a_renewal_waits_for_a_slow_reply_as_long_as_the_lease_is_valid() {
     with_slow_store(async |locks, store| {
@@ -136,7 +136,7 @@ fn a_successful_ping_ends_the_outage() {
 }
 
 #[test]
-fn a_delayed_acquire_request_does_not_block_a_later_attempt_or_the_next_call() {
+fn an_acquire_request_delayed_by_an_outage_does_not_block_later_attempts() {
     with_slow_store(async |locks, store| {
         store.pause(true);
         let waits = start(locks.lock("waits").ttl(ms(5_000)).wait(ms(10_000)));
@@ -224,7 +224,7 @@ fn unpolled_calls_do_not_use_up_the_limit_on_requests_in_flight() {
 }
 
 #[test]
-fn the_result_of_a_nested_call_is_saved_once_the_store_is_back_after_an_outage() {
+fn a_nested_calls_result_is_saved_after_an_outage_ends() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(ms(600_000));
         let nested = pay().run(take_down(&locks, &store).map(Ok::<(), LockError>));
@@ -238,7 +238,7 @@ fn the_result_of_a_nested_call_is_saved_once_the_store_is_back_after_an_outage()
 
 /// Virtual time doesn't advance while a task spins, so this test counts polls instead.
 #[test]
-fn waiters_of_one_task_do_not_wake_each_other() {
+fn waiters_in_the_same_task_do_not_wake_each_other() {
     with_slow_store(async |locks, _| {
         let lock = |key: u32| locks.lock(key.to_string());
         let _held = join_all((0..20).map(|key| lock(key).acquire())).await;
@@ -294,8 +294,9 @@ fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError
 #[test]
 fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
     with_slow_store(async |locks, store| {
-        // Each failed save is followed by a separate renewal that uses the call's short timeout.
-        // Drop those too, so that only the watchdog's renewals arrive.
+        // Drop every request that saves a result. After each failed save, the call sends its own
+        // renewal with a short timeout. Drop those too, so that only the watchdog's renewals
+        // arrive.
         store.lose_all(|method, lock| {
             lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000)
         });

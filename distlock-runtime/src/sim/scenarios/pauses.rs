@@ -39,7 +39,8 @@ fn waiters_and_candidates_pause_after_every_kind_of_error() {
     }
 }
 
-/// Each failed release wakes the watchdog, which then also looks for renewals that are almost due.
+/// Each failed release wakes the watchdog. Whenever the watchdog wakes, it also sends any renewals
+/// that are almost due, which must not bypass their backoff.
 #[test]
 fn a_failed_renewal_backs_off_even_if_the_watchdog_wakes_often() {
     with_polled_store(async |locks, store| {
@@ -56,7 +57,7 @@ fn a_failed_renewal_backs_off_even_if_the_watchdog_wakes_often() {
         }
         held.lease().lost().await;
 
-        // The renewals fail for 20 to 25 s.
+        // Renewals keep failing for 20 to 25 s before the lock is lost.
         let renewals = store.count("renew");
         assert!((40..=200).contains(&renewals), "{renewals} renewals");
     });

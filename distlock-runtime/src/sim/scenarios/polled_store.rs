@@ -13,13 +13,13 @@ use crate::store::{
 pub(super) struct PolledStore {
     memory: Arc<MemoryStore>,
     requests: Arc<Mutex<Vec<&'static str>>>,
-    /// Once this is set, every request fails with it.
+    /// Once this error is set, every request fails with it.
     pub(super) error: Arc<OnceLock<StoreError>>,
     /// Once this is set, a result's remaining time is rounded up to whole seconds, as on etcd.
     pub(super) rounds_up: Arc<OnceLock<()>>,
 }
 
-/// Runs `script` on a clock that advances between readings.
+/// Runs `script` with a clock that advances slightly each time it is read.
 pub(super) fn with_polled_store(script: impl AsyncFn(LockManager, PolledStore)) {
     scenario(async |_, _| {
         advance_between_readings();

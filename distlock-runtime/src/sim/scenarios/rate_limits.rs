@@ -1,5 +1,4 @@
-//! Tests that a call that finishes before the end of its `min_hold` shortens the lease of its
-//! permit.
+//! Tests how a permit's lease is shortened when a call finishes before its `min_hold` has passed.
 
 use tokio::time::{sleep, timeout};
 
@@ -11,16 +10,17 @@ fn limited(locks: &LockManager) -> LockRequest {
     locks.lock("k").permits(1).min_hold(ms(5_000))
 }
 
-/// Asserts that another process acquires the permit at `end`. That is only possible if the permit
-/// is released, because its lease expires later.
+/// Asserts that another process acquires the permit at `end`. This proves that the permit was
+/// released, because its lease doesn't expire until later.
 async fn assert_released_at(store: &TestStore, end: Duration) {
     let next = manager(store).await.lock("k").permits(1).wait(ms(60_000));
     next.run(work(ms(0))).await.unwrap();
     assert!((end..end + ms(100)).contains(&age()), "{:?}", age());
 }
 
+/// The lease is shortened so that it would expire one second after the release.
 #[test]
-fn a_permit_is_released_when_min_hold_ends_one_second_before_its_lease_expires() {
+fn a_permit_is_released_as_soon_as_min_hold_has_passed() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(100))).await.unwrap();
         assert_eq!(time_left(&store).await, Some(ms(5_900)));
@@ -52,7 +52,7 @@ fn releasing_a_guard_shortens_its_lease() {
 }
 
 #[test]
-fn a_lease_is_shortened_only_if_it_is_for_a_permit_and_the_call_has_finished() {
+fn leases_are_not_shortened_for_plain_locks_or_dropped_calls() {
     for case in ["exclusive", "reader", "dropped"] {
         scenario(async |locks, store| {
             let lock = locks.lock("k").min_hold(ms(5_000));
@@ -145,7 +145,7 @@ fn after_a_shutdown_a_permit_stays_held_until_the_end_of_min_hold() {
 }
 
 #[test]
-fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
+fn only_a_confirmed_release_waits_for_the_lease_to_be_shortened() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {
             let body = async {

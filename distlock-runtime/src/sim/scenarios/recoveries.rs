@@ -1,5 +1,5 @@
 //! Tests how often and for how long a retry calls `recover` to search for an earlier attempt's
-//! charge. The clock advances between readings, as a real one does.
+//! charge. Like a real clock, the simulated clock advances each time it is read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -70,8 +70,9 @@ fn retry_after(outcome: Result<(), LockError>) -> Duration {
     }
 }
 
+/// In each case, `settle` is shorter than `max_hold`.
 #[test]
-fn a_retry_looks_for_the_charge_every_second_if_settle_is_shorter_than_max_hold() {
+fn a_retry_looks_for_the_charge_every_second_during_the_settle_time() {
     for settle in [5, 20, 28] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(2));
@@ -85,7 +86,7 @@ fn a_retry_looks_for_the_charge_every_second_if_settle_is_shorter_than_max_hold(
 }
 
 #[test]
-fn a_retry_has_time_for_a_final_lookup_after_the_settle_time_even_if_lookups_are_slow() {
+fn slow_lookups_still_leave_time_for_a_final_lookup_after_the_settle_time() {
     for seconds in 1..=9 {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, seconds * SECOND);
@@ -96,7 +97,7 @@ fn a_retry_has_time_for_a_final_lookup_after_the_settle_time_even_if_lookups_are
 }
 
 #[test]
-fn a_retry_returns_in_doubt_if_it_cannot_wait_until_the_settle_time_has_passed() {
+fn a_retry_returns_in_doubt_if_it_cannot_wait_for_the_settle_time() {
     for (settle, search_millis) in [(30, 2), (45, 2), (45, 4_000), (28, 4_000)] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(settle * SECOND, ms(search_millis));
@@ -116,7 +117,8 @@ fn a_retry_soon_after_a_crash_returns_in_doubt() {
     scenario(async |locks, store| {
         advance_between_readings();
 
-        // The store reads its caller's clock, so both processes need the same one.
+        // Give both processes the same clock, because the test store uses the clock of whichever
+        // process calls it.
         let mut crashing = Process::new(1, 0.0);
         Arc::get_mut(&mut crashing).unwrap().start = here().start;
         crashing.spawn(async move {
@@ -133,7 +135,7 @@ fn a_retry_soon_after_a_crash_returns_in_doubt() {
 }
 
 #[test]
-fn a_charge_that_appears_shortly_before_max_hold_runs_out_is_found() {
+fn a_retry_finds_a_charge_that_appears_just_before_max_hold_expires() {
     with_polled_store(async |locks, _| {
         let mut provider = Provider::new(60 * SECOND, ms(2));
         provider.visible_at = 25 * SECOND;
@@ -144,8 +146,9 @@ fn a_charge_that_appears_shortly_before_max_hold_runs_out_is_found() {
     });
 }
 
+/// The time is limited either by a short `wait`, or by a lock that isn't renewed.
 #[test]
-fn a_retry_stops_its_lookups_early_if_its_wait_is_short_or_its_lock_is_not_renewed() {
+fn a_retry_stops_looking_for_the_charge_when_it_runs_out_of_time() {
     for is_renewed in [true, false] {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, ms(2));
@@ -171,7 +174,8 @@ fn the_max_hold_of_a_reentrant_retry_is_ignored() {
     });
 }
 
-/// Because of rounding, the store reports for a whole second that 2 ms of `settle` remain.
+/// The store rounds remaining times up to whole seconds. For a full second, it therefore appears
+/// that 2 ms of the settle time are left.
 #[test]
 fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_lookups() {
     with_polled_store(async |locks, store| {

@@ -104,7 +104,7 @@ fn retry_after_is_one_second_for_a_new_holder_regardless_of_its_ttl() {
 /// This mimics a Redis server that is out of memory. It fails new acquisitions, but still answers a
 /// standby's polls for a busy key.
 #[test]
-fn retry_after_grows_during_store_errors_even_if_requests_for_busy_keys_succeed() {
+fn retry_after_grows_even_if_only_some_requests_fail() {
     scenario(async |locks, store| {
         let _leader = locks.lock("leader").acquire().await.unwrap();
         let mut pause = Duration::ZERO;

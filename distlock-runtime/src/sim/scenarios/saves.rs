@@ -37,7 +37,7 @@ async fn poll_until_saving(call: impl Future<Output = Result<u32, LockError>>) {
 }
 
 #[test]
-fn a_call_returns_its_result_after_the_command_timeout_if_the_save_is_unanswered() {
+fn a_call_returns_its_result_even_if_the_save_times_out() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay(locks.lock("k"), 1).await.unwrap(), 1);
@@ -47,7 +47,7 @@ fn a_call_returns_its_result_after_the_command_timeout_if_the_save_is_unanswered
 }
 
 #[test]
-fn the_command_timeout_limits_the_wait_for_a_save_even_if_the_lock_stays_held() {
+fn a_save_times_out_even_if_the_lock_stays_held() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay_and_retain(&locks).await.unwrap(), 1);
@@ -56,7 +56,7 @@ fn the_command_timeout_limits_the_wait_for_a_save_even_if_the_lock_stays_held() 
 }
 
 #[test]
-fn an_unpolled_caller_gets_its_result_while_the_lock_is_renewed() {
+fn a_call_that_is_not_polled_during_its_save_still_returns_its_result() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         let mut call = pin!(pay(locks.lock("k"), 1));
@@ -68,7 +68,7 @@ fn an_unpolled_caller_gets_its_result_while_the_lock_is_renewed() {
 }
 
 #[test]
-fn the_watchdog_saves_the_result_of_an_unpolled_caller() {
+fn the_watchdog_saves_the_result_if_the_call_is_no_longer_polled() {
     with_slow_store(async |locks, store| {
         store.lose_next("release");
         let mut call = pin!(pay(locks.lock("k"), 1));
@@ -81,20 +81,21 @@ fn the_watchdog_saves_the_result_of_an_unpolled_caller() {
 }
 
 #[test]
-fn an_unpolled_caller_does_not_keep_its_result_from_expiring() {
+fn a_result_expires_even_if_its_call_is_no_longer_polled() {
     with_slow_store(async |locks, store| {
         store.lose_next("renew");
         let mut call = pin!(pay_and_retain(&locks));
         poll_until_saving(&mut call).await;
 
-        // The unpolled call still holds the lock, so only a replay could succeed.
+        // The first call still holds the lock, so the second call can only succeed by replaying the
+        // result. A busy error therefore proves that the result has expired.
         sleep(KEEP + ms(10_000)).await;
         assert!(pay(locks.lock("k"), 2).await.unwrap_err().is_busy());
     });
 }
 
 #[test]
-fn a_retry_returns_the_result_of_a_nested_call_that_was_dropped_while_saving_it() {
+fn a_nested_calls_result_is_replayed_even_if_the_call_is_dropped_while_saving() {
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             store.lose_next("renew");

@@ -1,4 +1,4 @@
-//! Calls that wait for several keys: the requests that they send, and the locks that they keep.
+//! Tests which requests a call sends, and which locks it holds, while it waits for several keys.
 
 use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,9 +18,9 @@ use crate::store::{
 #[derive(Debug)]
 struct Recorder {
     inner: TestStore,
-    /// If this is `false`, the store acquires one key at a time, and rolls back after a refusal.
+    /// If this is `false`, the store acquires one key at a time, and rolls back if a key is busy.
     is_atomic: bool,
-    /// Whether the store refuses every request for several keys.
+    /// Whether the store reports every multi-key request as busy.
     refuses_several: AtomicBool,
     requests: Mutex<Vec<String>>,
 }
@@ -102,7 +102,7 @@ async fn hold_until(
 }
 
 #[test]
-fn one_request_follows_the_busy_key() {
+fn a_call_requests_all_its_keys_together_after_waiting_for_a_busy_key() {
     for (is_atomic, busy, expected) in [
         (true, "a", "abc, a, wait a, abc"),
         (true, "b", "abc, a, b, wait b, abc"),
@@ -116,7 +116,8 @@ fn one_request_follows_the_busy_key() {
             assert_eq!(recorder.requests(), expected);
             assert_eq!(age(), ms(10), "the first round must not pause");
 
-            // The single lease renews and releases every key, whichever token the key has.
+            // Check that the lease renews and releases every key, even if the keys were acquired
+            // with different tokens.
             sleep(ms(60_000)).await;
             guard.unwrap().release().await.unwrap();
             drop(other.lock_all(["a", "b", "c"]).acquire().await.unwrap());
@@ -125,7 +126,7 @@ fn one_request_follows_the_busy_key() {
 }
 
 #[test]
-fn the_fencing_token_exceeds_that_of_a_skipped_key() {
+fn the_fencing_token_exceeds_tokens_issued_while_the_call_was_waiting() {
     scenario(async |other, store| {
         let (locks, _) = Recorder::start(&store, true).await;
         let first = other.lock("a").acquire().await.unwrap();
@@ -145,7 +146,7 @@ fn the_fencing_token_exceeds_that_of_a_skipped_key() {
 }
 
 #[test]
-fn a_refusal_keeps_the_held_keys() {
+fn a_call_keeps_its_acquired_keys_while_it_waits_for_another() {
     for (is_atomic, expected) in [
         (true, "abc, a, wait a, abc, b, c, wait c, abc"),
         (false, "abc, a, wait a, b, c, wait c, abc"),
@@ -168,7 +169,7 @@ fn a_refusal_keeps_the_held_keys() {
 }
 
 #[test]
-fn an_unanswered_request_leaves_no_locks() {
+fn an_unanswered_multi_key_request_leaves_no_locks_behind() {
     scenario(async |other, store| {
         let (locks, recorder) = Recorder::start(&store, true).await;
         let holder = hold_until(&other, "a", 10).await;
@@ -188,9 +189,10 @@ fn an_unanswered_request_leaves_no_locks() {
     });
 }
 
-/// The cleanup after the lost reply releases `a`, so the call must not use that token again.
+/// After a reply is lost, the cleanup releases key `a`. The call must therefore acquire `a` again
+/// with a new token.
 #[test]
-fn a_refusal_after_a_lost_reply_starts_over() {
+fn a_multi_key_call_starts_over_if_a_key_is_busy_after_a_lost_reply() {
     scenario(async |other, store| {
         let (locks, recorder) = Recorder::start(&store, true).await;
         let first = hold_until(&other, "a", 10).await;
@@ -207,7 +209,8 @@ fn a_refusal_after_a_lost_reply_starts_over() {
     });
 }
 
-/// Plays a process that locks `keys` in a loop, and fails if any call has to wait for long.
+/// Simulates a process that locks `keys` in a loop. Panics if any call has to wait for more than
+/// 500 ms.
 async fn keep_calling(store: &TestStore, keys: &[&str]) {
     let (locks, _) = Recorder::start(store, true).await;
     while age() < ms(2_000) {
@@ -216,9 +219,10 @@ async fn keep_calling(store: &TestStore, keys: &[&str]) {
     }
 }
 
-/// The rivals keep every key busy, so the keys are never free at the same time.
+/// Competing callers keep locking the individual keys, so the keys are never all free at the same
+/// time.
 #[test]
-fn no_caller_starves() {
+fn a_multi_key_caller_does_not_starve() {
     scenario(async |_, store| {
         store.delay(ms(1));
         let callers: [&[&str]; 4] = [&["a"], &["b"], &["a", "b"], &["a", "c"]];
@@ -228,12 +232,13 @@ fn no_caller_starves() {
 }
 
 #[test]
-fn later_rounds_pause_until_the_deadline() {
+fn a_multi_key_call_backs_off_between_attempts_until_its_deadline() {
     scenario(async |_, store| {
         let (locks, recorder) = Recorder::start(&store, true).await;
         recorder.refuses_several.store(true, Ordering::Relaxed);
 
-        // The delay lets virtual time pass, so that a loop without a pause fails instead of hanging.
+        // Delay each request so that virtual time passes. A retry loop that never sleeps then fails
+        // the test instead of hanging it.
         store.delay(ms(1));
         assert!(all_keys(&locks).acquire().await.unwrap_err().is_busy());
         assert!((ms(5_000)..ms(5_010)).contains(&age()), "{:?}", age());

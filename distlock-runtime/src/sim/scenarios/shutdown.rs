@@ -90,8 +90,9 @@ fn holders_can_acquire_more_locks_during_shutdown() {
     });
 }
 
+/// This only applies to a guard that was acquired before the shutdown began.
 #[test]
-fn a_task_can_acquire_more_locks_while_it_holds_a_guard_from_before_the_shutdown() {
+fn a_task_that_holds_a_guard_can_acquire_more_locks_during_shutdown() {
     scenario(async |locks, _| {
         let task = async |locks: LockManager, key: &'static str| {
             let first = locks.lock(format!("{key}:first")).acquire().await.unwrap();
@@ -155,7 +156,7 @@ fn nested_calls_keep_waiting_during_shutdown() {
 }
 
 #[test]
-fn running_holders_stop_waiting_for_other_locks_at_the_shutdown_deadline() {
+fn lock_holders_stop_waiting_for_other_locks_at_the_shutdown_deadline() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let refused = async |request: LockRequest| {

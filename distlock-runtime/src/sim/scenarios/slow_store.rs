@@ -27,7 +27,7 @@ pub(super) struct SlowStore {
     is_paused: watch::Sender<bool>,
     processor: Arc<tokio::sync::Mutex<()>>,
     latency: Arc<Mutex<Duration>>,
-    /// The method whose next request gets lost.
+    /// The name of a store method. The next request for that method is dropped.
     lost: Arc<Mutex<Option<&'static str>>>,
     /// Selects additional requests to drop.
     loses: Arc<Mutex<Option<Filter>>>,
@@ -138,8 +138,8 @@ impl SlowStore {
             }
             run(
                 &store.memory,
-                // Strip the at-most-once mark, so that each change to a mark needs a separate
-                // request.
+                // Remove the at-most-once marker from the request, so that each change to a marker
+                // needs a separate request.
                 &sent
                     .iter()
                     .map(|lock| Lock {

@@ -51,7 +51,8 @@ fn function_does_not_start_if_the_lock_is_lost_during_recover() {
         let retry = pay().recover(ms(1_000), find_nothing).run(must_not_start());
         assert_eq!(loss(retry).await.0, LostReason::Gone);
 
-        // The key must still be in doubt, because only the lock's holder may clear it.
+        // The key must still be in doubt, because a call that has lost its lock isn't allowed to
+        // clear that state.
         let next = pay().run(work(ms(0))).await;
         assert!(matches!(next, Err(LockError::InDoubt { .. })), "{next:?}");
     });

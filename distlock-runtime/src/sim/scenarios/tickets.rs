@@ -107,8 +107,8 @@ fn suspend_and_resume_retry_after_a_lost_reply() {
     });
 }
 
-/// Suspending a lock replaces its token. The old token still holds the lock if the requests fail,
-/// but the new one holds it if only the replies are lost.
+/// Suspending a lock replaces its token. If the requests fail, the lock is still held under the old
+/// token. If only the replies are lost, it is held under the new token.
 #[test]
 fn a_failed_suspension_releases_the_lock_under_its_old_or_new_token() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
@@ -150,7 +150,7 @@ fn a_dropped_resumption_either_leaves_the_ticket_valid_or_releases_the_lock() {
     }
 }
 
-/// Drops `call` before its request arrives or before its reply does, and waits for the cleanup.
+/// Drops `call` while either its request or the reply is in flight, and waits for the cleanup.
 async fn drop_midway(store: &TestStore, has_arrived: bool, call: impl Future) {
     if has_arrived {
         store.drop_replies(1);
@@ -218,10 +218,12 @@ fn suspending_a_lock_fails_while_a_blocking_closure_keeps_it_held() {
     });
 }
 
-/// The faults include a delayed acquisition that arrives after the lock has been suspended, resumed
-/// and released.
+/// The faults include an acquire request that is delayed until after the lock has been suspended,
+/// resumed and released.
+///
+/// Whichever request fails, the work must start only once, and no lock may leak.
 #[test]
-fn the_work_starts_once_and_no_lock_leaks_despite_a_fault_at_any_request() {
+fn suspend_and_resume_survive_a_fault_in_any_request() {
     let late = (1..=8).map(Fault::Late);
     for fault in [Fault::Lost, Fault::Unanswered].into_iter().chain(late) {
         for request in 0..pass_on_a_lock(None) {
@@ -230,7 +232,7 @@ fn the_work_starts_once_and_no_lock_leaks_despite_a_fault_at_any_request() {
     }
 }
 
-/// Suspends a lock, and lets two callers race for it. Returns the number of requests.
+/// Suspends a lock, and lets two callers race to resume it. Returns the number of requests.
 fn pass_on_a_lock(fault: Option<(usize, Fault)>) -> usize {
     let script = async {
         let server = Server::new(Process::new(9, 0.0));

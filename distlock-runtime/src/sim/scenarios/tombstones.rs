@@ -1,8 +1,9 @@
 //! Tests what happens when a write that should replace a tombstone arrives after its call has
 //! finished.
 //!
-//! An at-most-once call records its attempt in the store as a *mark*. A *tombstone* is the value
-//! that replaces a cleared mark, so that a late write can't recreate the mark.
+//! An at-most-once call records its attempt by writing an in-progress marker (a *mark*) to the
+//! store. When the marker is cleared, a *tombstone* replaces it, so that a delayed write can't
+//! recreate the marker.
 
 use tokio::time::{sleep, timeout};
 
@@ -44,7 +45,8 @@ fn repeated_cancellations_do_not_leave_the_key_in_doubt() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 
-        // Each call's first write finds a tombstone, and its second write would replace it.
+        // Each call writes its at-most-once marker twice. The first write fails because it finds a
+        // tombstone. The second write, which would replace the tombstone, is delayed.
         for _ in 0..3 {
             store.delay_writes(&[ms(0), ms(500)]);
             cancel_before_the_function(&locks).await;
@@ -54,10 +56,10 @@ fn repeated_cancellations_do_not_leave_the_key_in_doubt() {
     });
 }
 
-/// The first write times out, the call succeeds with a second write, and only then does the first
-/// one arrive.
+/// The write that would replace the tombstone times out, so the call retries it and succeeds. The
+/// original write arrives only after the call has finished.
 #[test]
-fn a_late_write_does_not_recreate_the_mark_after_a_result_is_saved() {
+fn a_late_write_does_not_recreate_the_at_most_once_marker_of_a_finished_call() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 
@@ -70,7 +72,7 @@ fn a_late_write_does_not_recreate_the_mark_after_a_result_is_saved() {
 }
 
 #[test]
-fn a_cancelled_call_does_not_clear_another_attempts_mark() {
+fn a_cancelled_call_does_not_clear_another_calls_at_most_once_marker() {
     with_slow_store(async |locks, store| {
         leave_tombstone(&locks, &store).await;
 

@@ -28,7 +28,8 @@ fn local_waiters_time_out_with_a_store_error_during_an_outage() {
     }
 }
 
-/// Each waiter reaches the front of the local queue with too little time left for a request.
+/// By the time each waiter reaches the front of the in-process queue, its deadline is too close for
+/// a request to complete.
 #[test]
 fn a_request_cut_short_by_the_deadline_is_not_treated_as_an_outage() {
     scenario(async |locks, store| {

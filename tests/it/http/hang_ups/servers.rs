@@ -96,7 +96,8 @@ async fn serve_until_sigterm(shop: Shop, protocol: &str, has_layer: bool) {
         serve_grpc(listener, shop.clone(), has_layer, sigterm).await;
     }
 
-    // All connections are closed, so the server has seen every disconnect.
+    // Let the stalled charges finish. All connections are closed by now, so the server has seen
+    // every disconnect.
     shop.is_stalled.send_replace(false);
     shop.locks.shutdown(Duration::from_secs(50)).await;
 }

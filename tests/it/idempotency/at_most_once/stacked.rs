@@ -1,5 +1,5 @@
-//! Tests functions with two stacked lock attributes, one or both of which are idempotent. "Upper"
-//! and "lower" refer to the order of the attributes in the source.
+//! Tests functions with two stacked lock attributes, one or both of which are idempotent. The upper
+//! attribute acquires the outer lock, and the lower one acquires the inner lock.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn a_blocking_function_returns_an_in_doubt_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_result_is_saved_even_if_the_lower_lock_is_lost() {
+async fn the_result_is_saved_even_if_the_inner_lock_is_lost() {
     #[distributed_lock(key = "order", global, idempotent = "1h")]
     #[distributed_lock(key = "account", global)]
     async fn pay(store: &TestStore, charges: &AtomicU32) -> Result<u32, LockError> {
@@ -42,10 +42,10 @@ async fn the_result_is_saved_even_if_the_lower_lock_is_lost() {
     assert_eq!(locks.scope(pay(&store, &charges)).await.unwrap(), 0);
 }
 
-/// The lock is lost, or the call is dropped, after the function has returned but while the request
-/// that releases the lower lock is still in flight.
+/// The call is interrupted by losing a lock or by being dropped. This happens after the function
+/// has returned, while the lock of the lower attribute is still being released.
 #[tokio::test(start_paused = true)]
-async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_the_lower_lock() {
+async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock() {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
     #[distributed_lock(key = "account:<id>")]
     async fn pay(store: &TestStore, id: u32, receipt: u32) -> Result<u32, LockError> {
@@ -96,7 +96,7 @@ async fn one_in_doubt_key_does_not_leave_the_other_key_in_doubt() {
 }
 
 #[tokio::test]
-async fn recovering_a_result_for_the_upper_key_clears_the_at_most_once_marks_of_both_keys() {
+async fn recovering_a_result_clears_the_at_most_once_markers_of_both_keys() {
     #[distributed_lock(key = "order", idempotent = "1h", recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", idempotent = "1h", at_most_once)]
     async fn pay() -> Result<u32, LockError> {
@@ -119,7 +119,7 @@ async fn recovering_a_result_for_the_upper_key_clears_the_at_most_once_marks_of_
 }
 
 #[tokio::test]
-async fn recovery_of_the_upper_key_is_rejected_if_the_lower_fingerprint_differs() {
+async fn recovery_is_rejected_if_the_inner_attributes_fingerprint_differs() {
     #[distributed_lock(key = "order", global, idempotent = "1h", skip(cents), recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", global, idempotent = "1h", fingerprint = cents, at_most_once)]
     async fn pay(cents: u32) -> Result<u32, LockError> {
@@ -162,7 +162,7 @@ async fn the_or_else_value_for_an_in_doubt_key_is_not_saved() {
 }
 
 #[tokio::test]
-async fn a_busy_lower_lock_does_not_emit_an_in_doubt_event() {
+async fn a_busy_inner_lock_does_not_emit_an_in_doubt_event() {
     #[distributed_lock(key = "order", idempotent = "1h", at_most_once)]
     #[distributed_lock(key = "account")]
     async fn pay() -> Result<(), LockError> {
@@ -189,9 +189,10 @@ async fn a_busy_lower_lock_does_not_emit_an_in_doubt_event() {
     );
 }
 
-/// The function must not start, because with `on_lost = finish`, nothing would stop it afterwards.
+/// One of the two locks is lost while `recover` runs for the other key. The function must not
+/// start, because with `on_lost = finish`, nothing would stop it afterwards.
 #[tokio::test(start_paused = true)]
-async fn the_body_does_not_start_if_one_lock_is_lost_during_recovery_of_the_other_key() {
+async fn the_function_does_not_start_if_its_other_lock_is_lost_during_recovery() {
     #[distributed_lock(
         key = "request:<request>", idempotent = "1h", skip(order),
         at_most_once, on_lost = finish,

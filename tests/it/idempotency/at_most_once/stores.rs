@@ -1,5 +1,5 @@
-//! Tests `at_most_once` with custom stores. Also tests the storage format of the mark, the record
-//! that a call writes before it starts its work.
+//! Tests `at_most_once` with custom stores. Also tests the storage format of the in-progress marker
+//! (the *mark*), which a call writes before it starts its work.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -129,7 +129,7 @@ impl Store for Tenant {
 }
 
 #[tokio::test]
-async fn a_wrapper_that_rewrites_keys_also_rewrites_the_key_of_the_at_most_once_mark() {
+async fn a_wrapper_that_rewrites_keys_also_applies_to_the_at_most_once_marker() {
     let builder = LockManager::builder().store(Tenant::default());
     let locks = builder.build().await.unwrap();
     let request = locks.lock("k").idempotent(DAY).at_most_once();
@@ -149,7 +149,7 @@ async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_settle_time_starts_at_the_first_retry_if_the_store_does_not_implement_status() {
+async fn the_settle_time_starts_at_the_first_retry_on_a_store_without_status() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::builder()
         .store(Minimal::default())
@@ -196,9 +196,9 @@ async fn a_rerun_is_rejected_if_the_store_cannot_replace_results() {
     );
 }
 
-/// Future versions must still be able to read the stored marks in this test.
+/// Future versions must still be able to read the stored at-most-once markers in this test.
 #[tokio::test]
-async fn format_1_at_most_once_marks_can_be_read() {
+async fn format_1_at_most_once_markers_can_be_read() {
     #[distributed_lock(key = "order:<id>", idempotent = "24h", name = "pay", fingerprint = cents, at_most_once)]
     async fn pay(id: u32, cents: u32) -> Result<u32, LockError> {
         Ok(cents)
@@ -239,10 +239,11 @@ async fn format_1_at_most_once_marks_can_be_read() {
     assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 
-/// While a call is running, earlier versions rewrite its mark on each renewal, and set the mark's
-/// `ttl` to the length of the lease.
+/// Earlier versions of distlock rewrite a running call's at-most-once marker on each renewal, and
+/// set the marker's `ttl` to the length of the lease. A retry must wait for that `ttl` plus the
+/// settle time.
 #[tokio::test(start_paused = true)]
-async fn an_unfinished_call_from_an_earlier_version_is_rerun_after_its_ttl_and_settle_time() {
+async fn a_call_left_unfinished_by_an_earlier_version_can_be_rerun() {
     const RUNNING: &str = r#"{"mark":1,"token":"6d0f8fad-d9cb-469f-a165-70867728950e","attempt":0,"owner":"web-1/3121","since":1798233849000,"ttl":5000,"keep":86400000,"format":2,"write":3,"state":"running"}"#;
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
@@ -262,8 +263,9 @@ async fn an_unfinished_call_from_an_earlier_version_is_rerun_after_its_ttl_and_s
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
 }
 
-/// Earlier versions assume that an attempt has ended once its mark is older than the mark's `ttl`.
-/// They compute the age as `keep` minus the mark's remaining lifetime.
+/// Earlier versions of distlock assume that an attempt has ended once its at-most-once marker is
+/// older than the marker's `ttl`. They compute the age as `keep` minus the marker's remaining
+/// lifetime.
 #[tokio::test(start_paused = true)]
 async fn an_earlier_version_never_mistakes_a_running_call_for_a_finished_one() {
     follow_tokio_clock(UNIX_EPOCH);

@@ -16,7 +16,7 @@ async fn on(store: &TestStore) -> LockManager {
 }
 
 #[tokio::test]
-async fn a_result_is_saved_after_the_lock_is_lost_if_nobody_else_took_it() {
+async fn a_result_is_still_saved_if_the_lock_is_lost_but_remains_free() {
     let store = TestStore::new();
     let locks = on(&store).await;
     let lost = locks.lock("k").idempotent(DAY).run(async {
@@ -46,7 +46,7 @@ async fn a_nested_call_saves_its_own_result() {
 }
 
 #[tokio::test]
-async fn a_nested_result_is_saved_after_the_lock_is_lost_if_nobody_else_took_it() {
+async fn a_nested_calls_result_is_still_saved_if_the_lock_is_lost_but_remains_free() {
     let store = TestStore::new();
     let (locks, work) = (on(&store).await, Work::default());
     let outer = locks.lock("k").run(async {

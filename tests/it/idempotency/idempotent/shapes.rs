@@ -163,7 +163,7 @@ async fn the_result_of_a_multi_key_call_is_saved_under_its_first_key() {
 }
 
 #[tokio::test]
-async fn results_are_replayed_for_returned_futures_async_traits_and_stacked_attributes() {
+async fn results_are_replayed_for_returned_futures_async_traits_and_stacked_locks() {
     let shop = Shop::open();
     assert_eq!(
         (shop.boxed(1).await.unwrap(), shop.boxed(1).await.unwrap()),

@@ -41,7 +41,7 @@ const fn order(cents: u64) -> Order {
 }
 
 #[tokio::test]
-async fn a_retry_returns_the_saved_result_if_the_key_uses_a_stable_id_instead_of_a_request_id() {
+async fn a_key_with_a_stable_id_lets_a_retry_replay_the_result() {
     #[once(key = "order:<order>:refund:<refund_id>", skip(request_id))]
     async fn replaced(order: u64, refund_id: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
@@ -56,7 +56,7 @@ async fn a_retry_returns_the_saved_result_if_the_key_uses_a_stable_id_instead_of
 }
 
 #[tokio::test]
-async fn a_retry_with_a_new_request_id_returns_the_saved_result_if_that_parameter_is_skipped() {
+async fn skipping_the_request_id_lets_a_retry_replay_the_result() {
     #[once(key = "order:<id>", skip(request_id))]
     async fn pay(id: u64, cents: u64, request_id: u64) -> Result<u32, LockError> {
         charge()
@@ -163,7 +163,7 @@ async fn an_in_doubt_webhook_runs_again_after_switching_to_idempotent() {
 }
 
 #[tokio::test]
-async fn the_suggested_or_else_handler_ignores_busy_errors_but_returns_other_errors() {
+async fn the_suggested_or_else_handler_ignores_only_busy_errors() {
     #[distributed_lock(
         key = "refresh",
         wait = "0s",

@@ -105,7 +105,7 @@ async fn cancelling_a_running_call_leaves_its_key_in_doubt() {
 #[case::in_the_body(3, &["check", "charge", "book", "mail"])]
 #[case::after_the_body(5, &["check", "charge", "book", "mail"])]
 #[tokio::test(start_paused = true)]
-async fn a_dropped_request_finishes_if_its_body_has_started(
+async fn a_dropped_request_finishes_if_its_locked_function_has_started(
     #[case] half_seconds: u32,
     #[case] steps: &[&str],
 ) {
@@ -132,8 +132,9 @@ async fn a_dropped_request_finishes_if_recover_has_started() {
     assert_eq!(locks.doubts("").await.unwrap(), []);
 }
 
+/// Neither waiting for a lock nor replaying a result counts as starting the work.
 #[tokio::test(start_paused = true)]
-async fn a_request_is_cancellable_if_it_has_only_waited_for_a_lock_or_replayed_a_result() {
+async fn a_request_can_be_cancelled_until_it_starts_locked_work() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -153,7 +154,7 @@ async fn a_request_is_cancellable_if_it_has_only_waited_for_a_lock_or_replayed_a
 #[case::outside(true, &["check", "charge", "book", "mail"])]
 #[case::inside(false, &["check"])]
 #[tokio::test(start_paused = true)]
-async fn the_charge_survives_a_timeout_only_if_the_timeout_is_outside_finish_layer(
+async fn a_charge_survives_a_timeout_layer_only_if_it_wraps_finish_layer(
     #[case] is_outside: bool,
     #[case] steps: &[&str],
 ) {
@@ -262,7 +263,7 @@ async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
 /// The function's future is `'static` only because of a supertrait, which the attribute macro can't
 /// see.
 #[tokio::test(start_paused = true)]
-async fn a_generic_function_that_owns_its_parameters_finishes_after_its_call_is_dropped() {
+async fn a_generic_function_with_owned_parameters_finishes_when_its_call_is_dropped() {
     trait Owned: AsRef<Shop> + Send + Sync + 'static {}
     impl Owned for Arc<Shop> {}
     #[once(key = "order:<id>", skip(shop))]
@@ -371,7 +372,8 @@ async fn a_timeout_inside_finish_on_drop_is_reported_as_the_cause_of_a_dropped_c
             .count()
     };
 
-    // As with tower's timeout, the call is only dropped when the timeout's own future is dropped.
+    // Like tower's timeout, this timeout doesn't drop the inner call when it fires. The call is
+    // dropped later, together with the timeout's future.
     let inside = finish_on_drop(timeout(SECOND / 2, shop.mail("timeout-inside")));
     locks.scope(inside).await.unwrap_err();
     assert_eq!(causes("mail:timeout-inside"), 1);

@@ -183,8 +183,8 @@ async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
     assert_differs_in(retry(900).await, "cents");
 }
 
-/// Records written by commit `2e3d392` contain only one hash for the tuple of all parameters. The
-/// test creates such a record by passing an explicit `fingerprint`.
+/// Versions of distlock at commit `2e3d392` stored a single hash for the tuple of all parameters.
+/// The test creates such a record by passing an explicit `fingerprint`.
 #[tokio::test]
 async fn a_record_without_parameter_names_is_compared_by_position() {
     let locks = LockManager::in_memory();

@@ -139,7 +139,7 @@ mod texts {
     /// The test simulates a job with a bug: it looks up the charge by the whole key instead of the
     /// order ID.
     #[tokio::test(start_paused = true)]
-    async fn a_job_with_a_wrong_lookup_is_reported_and_causes_no_second_charge() {
+    async fn a_recovery_job_with_a_wrong_lookup_is_reported_and_never_charges_twice() {
         events::capture_logs();
         let shop = Shop::new().await;
         shop.pay("4712".to_owned()).await.unwrap_err();
@@ -150,7 +150,7 @@ mod texts {
         let outcome = shop.locks.recover(&doubt, lookup).await.unwrap();
         assert_eq!(outcome, distlock::Recovery::NotDone);
 
-        // The at-most-once mark is kept for as long as a result would be, which is one day.
+        // The at-most-once marker is kept for one day, just as a result would be.
         sleep(DAY.saturating_sub(SECOND)).await;
         let receipt = shop.pay("4712".to_owned()).await.unwrap();
         assert_eq!(receipt, "receipt of 4712");

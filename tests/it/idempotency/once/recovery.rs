@@ -56,7 +56,8 @@ async fn the_work_is_not_rerun_if_the_caller_is_cancelled_during_recovery() {
     let (_, locks, charges) = start().await;
     let pay = || locks.scope(pay(charges.clone(), 1, None));
     pay().await.unwrap_err();
-    // The first lookup starts before `settle` has passed, and the second one after.
+    // The first `recover` call starts before the settle time has passed, and the second one starts
+    // after it.
     for is_in_doubt in [true, false] {
         timeout(SECOND, pay()).await.unwrap_err();
         sleep(60 * SECOND).await;
@@ -92,11 +93,11 @@ async fn max_hold_still_limits_a_rerun() {
     assert_eq!(start.elapsed().as_secs(), (SEARCH + 6 * SECOND).as_secs());
 }
 
-/// The rerun can't be given more time here, because the `max_hold` of an outer call can't be
-/// extended.
+/// Recovery leaves too little of the outer call's `max_hold` to rerun the work. That limit can't be
+/// extended, so the call fails with a retryable error and the next call does the work.
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
-async fn the_work_is_rerun_by_the_next_call_if_too_little_of_the_outer_max_hold_remains(
+async fn a_rerun_is_left_to_the_next_call_if_the_outer_max_hold_is_nearly_used_up(
     #[values("order:1", "customer:1")] outer_key: &str,
 ) {
     let (_, locks, charges) = start().await;
@@ -155,7 +156,7 @@ async fn a_recovered_value_is_reported_as_replayed_only_if_it_replaces_a_saved_r
         (receipt.ok(), is_replayed)
     };
 
-    // The attempt was interrupted, so no caller has seen its result and this isn't a replay.
+    // Recovering an interrupted attempt isn't a replay, because no caller has seen its result.
     assert_eq!(retry(1, Err(())).await, (None, false));
     assert_eq!(retry(1, Ok(Some(7))).await, (Some(7), false));
 

@@ -26,7 +26,7 @@ async fn pay(
 }
 
 #[tokio::test]
-async fn if_the_store_rejects_a_result_the_lock_is_released_and_an_error_is_logged() {
+async fn a_result_rejected_by_the_store_logs_an_error_and_releases_the_lock() {
     let (server, key) = (Server::start().await, "refused:acl");
     let locks = connect(&server.url()).await;
     let revoke = async {
@@ -67,7 +67,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn an_error_record_saved_in_place_of_the_result_prevents_a_second_run() {
+    async fn a_rejected_result_is_replaced_by_an_error_record_that_prevents_a_rerun() {
         let (_database, locks, other) = refusing().await;
         assert_eq!(pay(&locks, "k", async { "first" }).await.unwrap(), "first");
         let retry = pay(&other, "k", async { "second" }).await;
@@ -79,7 +79,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn a_shutdown_immediately_saves_an_error_record_in_place_of_the_result() {
+    async fn a_shutdown_immediately_replaces_a_rejected_result_with_an_error_record() {
         let (_database, locks, other) = refusing().await;
         locks
             .lock("k")

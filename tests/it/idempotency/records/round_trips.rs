@@ -118,8 +118,9 @@ async fn a_result_is_reported_as_unsaved_if_and_only_if_it_does_not_round_trip()
     );
 }
 
+/// `Cow` is exempt, because a borrowed value always deserializes as an owned one.
 #[tokio::test]
-async fn deserializing_to_another_enum_variant_fails_the_round_trip_check_except_for_cow() {
+async fn a_result_fails_the_round_trip_check_if_its_enum_variant_changes() {
     let locks = LockManager::in_memory();
     assert!(!replays(&locks, State::Refunded { id: 1 }).await);
     assert!(replays(&locks, State::Pending { id: 1 }).await);
@@ -165,7 +166,7 @@ mod postgres {
     }
 
     #[tokio::test]
-    async fn replaying_an_unreadable_result_saved_in_a_transaction_fails() {
+    async fn an_unreadable_result_saved_in_a_transaction_causes_an_error_on_retry() {
         let store = Fixture::postgres().await;
         pay(&store).await.unwrap();
         assert!(matches!(
