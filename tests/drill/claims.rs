@@ -1,4 +1,5 @@
-//! Checks the claims that the drill is meant to demonstrate.
+//! Checks what the drill is meant to demonstrate: that full protection charges each order exactly
+//! once, and that weaker protection lets double charges through.
 
 use crate::modes::Claim;
 use crate::report::{Bill, Report};
@@ -99,13 +100,13 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_of_full_protection_fails_unless_each_order_is_charged_once() {
+    fn the_drill_fails_unless_full_protection_charges_each_order_exactly_once() {
         assert!(broken(&[report("all", &[1, 1, 1])]).is_empty());
         assert_eq!(broken(&[report("all", &[1, 2, 0])]).len(), 2);
     }
 
     #[test]
-    fn each_claim_that_held_is_reported() {
+    fn the_drill_lists_the_expectations_that_were_met() {
         let told = kept(&[
             report("none", &[1, 3]),
             report("device-key", &[1, 1]),
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_fails_if_an_order_is_charged_without_a_receipt() {
+    fn the_drill_fails_if_a_charged_order_has_no_receipt() {
         let mut report = report("all", &[1]);
         report.bills[0].has_receipt = false;
         assert_eq!(
@@ -130,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_claim_of_a_weakly_protected_mode_fails_if_no_order_is_charged_twice() {
+    fn the_drill_fails_if_weak_protection_causes_no_double_charge() {
         assert!(broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]).is_empty());
         assert_eq!(
             broken(&[report("none", &[1, 1]), report("lock", &[1, 1])]).len(),

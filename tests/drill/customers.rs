@@ -46,9 +46,9 @@ enum Answer {
 }
 
 impl Customer {
-    /// Sends the device's planned payment requests (its taps), and then retries one request at a
-    /// time until a receipt arrives. Returns the time since the first request, or `None` if the
-    /// customer gave up.
+    /// Sends the device's planned payment requests, one for each tap on the pay button. Then it
+    /// retries, one request at a time, until a receipt arrives. Returns the time since the first
+    /// request, or `None` if the customer gave up.
     pub(crate) async fn pay(
         self,
         device: Device,

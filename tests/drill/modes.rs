@@ -14,8 +14,8 @@ pub(crate) struct Mode {
 pub(crate) enum Claim {
     /// Each order is charged exactly once.
     Once,
-    /// At least one order is charged more than once. Otherwise the faults were harmless, and the
-    /// other modes prove nothing.
+    /// At least one order must be charged more than once. If none is, the injected faults were
+    /// harmless, so the results of the better-protected modes prove nothing.
     Harm,
 }
 
@@ -48,8 +48,8 @@ pub(crate) const MODES: &[Mode] = &[
 ];
 
 impl Mode {
-    /// Returns the mode as it runs on `store`. distlock doesn't guarantee a single charge on a
-    /// store that loses its at-most-once marks.
+    /// Adjusts this protection mode's expected outcome to `store`. distlock doesn't guarantee a
+    /// single charge if the store can lose its record that an at-most-once call has started.
     pub(crate) fn on(self, store: StoreKind) -> Mode {
         match (self.claim, store) {
             (Some(Claim::Once), StoreKind::VolatileRedis) => Mode {

@@ -16,15 +16,17 @@ pub(crate) struct Plan {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    /// When the group's customers arrive, relative to the start of the run.
+    /// When the customers for this group of orders arrive, relative to the start of the run.
     pub(crate) begins: Duration,
     pub(crate) fault: Fault,
-    /// The delay before the fault is injected, measured from when the provider receives the group's
-    /// first charge. The delay is so short that the provider hasn't responded yet.
+    /// How long to wait before injecting the fault, once the payment provider has received the
+    /// first charge for this group of orders. The delay is short, so that the fault hits before the
+    /// provider responds.
     pub(crate) strikes_after: Duration,
     /// How long the fault lasts.
     pub(crate) lasts: Duration,
-    /// The instance that the fault hits. The group's customers send their first request there.
+    /// The service instance that the fault hits. The first payment request for this group of orders
+    /// is sent to that instance.
     pub(crate) instance: usize,
     pub(crate) orders: Vec<Order>,
 }
@@ -43,7 +45,7 @@ pub(crate) struct Device {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tap {
-    /// When the tap happens, relative to the start of the run.
+    /// When the customer taps the pay button, relative to the start of the run.
     pub(crate) at: Duration,
     pub(crate) instance: usize,
 }
@@ -117,10 +119,13 @@ impl Group {
 }
 
 impl Order {
-    /// Plans the taps for one order: three from the first device and two from the second. A group's
-    /// first order is first sent to the instance that the fault will hit. For the second order,
-    /// both devices tap at the same moment on different instances, like two people paying the same
-    /// order. The third order is like the first, but starts on another instance.
+    /// Plans the payment requests for one order: three from the first device and two from the
+    /// second.
+    ///
+    /// The first order in a group starts on the instance that the fault will hit. For the second
+    /// order, both devices send a request at the same moment to different instances, like two
+    /// people paying the same order. The third order is like the first, but starts on another
+    /// instance.
     fn of(random: &mut Rng, begins: Duration, instance: usize, at: u32) -> Order {
         let begins = begins + Duration::from_millis(450) * at;
         let elsewhere = (instance + at as usize) % INSTANCES;

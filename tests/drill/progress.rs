@@ -4,7 +4,8 @@ use std::io::{IsTerminal, stderr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often to print the status when stderr isn't a terminal, so lines can't be overwritten.
+/// How often to print the status if stderr isn't a terminal, in which case each update takes a new
+/// line.
 const SELDOM: Duration = Duration::from_secs(5);
 
 /// The progress reporter. On a terminal, it keeps overwriting the last line with the status of the

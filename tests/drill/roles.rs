@@ -1,4 +1,5 @@
-//! The drill starts its child processes by running its own binary in another role.
+//! Lets the drill's binary act as the service or as the payment provider. The drill starts its
+//! child processes by running itself in one of these roles.
 
 use std::ffi::OsString;
 use std::process::ExitCode;

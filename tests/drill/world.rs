@@ -19,8 +19,8 @@ use crate::modes::Mode;
 use crate::store::{Store, StoreKind};
 
 pub(crate) const INSTANCES: usize = 3;
-/// The ttl is shorter than most charges take, so that a pause of just over a second makes a lease
-/// expire.
+/// The ttl of the service's locks. It is shorter than a typical charge, so that pausing an instance
+/// for just over a second makes its lease expire.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// The running processes, and how to reach them.

@@ -36,7 +36,8 @@ async fn a_former_postgres_primary_is_not_used_after_it_comes_back(#[case] setup
         service.until_paid(replica, MANY_PAYMENTS, healed).await;
     }
 
-    // An asynchronous standby may be missing the last results from before its promotion.
+    // Only count double charges after the promotion, because an asynchronous standby may be missing
+    // the last results that were saved before it.
     assert_eq!(service.history().double_charges(promoted), 0);
     assert_eq!(service.history().overlaps(healed), []);
 
@@ -46,10 +47,10 @@ async fn a_former_postgres_primary_is_not_used_after_it_comes_back(#[case] setup
     }
 }
 
-/// The instances of the service connect while the host name still resolves to only one address.
-/// They have to find the new primary even though none of their connections breaks.
+/// A standby is added to DNS and promoted after the instances of the service have connected. They
+/// have to find this new primary even though none of their connections breaks.
 #[tokio::test]
-async fn the_service_switches_to_a_promoted_postgres_standby_that_was_added_to_dns_later() {
+async fn the_service_discovers_a_new_postgres_primary_through_dns() {
     let Some(service) = Service::start(Setup::PostgresByNewName).await else {
         return;
     };
@@ -91,7 +92,7 @@ async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
 }
 
 #[tokio::test]
-async fn replica_acks_make_a_leader_step_down_if_it_reaches_only_the_old_sentinel_primary() {
+async fn replica_acks_make_a_leader_step_down_when_its_sentinel_primary_is_isolated() {
     let Some(service) = Service::start(Setup::SentinelWithAcks).await else {
         return;
     };

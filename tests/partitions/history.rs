@@ -112,8 +112,9 @@ impl History {
 
     /// Returns the longest part of `period` in which no replica charged an order.
     ///
-    /// A charge proves that the store has just granted a lock. A successful payment doesn't, since
-    /// a call that is cut off while it runs still returns its result once the save has timed out.
+    /// This uses charges rather than successful payments, because only a charge proves that the
+    /// store has just granted a lock. A payment call that loses its connection to the store still
+    /// returns its result, once the attempt to save that result has timed out.
     pub(crate) fn longest_outage(&self, period: Range<Time>) -> Duration {
         let mut times: Vec<_> = self.charges.values().flatten().copied().collect();
         times.retain(|time| period.contains(time));
@@ -145,8 +146,9 @@ fn overlaps_and_double_charges_are_found() {
     assert_eq!(history.double_charges(Time::from_micros(21)), 0);
 }
 
+/// The times at which the payment calls return don't affect the measurement.
 #[test]
-fn an_outage_is_measured_between_charges_and_ignores_when_payment_calls_return() {
+fn an_outage_is_measured_as_the_time_between_charges() {
     let mut history = History::default();
     let output = "9 charge 7\n40 paid 7\n160 charge 8\n161 paid 8\n";
     history.add(0, output, None);

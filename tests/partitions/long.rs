@@ -37,8 +37,8 @@ enum Fault {
     Forget,
 }
 
-/// Prints a row of the table in `docs/benchmarks.md`, and checks what `docs/guarantees.md`
-/// promises.
+/// Checks the guarantees in `docs/guarantees.md` for one setup and one fault, and prints the
+/// corresponding row of the table in `docs/benchmarks.md`.
 #[rstest]
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
@@ -98,8 +98,9 @@ async fn the_documented_guarantees_hold_under_each_network_fault(
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::Mariadb {
-        // Allow 8 s for the overlaps to stop. distlock needs up to 5 s to check the other hosts,
-        // and the next renewal follows within a third of the ttl.
+        // Two instances may hold the same lock for up to 8 s after the network has healed. distlock
+        // needs up to 5 s to check the store's other hosts, and the next renewal follows within a
+        // third of the ttl.
         assert_eq!(history.overlaps(healed + Duration::from_secs(8)), []);
     }
 }
@@ -162,8 +163,8 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
     );
 }
 
-/// Ending a session releases its row locks, which frees any key that an interrupted request had
-/// locked.
+/// Closing these sessions matters because it releases their row locks. An interrupted request would
+/// otherwise keep its key blocked.
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
 async fn postgres_closes_the_sessions_of_a_client_whose_host_has_disappeared() {

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 /// All replicas receive the same new order at this interval.
 const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Each order is submitted again after this many newer ones.
+/// Each order is submitted a second time, once this many newer orders have arrived.
 const RETRY_AFTER_ORDERS: u128 = 12;
 
 #[tokio::main(flavor = "current_thread")]

@@ -41,7 +41,8 @@ pub(crate) enum Setup {
 pub(crate) struct Store {
     setup: Setup,
     servers: Servers,
-    /// The servers' hosts, beginning with the one that grants the leader's lock.
+    /// The hosts of the store's servers. The first is the one that grants the lock for the
+    /// service's leader election.
     pub(crate) hosts: Vec<Host>,
     _folder: TempDir,
 }

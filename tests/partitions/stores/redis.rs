@@ -53,8 +53,8 @@ pub(super) async fn sentinel(hosts: &[Host], folder: &Path) -> Vec<Daemon> {
         sentinels.push(host.daemon(&line, file.with_extension("log")).await);
     }
 
-    // A sentinel can only take part in a failover once it knows the replicas and the other
-    // sentinels.
+    // Wait until each sentinel has discovered the replicas and the other sentinels, because it
+    // can't take part in a failover before that.
     for sentinel in &sentinels {
         until_logged(sentinel, "+slave", hosts.len() - 1).await;
         until_logged(sentinel, "+sentinel ", hosts.len() - 1).await;
@@ -63,7 +63,8 @@ pub(super) async fn sentinel(hosts: &[Host], folder: &Path) -> Vec<Daemon> {
     servers
 }
 
-/// Starts a cluster, and moves the host that stores the leader's key to the front.
+/// Starts a cluster, and reorders `hosts` so that the first one stores the lock for the service's
+/// leader election.
 pub(super) async fn cluster(hosts: &mut [Host], folder: &Path) -> Vec<Daemon> {
     let flags = format!("--cluster-enabled yes --cluster-node-timeout {DOWN_AFTER_MILLIS}");
     let mut nodes = Vec::new();

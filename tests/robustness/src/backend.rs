@@ -40,8 +40,8 @@ pub(crate) trait Backend {
     /// machine matter.
     async fn measure_stalls(&self, _stalls: &mut Vec<Stall>) {}
 
-    /// Returns how many requests distlock has sent. A store that measures stalls must also count
-    /// requests.
+    /// Returns how many requests distlock has sent. A backend that implements `measure_stalls` must
+    /// also implement this method.
     async fn requests(&self) -> Option<u64> {
         None
     }

@@ -41,8 +41,8 @@ const ALWAYS_WITH_RESULTS: [&str; 3] = [
     "an outcome of a job saved",
 ];
 
-/// The rare cases. Each has an index into [`KINDS`], and is only required once that kind has the
-/// given number of grants.
+/// The cases that occur rarely. Each entry has a name, an index into [`KINDS`], and a threshold.
+/// The case is only required once that many locks of that kind have been granted.
 const RARE: [(&str, usize, usize); 9] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
@@ -238,8 +238,8 @@ impl Coverage {
             }
             let before = last.insert((client(hold), &hold.key), hold);
             if let (Some(before), Some(leased)) = (before, leased.get(&*hold.token)) {
-                // In a hand-over, the lease was requested before the process's previous holder
-                // started.
+                // The lock was handed over within the process if its lease was requested before the
+                // previous holder started.
                 if worker(before) != worker(hold)
                     && before.to <= hold.from
                     && leased.since <= before.from
@@ -266,7 +266,7 @@ fn granted(call: &str) -> String {
     format!("granted {call}")
 }
 
-/// Returns the names of the cases for these calls, without duplicates.
+/// Returns the names under which these calls are counted in the coverage, without duplicates.
 fn names(calls: &[Call]) -> BTreeSet<String> {
     calls
         .iter()
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_call_variant_is_required_once_there_are_enough_grants() {
+    fn a_run_with_enough_acquisitions_must_cover_every_kind_of_call() {
         let missing = |calls: usize, topology| {
             let calls = "1 0.1 call Tried 1\n1 0.1 grant a 1\n1 0.1 done ok\n".repeat(calls);
             let coverage = Coverage::of(&read(&calls), &[], topology);
@@ -361,8 +361,9 @@ mod tests {
         }
     }
 
+    /// The run must also cover at-most-once calls.
     #[test]
-    fn a_kubernetes_run_must_cover_idempotent_and_at_most_once_calls_but_no_shared_locks() {
+    fn a_kubernetes_run_must_cover_idempotent_calls_but_not_shared_locks() {
         let Coverage(counts) = Coverage::of(&[], &[], Topology::Kubernetes);
         for what in ["granted Paid", "granted Charged", "refused in doubt"] {
             assert!(counts.contains_key(what), "{what}");
@@ -381,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_error_counts_as_hitting_the_limit_only_if_all_permits_are_taken() {
+    fn a_busy_error_covers_the_semaphore_limit_only_if_all_permits_are_taken() {
         let journal = "1 0.1 call PermitTried 0\n20 0.1 done busy\n";
         let two = "10 start a p3 p:0\n10 start b p3 p:0\n30 step a p3 p:0\n30 step b p3 p:0\n";
         let three = format!("{two}11 start c p3 p:0\n30 step c p3 p:0\n");
@@ -408,8 +409,9 @@ mod tests {
         assert_eq!(seen("a reader beside a reader", "", log), 1);
     }
 
+    /// In a handover, the lease was requested before the previous holder started.
     #[test]
-    fn a_grant_counts_as_a_handover_if_its_lease_began_before_the_previous_holder_started() {
+    fn a_handover_is_detected_from_the_time_its_lease_was_requested() {
         let log =
             "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
         let journal = |asked| {

@@ -29,7 +29,8 @@ use crate::timestamp::Timestamp;
 pub(crate) struct Event {
     /// The line's timestamp.
     pub(crate) at: Timestamp,
-    /// The writer: a worker (`7.1`), a client's store wrapper (`7`), or the main process (`-`).
+    /// Who wrote the line: a worker (`7.1`), a client's store wrapper (`7`), or the main process
+    /// (`-`).
     pub(crate) who: String,
     pub(crate) what: What,
 }
@@ -42,14 +43,15 @@ pub(crate) enum What {
     /// `acquired <key>`: a client has received the store's grant or transfer of a lock. A hand-over
     /// within the process has no such line.
     Acquired(String),
-    /// `grant <holder> <fence>`: a body starts, with one line for each of its keys. `fence` is its
-    /// fencing token, or `-`.
+    /// `grant <holder> <fence>`: a locked function starts. There is one line for each of its keys.
+    /// `fence` is its fencing token, or `-` if it has none.
     Grant {
         holder: String,
         fence: Option<u64>,
     },
-    /// `believes <token> <until>`: a body has read its lease, whose deadline is `until`. The body
-    /// writes this line when it starts, and whenever it sees that a renewal has moved the deadline.
+    /// `believes <token> <until>`: a locked function has read its lease, whose deadline is `until`.
+    /// The function writes this line when it starts, and whenever it sees that a renewal has moved
+    /// the deadline.
     Deadline {
         token: String,
         until: Timestamp,
@@ -60,8 +62,9 @@ pub(crate) enum What {
     /// `listed <sent>`: like `looked`, but from `LockManager::list`. A listing is not a snapshot,
     /// and its expiry times may come from a client's wall clock.
     Listed(Timestamp),
-    /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one share of a
-    /// shared lock. After a `looked` line, `until` is an upper bound on the lock's expiry.
+    /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one holder of a
+    /// shared lock. If the line follows a `looked` line, `until` is an upper bound on the lock's
+    /// expiry.
     StoredLock {
         key: String,
         token: String,
@@ -71,14 +74,16 @@ pub(crate) enum What {
     /// `endless <name> (<ttl> ms)`: a snapshot contains an entry that never expires, or that
     /// expires later than any distlock entry should.
     Endless(String),
-    /// `late <key> <by>`: a body has taken a step `by` nanoseconds after its lease's deadline.
+    /// `late <key> <by>`: a locked function was still working `by` nanoseconds after its lease's
+    /// deadline.
     Late {
         key: String,
         by: Duration,
     },
     /// `done <outcome>`: a worker's call has ended, for example as `ok`, `dropped` or `lost Gone`.
     Done(String),
-    /// `write <register> <fence> <value>`: a body is about to send a write with its fencing token.
+    /// `write <register> <fence> <value>`: a locked function is about to send a write with its
+    /// fencing token.
     Write {
         register: String,
         fence: u64,
@@ -107,8 +112,8 @@ pub(crate) enum What {
         token: String,
         began: Timestamp,
     },
-    /// `unsettled <key> <token> <began>`: a release has found that a delayed request may still set
-    /// the lock. This line and `unreleased` are only used to print timelines.
+    /// `unsettled <key> <token> <began>`: a release has completed, but a delayed request may still
+    /// set the lock. This line and `unreleased` are only used to print timelines.
     Unsettled {
         key: String,
         token: String,
@@ -126,21 +131,22 @@ pub(crate) enum What {
         key: String,
         token: String,
     },
-    /// `effect <key> <since> <marked>`: the body of an at-most-once call has had its side effect.
-    /// The call began at `since`, and the body at `marked`.
+    /// `effect <key> <since> <marked>`: the function of an at-most-once call has performed its side
+    /// effect. The call began at `since`, and its function at `marked`.
     Effect {
         key: String,
         since: Timestamp,
         marked: Timestamp,
     },
-    /// `paused <effect> <settled>`: a client was delayed while it wrote the `effect` line with this
-    /// timestamp. The write returned after `settled`, which is the lease's deadline plus `settle`.
+    /// `paused <effect> <settled>`: a client was paused while writing an `effect` line, whose
+    /// timestamp is `effect`. The write only returned after `settled`, which is the lease's
+    /// deadline plus `settle`.
     Paused {
         effect: Timestamp,
         settled: Timestamp,
     },
-    /// `suspended <key> <token> <sent>`: a worker has received a ticket, whose lock has this token.
-    /// It called `suspend` at `sent`, with a duration of one ttl.
+    /// `suspended <key> <token> <sent>`: a worker has suspended the lock with this token, and
+    /// received a ticket. It called `suspend` at `sent`, with a duration of one ttl.
     Suspended {
         key: String,
         token: String,
@@ -148,8 +154,8 @@ pub(crate) enum What {
     },
     /// `resumes <token>`: a worker is about to use the ticket whose lock has this token.
     Resumes(String),
-    /// `resumed <key> <token>`: the ticket with this token has been accepted, and the worker is
-    /// about to start its body.
+    /// `resumed <key> <token>`: the ticket for the lock with this token has been accepted, and the
+    /// worker is about to start its locked function.
     Resumed {
         key: String,
         token: String,
@@ -181,8 +187,8 @@ pub(crate) enum What {
         due: u64,
         count: u64,
     },
-    /// `count <counter>`: a body is about to read a counter, to increment it without a fencing
-    /// token.
+    /// `count <counter>`: a locked function is about to read a counter, in order to increment it
+    /// without a fencing token.
     Count {
         counter: String,
     },
@@ -192,7 +198,8 @@ pub(crate) enum What {
     Fault(String),
     /// `lost ..`: a server may have lost locks or results.
     Lost(Loss),
-    /// `broken ..`: the target and the interval of a fault.
+    /// `broken ..`: a fault has happened. The line records what it hit, and when it began and
+    /// ended.
     Broken(Broken),
     /// `ahead ..`: a server's wall clock was ahead, and has been set back.
     Ahead(Ahead),
@@ -233,7 +240,7 @@ fn what(text: &str) -> Option<What> {
         .or_else(|| of_main_process(word, rest))
 }
 
-/// Parses the lines that calls and their bodies write.
+/// Parses the journal lines that calls and their locked functions write.
 fn of_call(word: &str, rest: &str) -> Option<What> {
     let mut words = rest.split(' ');
     Some(match word {
@@ -366,7 +373,8 @@ fn of_main_process(word: &str, rest: &str) -> Option<What> {
     })
 }
 
-/// The time from a holder's start to its last step: a [`holders::Hold`] with typed times.
+/// The period from the start of a locked function to the last work that it logged. This is a
+/// [`holders::Hold`] whose times are converted to [`Timestamp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
     /// The holder's name.
@@ -376,11 +384,11 @@ pub(crate) struct Hold {
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
     pub(crate) steps: usize,
-    /// The number of steps that were interrupted by a pause.
+    /// How many of the locked function's units of work were interrupted by a process pause.
     pub(crate) interrupted: usize,
 }
 
-/// Parses the log of holders, and sorts the holds by their start.
+/// Parses the log of lock holders, and sorts the entries by start time.
 pub(crate) fn holds(log: &str) -> Vec<Hold> {
     let convert = |hold: holders::Hold| Hold {
         token: hold.token,
@@ -397,23 +405,25 @@ pub(crate) fn holds(log: &str) -> Vec<Hold> {
 /// A holder's lease, as the locked function saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
-    /// When the client sent the request that the body's first deadline is based on. The store may
-    /// have granted the lock at any time after that. For a lock that was handed over or re-entered,
-    /// the request may be a renewal.
+    /// When the client sent the request on which the locked function's first lease deadline is
+    /// based. The store may have granted the lock at any time after that. For a lock that was
+    /// handed over or re-entered, the request may be a renewal.
     pub(crate) since: Timestamp,
     /// The token of the acquisition.
     pub(crate) token: String,
     /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
-    /// The body's `believes` lines, as pairs of timestamp and deadline.
+    /// The lease deadlines that the locked function saw. Each pair contains the timestamp of a
+    /// `believes` line and the deadline in it.
     pub(crate) deadlines: Vec<(Timestamp, Timestamp)>,
 }
 
 /// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
 /// `believes` line, for example because its lease had already expired.
 pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
-    // Maps each worker to the holders of its current body (one per key), and to whether that body
-    // has written a `believes` line. Any `grant` line after that belongs to the worker's next body.
+    // Maps each worker to its current locked function: the holder names (one per key), and whether
+    // the function has written a `believes` line yet. Any `grant` line after that belongs to the
+    // worker's next function.
     let mut current: BTreeMap<&str, (Vec<&str>, bool)> = BTreeMap::new();
     let (mut leased, mut unwatched) = (BTreeMap::<&str, Leased>::new(), BTreeSet::new());
     for event in events {
@@ -484,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_of_a_lock_request_is_derived_from_the_first_deadline_of_its_lease() {
+    fn the_request_time_of_a_lock_is_derived_from_its_first_lease_deadline() {
         let events = read(
             "900000000 0.1 grant a 1\n900000000 0.1 grant b 1\n900000001 0.1 believes t 1600000000\n900000002 0.1 believes t 1900000000\n",
         );

@@ -31,8 +31,8 @@ pub(crate) async fn break_clients(
     .await
 }
 
-/// Injects faults until the deadline, and returns how many it injected. `inject` returns the
-/// fault's [`Broken::who`].
+/// Injects faults until the deadline, and returns how many it injected. The `inject` callback
+/// returns what the fault hit, in the format of [`Broken::who`].
 async fn inject_in_order(
     world: &World,
     faults: &[Fault],
@@ -170,7 +170,7 @@ async fn of_server(world: &World, fault: &Fault) {
     inject(world, server, fault).await;
     world.wait_until_ready(server).await;
     world.wait_until_converged().await;
-    // Even a pause of a primary can last long enough to cause a failover.
+    // Check for an unplanned failover, because merely pausing a primary can be enough to cause one.
     if !fault.kind.may_replace() && world.has_replicas() && !server.is_primary().await {
         journal_failover(
             world,
@@ -256,8 +256,8 @@ fn journal_loss(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [
     );
 }
 
-/// Journals the loss caused by a failover whose fault started at `began`. `to` and `back` have the
-/// same meaning as in [`Loss`].
+/// Records in the journal that a failover may have lost data. `began` is the start of the fault
+/// that caused the failover. `to` and `back` have the same meaning as in [`Loss`].
 async fn journal_failover(
     world: &World,
     old: &Server,
@@ -273,7 +273,8 @@ async fn journal_failover(
 /// Injects a fault that may cause a failover, which loses the writes that aren't replicated yet.
 async fn replace(world: &World, server: &Server, fault: &Fault) {
     let has_replicas = world.has_replicas();
-    // With replicas, the fault should usually last long enough to be detected.
+    // If there are replicas, extend the fault so that it usually lasts long enough to trigger a
+    // failover.
     let lasts = if has_replicas {
         fault.lasts * 4
     } else {
@@ -288,8 +289,8 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::Crash => {
             server.kill();
-            // The loss ends here, because the successor grants all later locks. No client returns
-            // to the old primary.
+            // No more data can be lost after this point, because the new primary grants all later
+            // locks. No client returns to the old primary.
             let to = Timestamp::now();
             world.wait_for_successor(server).await;
             journal_failover(world, server, keys, [from, to, Timestamp::now()]).await;
@@ -311,13 +312,13 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
     }
     tokio::select! {
         () = world.wait_until_converged() => {}
-        // The old primary stays writable for about ten seconds, but all clients have disconnected
-        // from it.
+        // Stop waiting once all clients have disconnected from the old primary, even though it
+        // stays writable for about ten seconds.
         () = world.wait_until_drained(server), if world.topology == Topology::Sentinel => {}
     }
     let to = Timestamp::now();
-    // Nothing was lost if the server is still the primary. That is certain only once all nodes
-    // agree.
+    // Wait until all nodes agree on their roles before checking for a failover. If the server is
+    // still the primary, no data was lost.
     world.wait_until_converged().await;
     if !server.is_primary().await {
         journal_failover(world, server, keys, [from, to, to]).await;
@@ -340,7 +341,7 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     let is_saved =
         fault.kind == FaultKind::RestartWithData && server.query::<()>(&cmd("SAVE")).await.is_ok();
     server.kill();
-    // The server can't grant any locks until it is back.
+    // The period of data loss ends here, because the server can't grant any locks while it is down.
     let to = Timestamp::now();
     if is_saved {
         server.relaunch().await;
@@ -396,8 +397,8 @@ pub(crate) async fn step(
         // Wait for the change to take effect, because a server reads its clock only at the start of
         // a batch of requests.
         sleep(Duration::from_millis(5)).await;
-        // A backward jump also counts as a loss on Redis, which drops a shared lock if a script
-        // renews it while the clock goes back.
+        // On Redis, a backward jump also counts as a data loss, because Redis drops a shared lock
+        // if the clock goes back while a script is renewing it.
         if is_forward || !matches!(world.topology, Topology::Postgres | Topology::Redlock) {
             journal_loss(
                 world,
@@ -410,7 +411,7 @@ pub(crate) async fn step(
             sleep(fault.lasts).await;
         }
     }
-    // After a backward step, the earlier fencing tokens are ahead of the clock.
+    // After the clock has jumped back, the fencing tokens that were issued earlier are ahead of it.
     let by = Duration::from_secs(seconds.unsigned_abs());
     let [from, to] = if seconds > 0 {
         [begin, Timestamp::now()]

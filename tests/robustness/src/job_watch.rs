@@ -16,8 +16,8 @@ use crate::world::World;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// How long the job may go without progress after the last fault. A client's scheduler backs off
-/// for 10 s after the store has rejected a request, and waits 6 s after a run that came from a
-/// wrong clock.
+/// for 10 s after the store has rejected a request, and waits 6 s after a run that was scheduled by
+/// a wrong clock.
 const RECOVERY: Duration = Duration::from_secs(30);
 
 /// Journals the job's history.

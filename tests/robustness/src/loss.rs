@@ -1,18 +1,20 @@
 //! Defines how the journal records the injected faults. The checks use these records to decide
-//! whether a fault *excuses* a broken rule, which means that the guarantees allow it.
+//! whether a fault explains a broken rule, in which case the guarantees allow it.
 //!
-//! - A [`Loss`] (`lost` line) says that a server may have lost locks or results, through a restart,
-//!   a failover, a flush or a clock step. Only a loss can excuse two holders of one lock.
-//! - A [`Broken`] (`broken` line) is the interval of any fault, with or without a loss. It excuses
-//!   delays, such as a late release.
-//! - An [`Ahead`] (`ahead` line) says that a server's clock was ahead. Together with a loss, it can
-//!   excuse a decreasing fencing token.
+//! - A [`Loss`] (`lost` line) records that a server may have lost locks or results, through a
+//!   restart, a failover, a flush or a clock jump. Nothing else can explain two holders of one
+//!   lock.
+//! - A [`Broken`] (`broken` line) records the duration of any fault, whether or not it lost data.
+//!   It explains delays, such as a late release.
+//! - An [`Ahead`] (`ahead` line) records that a server's clock was ahead. Together with a data
+//!   loss, it can explain a decreasing fencing token.
 //! - A [`Stall`] (`stall` line) isn't an injected fault, but an interval in which the machine was
-//!   too slow. It extends a time limit by its own length, and excuses nothing else.
+//!   too slow. It only extends time limits by its own duration.
 //!
-//! The injector writes these lines based on what it did and on the replica's measured lag. It
-//! doesn't know which entries a server really lost, so a loss covers every lock that it could have
-//! hit. The report limits the share of a run that losses cover ([`Failed::share_of_time`]).
+//! The fault injector writes these lines based on what it did and on the measured replication lag.
+//! It can't tell which entries a server really lost, so each [`Loss`] covers every lock that may
+//! have been affected. The report limits how much of a run these records may cover
+//! ([`Failed::share_of_time`]).
 //!
 //! All durations here assume time scale 1.
 
@@ -28,11 +30,11 @@ use crate::client::{MARK, ttl};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The [`Loss::why`] for a step of a server's clock. Locks may expire early, but no data is lost. A
-/// forward step is always a loss. A backward step is only a loss on Redis, where it can drop a
-/// shared lock.
+/// The [`Loss::why`] for a jump of a server's clock, which can make locks expire early but doesn't
+/// delete any data. A forward jump is always recorded as a [`Loss`]. A backward jump is only
+/// recorded on Redis, where it can drop a shared lock.
 pub(crate) const STEP: &str = "step of the clock";
-/// The [`Loss::why`] of a forward step of one Redlock server's clock. Locks expire early on that
+/// The [`Loss::why`] for a forward jump of one Redlock server's clock. Locks expire early on that
 /// server only.
 pub(crate) const STEP_OF_ONE: &str = "step of one of several clocks";
 /// The [`Loss::why`] of a failover in which `replica_acks` covers all replicas. The new primary has
@@ -49,12 +51,12 @@ pub(crate) const SAVED: &str = "back with what was saved";
 /// renewal is due within a third of the ttl (267 ms), and the reply arrives within the command
 /// timeout (400 ms).
 const DETECTION: Duration = Duration::from_millis(267 + 400);
-/// An allowance for a busy machine. A step of work that began before its lease expired may be
-/// timestamped up to this long after the expiry.
+/// Extra time to allow for a busy machine. Work that began before its lease expired may be logged
+/// up to this long after the expiry.
 const SLACK: Duration = Duration::from_millis(50);
-/// How long a fault may still delay a client after it has ended. Delayed requests arrive, lost
-/// requests time out, and their retries need replies. PostgreSQL also starts a process for each new
-/// connection.
+/// How long a fault may keep delaying a client after the fault has ended. During this time, delayed
+/// requests still arrive, and lost requests time out and are retried. PostgreSQL also has to start
+/// a process for each new connection.
 const RECOVERY: Duration = Duration::from_secs(1);
 /// Like [`RECOVERY`], but for faults of servers other than PostgreSQL. Redis processes its backlog
 /// immediately, so clients only have to reconnect.
@@ -65,8 +67,8 @@ const SERVER_RECOVERY: Duration = Duration::from_millis(200);
 pub(crate) struct Loss {
     /// The cause. Any string other than the five constants above means that all data may be lost.
     pub(crate) why: String,
-    /// The loss happened between `from` and `to`. It doesn't affect anything that was granted after
-    /// `to`.
+    /// The data loss happened between `from` and `to`. It doesn't affect locks that were granted
+    /// after `to`.
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
     /// When the server, or its successor, answered again.
@@ -110,13 +112,13 @@ impl Loss {
         })
     }
 
-    /// Returns whether the cause is a clock step.
+    /// Returns whether this loss was caused by a jump of a server's clock.
     pub(crate) fn is_step(&self) -> bool {
         self.why == STEP || self.is_redlock_step()
     }
 
-    /// Returns whether the cause is a clock step of one Redlock server. That server can then grant
-    /// a lock to a second client.
+    /// Returns whether this loss was caused by a clock jump on one Redlock server. That server can
+    /// then grant a lock to a second client.
     pub(crate) fn is_redlock_step(&self) -> bool {
         self.why == STEP_OF_ONE
     }
@@ -132,30 +134,32 @@ impl Loss {
         self.why == SAVED || self.why == FAILOVER
     }
 
-    /// Returns whether the loss can destroy a result or an at-most-once mark that was saved by
-    /// `at`.
+    /// Returns whether this data loss can destroy a result, or the in-progress marker of an
+    /// at-most-once call, that was saved by `at`.
     ///
-    /// Three kinds of loss leave results intact. A clock step moves the time by only a few seconds,
-    /// while results are retained for an hour. With `replica_acks`, replicas confirm a result just
-    /// as they confirm a grant. Finally, a snapshot or a promoted replica contains everything that
-    /// was saved before [`Loss::from`].
+    /// Three kinds of fault leave results intact. A clock jump moves the time by only a few
+    /// seconds, while results are retained for an hour. With `replica_acks`, replicas confirm a
+    /// result just as they confirm a lock. Finally, a snapshot or a promoted replica contains
+    /// everything that was saved before [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: Timestamp) -> bool {
         !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
 
-    /// Returns whether the loss may affect `key`. On a cluster, a charge is affected through the
-    /// hash slot of its key or of its at-most-once mark. Orders and jobs count as affected by a
-    /// loss on any node.
+    /// Returns whether this data loss may affect `key`. On a cluster, a charge is affected if the
+    /// node serves the hash slot of its key or of its in-progress marker. Orders and jobs count as
+    /// affected by a loss on any node.
     pub(crate) fn concerns(&self, key: &str) -> bool {
         if self.keys.is_empty() {
             return true;
         }
         if key.starts_with("charge:") {
-            // In Redis key names, the percent sign in a mark's key is escaped.
+            // The key of the in-progress marker contains a percent sign, which is escaped in Redis
+            // key names.
             let mark = format!("{key}{}", MARK.replace('%', "%25"));
             return self.has_slot_of(key) || self.has_slot_of(&mark);
         }
-        // There are too many orders and job runs to query each node for their keys.
+        // Treat orders and job runs as always affected, because there are too many of them to look
+        // up which node stores each key.
         let is_numerous = key.starts_with("order:") || key.starts_with("job:");
         is_numerous || self.keys.iter().any(|other| other == key)
     }
@@ -180,7 +184,7 @@ impl Loss {
         let hinders = |other: &&Broken| {
             other.hits(client) && other.from < noticed && self.from <= other.recovered_at()
         };
-        // The server fault that caused this loss doesn't count, because `back` already includes its
+        // Ignore the server fault that caused this data loss, because `back` already includes its
         // duration.
         let is_other =
             |other: &&Broken| !other.is_server() || !(other.from..=other.to).contains(&self.to);
@@ -264,11 +268,12 @@ impl Broken {
     }
 }
 
-/// An interval in which a server's wall clock was ahead by `by`, relative to its setting after
-/// `to`.
+/// An interval in which a server's wall clock was ahead by `by`. At `to`, the clock was set back by
+/// that amount.
 ///
-/// Fencing tokens are at least the clock's time in microseconds, so the tokens from this interval
-/// are higher than those that the server would derive from its clock right after it.
+/// A fencing token is never lower than the server's time in microseconds. The tokens issued in this
+/// interval are therefore higher than those that the server would derive from its clock right
+/// afterwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ahead {
     pub(crate) from: Timestamp,

@@ -40,7 +40,8 @@ pub(crate) enum FaultKind {
     BlackHole,
     /// Replies are delayed by this many milliseconds.
     SlowReplies(u64),
-    /// Like `SlowReplies`, followed by a black hole.
+    /// Replies are first delayed as in `SlowReplies`, and then all traffic is held back as in
+    /// `BlackHole`.
     SlowThenDeaf(u64),
     /// The server runs the requests, but the replies are lost, and the connections are reset.
     LostReplies,
@@ -226,7 +227,7 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     };
     let after = scaled_millis(random.u64(200..1_500)) * pace;
     let lasts = ttl().mul_f64(0.1 + 1.4 * random.f64());
-    // There are 15 fixed locks, and `victim` must be able to select each.
+    // Pick `victim` from 15 values, so that it can select any of the 15 fixed locks.
     Fault {
         after,
         victim: random.usize(..15),

@@ -2,11 +2,11 @@
 //!
 //! A task samples the replication ID and offset of each server. A promoted replica reports which
 //! stream it was following (`master_replid2`), and up to which offset (`second_repl_offset`). The
-//! stream is ordered, so if a sample of the old primary lies within that part, both servers have
-//! every write that was confirmed before the sample was requested.
+//! stream is ordered, so if the replica had reached an offset that was sampled on the old primary,
+//! it has every write that was confirmed before that sample was requested.
 //!
-//! The samples also count each server's writes. The loss ends with the last write that the old
-//! primary has accepted, because all later ones went to its successor.
+//! The samples also count each server's writes. The window of lost writes ends with the last write
+//! that the old primary accepted, because all later writes went to the new primary.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -71,9 +71,9 @@ impl Offsets {
         }
     }
 
-    /// Returns a time such that the successor of `old` has every write that `old` accepted up to
-    /// that time. `old` must have been a primary at time `before`. Returns `None` if none of
-    /// `primaries` was replicating from `old`, for example after two failovers.
+    /// Returns the time up to which all writes to `old` had reached the replica that replaced it.
+    /// `old` must have been a primary at time `before`. Returns `None` if none of `primaries` was
+    /// replicating from `old`, for example after two failovers.
     pub(crate) async fn replicated_until(
         &self,
         old: &Server,
@@ -141,8 +141,8 @@ fn replicated_until(
     };
     let is_of_stream = |sample: &&Sample| sample.field("master_replid") == Some(stream);
     latest(old, "master", before).next().filter(is_of_stream)?;
-    // After the promotion, the offset of an idle old primary proves nothing: that server never sees
-    // what clients write to its successor.
+    // Ignore the samples from after the promotion. The old primary never sees what clients write to
+    // the new one, so its unchanged offset doesn't prove that replication was up to date.
     let followed = latest(&successor.server, "slave", Timestamp::MAX).find(is_of_stream)?;
     let is_replicated = |sample: &&Sample| {
         let offset = sample.number("master_repl_offset");
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn replication_lag_is_measured_from_the_last_sampled_offset_that_the_replica_reached() {
+    fn replication_lag_is_measured_from_the_last_replicated_offset() {
         let offsets = [99, 100, 299, 300];
         assert_eq!(
             offsets.map(|offset| until("a", offset)),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn samples_after_the_promotion_do_not_count() {
+    fn offsets_sampled_after_the_promotion_are_ignored() {
         assert_eq!(until("a", 500), Some(40));
     }
 
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lag_is_unknown_if_the_successor_followed_another_primary() {
+    fn the_lag_is_unknown_if_the_new_primary_replicated_from_another_server() {
         assert_eq!(until("b", 500), None);
     }
 }

@@ -1,9 +1,9 @@
 //! Decides whether a run has passed, and prints its summary.
 //!
-//! A run without a violation proves little if too little happened, or if the checks *excused* too
+//! A run without a violation proves little if too little happened, or if the checks tolerated too
 //! many broken rules as allowed consequences of a fault. The verdict therefore also requires
-//! minimum counts, and limits the share of three kinds of excuses: losses of data, repeated side
-//! effects and slow releases. The other excuses are only counted and printed.
+//! minimum counts, and limits how much may be tolerated in three categories: data losses, repeated
+//! side effects and slow releases. Other tolerated cases are only counted and printed.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -29,8 +29,8 @@ pub(crate) struct Report {
     pub(crate) requests: Option<u64>,
     /// The total time in which the machine stalled, as the probe thread measured it.
     pub(crate) stalled: Duration,
-    /// Whether the measured stalls explain all violations, all `timeouts`, and the slow releases
-    /// beyond their limit.
+    /// Whether the machine's measured stalls explain all violations, all `timeouts`, and any excess
+    /// of slow releases.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
     /// The failures at the end of the run that a stall can't explain: errors that clients have
@@ -44,7 +44,7 @@ pub(crate) struct Report {
 /// The result of a run, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
-    /// All guarantees held or, if a fault was planted, the checks detected it.
+    /// All guarantees held or, if a bug was deliberately planted, the checks detected it.
     Good,
     /// The run proves nothing, because too little happened or too many broken rules had to be
     /// tolerated.
@@ -52,8 +52,8 @@ pub(crate) enum Verdict {
     /// The run missed time limits during measured stalls. It fails unless it passes with a longer
     /// lease.
     TooSlow,
-    /// A guarantee was violated, or the store received too many requests. If a fault was planted,
-    /// this means that the checks missed it.
+    /// A guarantee was violated, or the store received too many requests. If a bug was deliberately
+    /// planted, this verdict means that the checks missed it.
     Broken,
 }
 
@@ -67,8 +67,8 @@ const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
-    /// Returns the verdict. A planted fault counts as found only if a guarantee that it can break
-    /// was violated, so an unrelated failure doesn't count.
+    /// Returns the verdict. A deliberately planted bug only counts as detected if the checks report
+    /// a violation that this bug can cause. An unrelated failure isn't enough.
     pub(crate) fn verdict(&self, plant: Option<Plant>) -> Verdict {
         let violations = &self.checked.violations;
         let is_found = |plant: Plant| {
@@ -78,8 +78,8 @@ impl Report {
         };
         let is_good = plant.map_or(self.has_no_failure(), is_found);
         let limit = self.max_exempt();
-        // No fault on this topology may lose a lock, so any exempt time fails the run, and a longer
-        // run wouldn't help.
+        // A limit of 0 means that no fault on this topology may lose a lock. Fail the run if the
+        // checks allowed for a lost lock anyway, because a longer run wouldn't help.
         if limit == 0.0 && self.checked.exempt.is_above(limit) {
             return Verdict::Broken;
         }
@@ -97,8 +97,8 @@ impl Report {
             };
         }
 
-        // Skip the coverage requirements. This planted bug hides the at-most-once marks, so no key
-        // is ever in doubt, and the requirement to see such a key can't be met.
+        // Skip the coverage requirements. This planted bug hides the in-progress markers of
+        // at-most-once calls, so the run can never cover the required case of an in-doubt key.
         if matches!(plant, Some(Plant::MarkNotRead)) {
             return Verdict::Good;
         }
@@ -109,7 +109,7 @@ impl Report {
         }
     }
 
-    /// Returns whether the run has no violation, no leftover and no timeout.
+    /// Returns whether the run had no violations, left nothing behind, and didn't time out.
     pub(crate) fn has_no_failure(&self) -> bool {
         self.checked.violations.is_empty() && self.leftovers.is_empty() && self.timeouts.is_empty()
     }
@@ -179,8 +179,9 @@ impl Report {
             .collect()
     }
 
-    /// Returns the largest share of the time, and of the pairs of fencing tokens, that losses may
-    /// exempt from the checks. It is 0 on topologies where no fault may lose a lock.
+    /// Returns how much of a run may be exempt from the checks because the store may have lost
+    /// data. The limit applies both to the share of time and to the share of fencing token pairs.
+    /// It is 0 on topologies where no fault may lose a lock.
     fn max_exempt(&self) -> f64 {
         match self.topology {
             // A failover takes many seconds, and affects all keys.
@@ -188,7 +189,7 @@ impl Report {
             Topology::Single | Topology::Bare => 0.5,
             // A fault hits the keys of one primary.
             Topology::Cluster => 0.4,
-            // Only a clock step makes a lock expire early.
+            // On these topologies, only a clock jump can make a lock expire early.
             Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
             _ => 0.0,
         }
@@ -203,8 +204,8 @@ impl Report {
             Topology::Single | Topology::Bare => 0.2,
             // Most losses are failovers, which lose only the writes within the replication lag.
             Topology::Sentinel | Topology::Cluster => 0.15,
-            // A clock step can only cause a repeat in a call with `recover`, and only while the
-            // provider doesn't show the first effect yet.
+            // A clock jump can only cause a repeated charge in a call with `recover`, and only
+            // before the payment provider has made the first charge visible.
             Topology::Postgres if self.has_clock_faults => 0.05,
             _ => MAX_REPEATED_WITHOUT_LOSS,
         }
@@ -267,8 +268,8 @@ impl Report {
             .collect()
     }
 
-    /// Counts the holds that began before the last `fault` line. Later holds weren't exposed to any
-    /// fault.
+    /// Counts the lock holders that started before the last fault was over. Later holders weren't
+    /// exposed to any fault.
     fn holds_during_faults(&self) -> usize {
         let last = self
             .checked
@@ -411,8 +412,9 @@ mod tests {
         assert!(Verdict::Broken > Verdict::TooLittle && Verdict::TooLittle > Verdict::Good);
     }
 
-    /// Returns a report that meets all other minimums. The watcher sees `needed` locks right after
-    /// their call, and sees `slow` other locks twice, 600 ms after the call.
+    /// Returns a report that meets all minimums that don't depend on the number of locks. It has
+    /// `needed` locks that are seen in the store right after their call, and `slow` locks that are
+    /// seen twice, 600 ms after their call.
     fn with_locks(needed: usize, slow: usize) -> Report {
         let mut journal = [
             "1 7.1 call Tried 1",
@@ -473,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_does_not_pass_even_if_its_only_violation_is_explained_by_a_stall() {
+    fn a_violation_explained_by_a_stall_marks_the_run_as_too_slow() {
         let mut report = Report {
             stalls_explain_failures: true,
             ..with_locks(100, 0)
@@ -524,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn time_may_be_exempt_from_checks_on_redlock_only_if_clock_faults_are_enabled() {
+    fn redlock_runs_tolerate_lost_locks_only_if_clock_faults_are_enabled() {
         let verdict = |time, has_clock_faults| {
             let mut report = Report {
                 has_clock_faults,
@@ -581,15 +583,15 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_inconclusive_if_the_watcher_saw_no_locks() {
+    fn a_run_is_inconclusive_if_no_locks_were_seen_in_the_store() {
         assert_eq!(with_locks(0, 0).verdict(None), Verdict::TooLittle);
     }
 
     #[test]
-    fn a_planted_fault_counts_as_detected_only_if_it_causes_the_expected_violation() {
+    fn a_planted_bug_is_detected_only_through_a_violation_that_it_can_cause() {
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         let plant = Some(Plant::ShortLease);
-        // The fault is detected, but too little happened in the run.
+        // The planted bug is detected, but the run has too little activity to be conclusive.
         assert_eq!(verdict("", two, &[], plant), Verdict::TooLittle);
         assert_eq!(
             verdict("5 0.1 late x:1 7000000\n", "", &["a key"], plant),

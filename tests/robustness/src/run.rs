@@ -31,13 +31,13 @@ use crate::{inject, timeline, watch};
 
 /// Extra time to allow for a few commands on a slow two-core machine.
 const SLACK: Duration = Duration::from_secs(5);
-/// The largest step of a server's wall clock.
+/// The largest jump of a server's wall clock that a fault can cause.
 const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
 /// How long a server retains the entries of waiters, and of writers that retry.
 const WAITER_EXPIRY: Duration = Duration::from_secs(20);
-/// How long the clients keep running after the last fault. The leftover check needs this period on
-/// topologies with shared links, where nearly every earlier leftover lock can be blamed on some
-/// fault.
+/// How long the clients keep running after the last fault. The check for locks left behind needs
+/// this fault-free period. On topologies where the clients share their links, nearly every lock
+/// that is left behind earlier can be blamed on some fault.
 const FAULT_FREE: Duration = Duration::from_secs(3);
 /// The maximum factor by which a run is extended if its coverage is too low.
 const MAX_LENGTH: u32 = 4;
@@ -84,7 +84,7 @@ pub(crate) async fn run(settings: &Settings) -> ExitCode {
 
 /// Runs one topology. The run is repeated with a longer lease if the machine was too slow, or with
 /// a longer duration if too little happened. It isn't repeated after a violation that no stall
-/// explains, or if a planted fault wasn't detected.
+/// explains, or if a planted bug wasn't detected.
 async fn repeat_until_conclusive(
     settings: &Settings,
     topology: Topology,
@@ -210,8 +210,9 @@ struct Ended {
 }
 
 impl Ended {
-    /// Returns whether all waits finished in time, or stalls explain the timeouts. The timeouts are
-    /// many seconds long, so the stalls must cover more than a third of the waiting time.
+    /// Returns whether all waits at the end of the run finished in time, or machine stalls explain
+    /// why they timed out. The timeouts are many seconds long, so the stalls must cover more than a
+    /// third of the waiting time.
     fn is_in_time(&self, stalls: &[Stall]) -> bool {
         let Range { start, end } = self.waits;
         let stalled: Duration = stalls.iter().map(|stall| stall.within(start, end)).sum();
@@ -410,8 +411,8 @@ fn journal_effects(folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Copies the journal and the logs. Each repeat uses its own file names, so that the logs that
-/// explain the repeat aren't overwritten.
+/// Copies the journal and the logs. Each repeat of a run uses its own file names, so that it
+/// doesn't overwrite the logs that show why the run was repeated.
 fn copy(from: &Path, to: &Path, world: &World, repeat: u32) {
     let _ = std::fs::create_dir_all(to);
     let to = |name: &str| to.join(format!("{}-{repeat}-{name}", world.topology.name()));

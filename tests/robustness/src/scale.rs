@@ -1,9 +1,9 @@
 //! Manages the time scale, which is the factor by which the lease, the calls, the faults and the
 //! time limits of the checks are all stretched.
 //!
-//! A slow machine then runs the same calls and faults, but takes longer. The durations in this
-//! package assume scale 1. A process has one scale at a time. The runner sets it before each
-//! attempt, and passes it to its clients.
+//! With a larger scale, a slow machine runs the same calls and faults, but has more time for them.
+//! The durations in this package assume scale 1. A process has one scale at a time. The runner sets
+//! it before each attempt, and passes it to its clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -48,8 +48,8 @@ pub(crate) struct StallProbe {
 /// slack that any check allows.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
-/// The scheduler favors threads that only sleep, so the probe also does some CPU work after this
-/// many pauses.
+/// The stall probe does some CPU work after this many sleeps, because the OS scheduler favors
+/// threads that only sleep.
 const PAUSES_PER_WORK: u32 = 15;
 const WORK: Duration = Duration::from_millis(20);
 
@@ -91,9 +91,10 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
     stalls
 }
 
-/// Estimates how much time an overloaded machine lost between two bursts of the probe's CPU work
-/// that were both delayed. The estimate assumes that the machine lost the same share of time as
-/// during the faster burst. Measuring the loss directly would take CPU time away from the run.
+/// Estimates how much time an overloaded machine lost between two consecutive bursts of the probe's
+/// CPU work, if both bursts were delayed. The estimate assumes that the machine lost the same share
+/// of time as during the faster burst. Measuring this directly would take CPU time away from the
+/// test.
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
     let time = (next.from - last.to).as_nanos();
@@ -128,7 +129,8 @@ fn processor_time() -> Duration {
 mod tests {
     use super::*;
 
-    /// The faster of the two bursts took 80 ms to do 20 ms of CPU work.
+    /// The stall probe runs two bursts of 20 ms of CPU work. The faster burst takes 80 ms, so the
+    /// machine is assumed to have lost three quarters of the time between them.
     #[test]
     fn time_lost_to_overload_is_estimated_from_the_shorter_of_two_delays() {
         let stall = |from: u64, to: u64| Stall {

@@ -136,8 +136,8 @@ impl Plant {
 }
 
 impl Plant {
-    /// Returns the guarantees that this fault breaks. The fault only counts as detected if one of
-    /// them is violated.
+    /// Returns the guarantees that this planted bug breaks. The bug only counts as detected if one
+    /// of them is violated.
     pub(crate) fn breaks(self) -> &'static [Promise] {
         match self {
             Plant::ReleaseWithoutCheck | Plant::ShortLease | Plant::RenewalErrorIgnored => {
@@ -168,7 +168,8 @@ impl Topology {
         }
     }
 
-    /// Returns the time scale at which two cores keep up with the servers and the clients.
+    /// Returns the time scale that this topology needs, so that a two-core machine can keep up with
+    /// its servers and clients.
     pub(crate) fn time_scale(self) -> u32 {
         match self {
             // At scale 1, the clients saturate the API server. Scale 2 leaves little headroom.
@@ -229,7 +230,7 @@ impl Settings {
     pub(crate) fn topologies(&self) -> Vec<(Topology, Duration)> {
         let topologies = match self.topology {
             Choice::One(topology) => vec![topology],
-            // A single server is enough to find a planted fault.
+            // A single server is enough to detect a planted bug.
             Choice::All if self.plant.is_some() => vec![Topology::Single],
             Choice::All => Topology::value_variants()
                 .iter()

@@ -18,11 +18,12 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(10);
 /// The pause between two listings. It is longer, because a listing takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest valid ttl, apart from that of an at-most-once mark. Fencing tokens are stored for an
-/// hour, and the server's clock may jump from 5 s ahead to 5 s behind, which adds to their ttl.
+/// The longest valid ttl of any entry other than the in-progress marker of an at-most-once call.
+/// Fencing tokens are stored for an hour, and the server's clock may jump from 5 s ahead to 5 s
+/// behind, which adds to their ttl.
 const MAX_TTL_MILLIS: i64 = (60 * 60 + 11) * 1_000;
-/// How much longer than other entries the at-most-once mark of a running call may be retained. The
-/// extra time is one minute, and doubles once if the function runs for 20 s.
+/// How much longer than other entries the in-progress marker of an at-most-once call may be
+/// retained. The extra time is one minute, or two minutes once the function has run for 20 s.
 const MAX_HORIZON_MILLIS: i64 = 2 * 60 * 1_000;
 
 /// Takes an atomic snapshot of Redis. Returns the server's time, and an [`Entry`] for each key.
@@ -95,8 +96,8 @@ pub(crate) async fn list_locks(world: &World) -> Result<(), LockError> {
     }
 }
 
-/// Returns the journal line for a holder. An unknown owner may have any name, so whitespace is
-/// replaced to keep the line parseable.
+/// Returns the journal line for a lock holder. Whitespace in the owner's name is replaced to keep
+/// the line parseable, because an unknown owner may have any name.
 fn holder_line(key: &str, token: &str, owner: &str, until: Timestamp) -> String {
     format!(
         "stands {key} {token} {} {until}",
@@ -125,7 +126,8 @@ async fn poll_snapshots(world: &World, url: &str) -> redis::RedisResult<()> {
     }
 }
 
-/// Converts the name of a bare lock, or of its helper key, to the layout that the checks read.
+/// Converts a Redis key name from the `keys=bare` layout to the hash-tagged layout that the checks
+/// expect. This works for both locks and their helper keys.
 fn tagged(name: &str) -> String {
     let name = name.strip_prefix("lock:").unwrap_or(name);
     let helper = name.strip_prefix("distlock:{");
@@ -181,7 +183,7 @@ fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<Strin
             parts.next().unwrap_or_default(),
             parts.next().unwrap_or_default(),
         );
-        // On Redis, the time of the request follows the token.
+        // On Redis, the token is followed by the time of the request, so strip that suffix.
         let token = head.split_once("--").map_or(head, |(token, _)| token);
         lines.push(holder_line(key, token, owner, until));
     };
@@ -191,8 +193,8 @@ fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<Strin
             for share in shares.chunks_exact(2) {
                 #[allow(clippy::cast_possible_truncation, reason = "milliseconds")]
                 let ends = share[1].parse().map_or(0, |score: f64| score as i64);
-                // A share is `r:<value>` or `p<permits>:<value>`. A member without a colon isn't a
-                // share.
+                // Each holder of a shared lock is stored as `r:<value>` or `p<permits>:<value>`. A
+                // member without a colon isn't a holder.
                 if let Some((_, value)) = share[0].split_once(':') {
                     add(value, until(ends - time));
                 }
@@ -228,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn only_at_most_once_marks_may_exceed_the_maximum_ttl() {
+    fn only_the_markers_of_at_most_once_calls_may_exceed_the_maximum_ttl() {
         let is_endless = |key: &str, millis| {
             !journaled(&format!("lock:{{{key}}}:result"), millis, &[]).is_empty()
         };
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn token_and_owner_are_parsed_with_any_suffix() {
+    fn the_token_and_owner_are_parsed_from_every_lock_value_format() {
         for value in [
             "t/client-7",
             "t/client-7/",

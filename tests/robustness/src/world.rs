@@ -94,9 +94,9 @@ impl World {
             }
             Topology::Cluster => {
                 acks = u32::from(!seed.is_multiple_of(3));
-                // Set this as a startup option, so that it also applies after a restart. With the
-                // default of 15 s, a node denies a replica a second vote for half a minute, and by
-                // then the replica's data is considered too old.
+                // Set the node timeout as a startup option, so that it also applies after a
+                // restart. With the default of 15 s, a node refuses to vote for a replica again for
+                // half a minute, and by then the replica's data is considered too old.
                 let options = options.linked().directive("cluster-node-timeout", "2000");
                 Servers::Cluster(Cluster::start_with(PRIMARIES, PRIMARIES, options).await)
             }
@@ -118,9 +118,9 @@ impl World {
         world
     }
 
-    /// Returns the cause and the start time of the loss when `old` was replaced during a fault that
-    /// began at `began`. If the replica's lag is known, the loss starts at the last replicated
-    /// write.
+    /// Returns the cause and the start time of the data loss in a failover away from `old`. `began`
+    /// is the start of the fault that triggered the failover. If the replication lag is known, the
+    /// loss starts at the last replicated write.
     pub(crate) async fn failover(
         &self,
         old: &Server,
@@ -356,8 +356,8 @@ impl World {
         }
     }
 
-    /// Waits until a primary has a successor that all clients can discover. Until then, clients are
-    /// still routed to the old primary, if it answers.
+    /// Waits until `primary` has been replaced by a new primary that all clients can discover.
+    /// Until then, clients are still routed to the old primary, if it answers.
     pub(crate) async fn wait_for_successor(&self, primary: &Server) {
         let is_replaced = async || {
             let mut names = Vec::new();
@@ -507,8 +507,8 @@ impl World {
             if let Some(backend) = self.backend() {
                 left.extend(backend.entries().await);
             }
-            // The last fencing tokens, saved results and the tokens of departed callers are
-            // retained for longer.
+            // Ignore the entries that are meant to be retained for longer: the last fencing tokens,
+            // saved results, and the tokens of callers that have left.
             left.retain(|name| {
                 ![":fence", ":result", ":left"]
                     .iter()

@@ -26,11 +26,11 @@ const NAMESPACE: &str = "locks";
 /// The probe writes a `ConfigMap`, so that its requests aren't counted as distlock's.
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// A probe that takes longer than this is a stall. Each probe does one read and one write, just
-/// like releasing the lock of a dropped call.
+/// If a probe takes longer than this, the API server is considered stalled. Each probe does one
+/// read and one write, which is what it takes to release the lock of a dropped call.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// The pause after a probe that wasn't slow.
+/// The pause between two probes. It is skipped after a slow probe.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Kubernetes {
@@ -82,7 +82,7 @@ impl Backend for Kubernetes {
     async fn measure_stalls(&self, stalls: &mut Vec<Stall>) {
         let path = format!("{CONFIG_MAPS}/probe");
         loop {
-            // Ignore failures, because both requests can fail during some faults.
+            // Ignore failures, because some faults make the probe's read or write fail.
             let from = Timestamp::now();
             if let Some(mut probe) = self.cluster.request("GET", &path, None).await {
                 probe["data"] = json!({ "time": from.to_string() });
@@ -104,7 +104,8 @@ impl Backend for Kubernetes {
 
     async fn entries(&self) -> Vec<String> {
         let leases = self.cluster.leases(NAMESPACE).await;
-        // A Lease that stores a saved result still exists, but has no holder.
+        // Skip the Leases that only store a saved result. They have no holder, and are meant to
+        // remain.
         let keys = leases
             .iter()
             .filter(|lease| {

@@ -9,14 +9,14 @@
 //!
 //! No two confirmed increments of a counter write the same value.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! An excuse is a reason to tolerate a lost update. There are two, and in both cases the cause must
-//! have begun before the later increment was confirmed.
+//! A lost update is tolerated in two cases. In both, the cause must have begun before the later of
+//! the two increments was confirmed.
 //!
-//! - **A loss of the store's data** may have let two holders overlap. The loss must have ended at
-//!   most [`AFTER_LOSS`] before the earlier increment began. Any loss counts, regardless of its
-//!   cause and its keys.
+//! - **The store lost data**, which may have let two holders overlap. The data loss must have ended
+//!   at most [`AFTER_LOSS`] before the earlier increment began. It doesn't matter what caused the
+//!   loss, or which keys it affected.
 //! - **An unconfirmed increment** of the same counter may have set the counter back, if its
 //!   function was cancelled or killed and its write arrived late. That increment must have begun at
 //!   most [`MAX_IN_FLIGHT`] before the earlier of the two confirmed ones. It counts even if it
@@ -44,15 +44,16 @@ const MAX_IN_FLIGHT: Duration = Duration::from_secs(3);
 /// One read-modify-write of a counter.
 struct Increment<'a> {
     who: &'a str,
-    /// The timestamp of the `count` line, which is written before the read.
+    /// When the increment began. This is the timestamp of the journal's `count` line, which is
+    /// written before the counter is read.
     from: Timestamp,
     /// When the write was confirmed, and the value that it wrote. This is `None` if there is no
     /// `counted` line.
     set: Option<(Timestamp, u64)>,
 }
 
-/// Compares each confirmed increment with the previous one that wrote the same value. `losses`
-/// contains the `from` and `to` of each loss.
+/// Looks for lost updates, which show up as two confirmed increments that wrote the same value.
+/// `losses` contains the start and end of each period in which the store may have lost data.
 pub(super) fn check(
     events: &[Event],
     losses: &[(Timestamp, Timestamp)],
@@ -172,8 +173,9 @@ mod tests {
         assert_eq!(excuses.total(), 1);
     }
 
+    /// The write of a cancelled or killed function may arrive late, and set the counter back.
     #[test]
-    fn a_lost_update_is_tolerated_if_an_unconfirmed_write_may_have_reset_the_counter() {
+    fn a_late_unconfirmed_write_can_explain_a_lost_update() {
         assert!(!is_wrong(&format!("{TWICE}5 c count n:k\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}5 c count n:j\n"), &[]));
         assert!(is_wrong(&format!("{TWICE}50 c count n:k\n"), &[]));

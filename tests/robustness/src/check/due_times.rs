@@ -5,27 +5,29 @@
 //!
 //! # Rule
 //!
-//! Every second in the checked range must have a `began` line, or be covered by the skips of an
-//! `entry` line. The range runs from the first due time that began to the last one that began or
-//! was skipped. Due times that came from a wrong clock are ignored.
+//! The job is scheduled once a second, and each second must either have a `began` line in the
+//! journal or be reported as skipped by an `entry` line. The check covers the time from the first
+//! run that began to the last run that began or was skipped. It ignores runs that were scheduled by
+//! a client with a wrong clock.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! An excuse is a reason to tolerate a missing run. Its cause must fall within the *gap* around the
-//! missing run, which lasts from the start of the previous run to the first read of the job's
-//! history after the start of the next run.
+//! A missing run is tolerated in the two cases below. The cause must fall within the *gap* around
+//! the missing run. That gap begins when the previous run starts, and ends when the job's history
+//! is first read after the next run has started.
 //!
-//! - **The store may have lost the job's state**, so that the job waits for its next due time. A
-//!   failover or a restart from a snapshot counts only if the earlier run began within the
+//! - **The store may have lost the job's state**, which makes the job wait for its next scheduled
+//!   time. A failover or a restart from a snapshot only counts if the previous run began within the
 //!   replication lag.
-//! - **A client's clock was wrong**, and the history reports an hour of due times as skipped. Such
-//!   an entry only applies to its own gap. Otherwise it would mask every other due time of the run.
+//! - **A client's clock was wrong**, so the job's history reports an hour of runs as skipped. Such
+//!   a history entry only explains the gap in which it appeared, because it would otherwise hide
+//!   every other missing run.
 //!
 //! # Blind spots
 //!
-//! The check ignores due times before the first run, and can't tell whether a skip was justified.
-//! After the last fault, `run.rs` waits for one more run or skip, so that the last gap is checked
-//! as well.
+//! The check ignores everything before the job's first run, and can't tell whether a skip was
+//! justified. After the last fault, `run.rs` waits for one more run or skip, so that runs that went
+//! missing during that fault are detected as well.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,25 +39,28 @@ use crate::history::{Event, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// What the journal records about the due times, which are in seconds since 1970.
+/// The job's runs and skips, as recorded in the journal. Each is identified by its scheduled time,
+/// in seconds since 1970.
 #[derive(Default)]
 struct DueTimes {
-    /// When the first run for each due time began. If a skip follows the last run, that skip is
-    /// included so that the due times before it are checked.
+    /// Maps each scheduled time to the moment when its first run began. If a skip follows the job's
+    /// last run, the map also includes that skip, so that the check covers the time up to it.
     began: BTreeMap<u64, Timestamp>,
-    /// The due times whose start is recorded in the history. A client may be killed after recording
-    /// the start but before writing its `began` line.
+    /// The scheduled times of the runs that the job's history shows as started. Some may have no
+    /// `began` line in the journal, because a client can be killed before it writes that line.
     started: BTreeSet<u64>,
-    /// The skip entries, as pairs of the last skipped due time and the number of skips.
+    /// The history entries for skipped runs. Each pair contains the scheduled time of the last
+    /// skipped run, and the number of runs that were skipped.
     skips: Vec<(u64, u64)>,
-    /// When the watcher saw an entry that came from a wrong clock.
+    /// The times at which the test saw a history entry that was written by a client with a wrong
+    /// clock.
     wrong_clocks: Vec<Timestamp>,
     /// When each read of the history was requested, and when it was answered.
     reads: Vec<(Timestamp, Timestamp)>,
 }
 
-/// Returns how many due times were checked, and a violation for each gap that contains unreported
-/// due times.
+/// Returns how many scheduled runs were checked, and the violations. There is one violation for
+/// each gap in which runs are missing without being reported as skipped.
 pub(super) fn check(
     events: &[Event],
     failed: &Failed,
@@ -143,8 +148,8 @@ impl DueTimes {
     fn excuse(&self, from: Timestamp, to: Timestamp, failed: &Failed) -> Option<&'static str> {
         let next_read = self.reads.iter().find(|(sent, _)| *sent > to);
         let end = next_read.map_or(to, |(_, at)| *at);
-        // A holder may take up to one ttl to notice that the store lost its lock, so the earlier
-        // run may have begun after the loss.
+        // Look back by one ttl, because a holder may take that long to notice that the store lost
+        // its lock. The earlier run may therefore have begun after the data loss.
         let since = from.saturating_sub(ttl());
         let mut losses = failed.losses_between(JOB, since, end);
         if losses.any(|loss| loss.forgets_result(from)) {
@@ -164,8 +169,8 @@ mod tests {
     use crate::loss::{FAILOVER, STEP};
 
     /// Returns whether the check finds a violation when `more` is added to a fixed journal. In that
-    /// journal, the runs for due times 5000 and 5004 begin at times 10 and 50, and the job's
-    /// history is read at times 5 and 60.
+    /// journal, the runs scheduled for seconds 5000 and 5004 begin at timestamps 10 and 50, and the
+    /// job's history is read at timestamps 5 and 60.
     fn is_wrong(more: &str) -> bool {
         let events = read(&format!(
             "5 - history 5 5000\n10 1.j began job:0@5000\n50 2.j began job:0@5004\n\
@@ -211,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn triggered_runs_and_runs_from_a_wrong_clock_are_ignored() {
+    fn manual_runs_and_runs_scheduled_by_a_wrong_clock_are_ignored() {
         assert!(!is_wrong(
             "60 - entry skipped 5003 3\n70 1.j began job:0@8604\n80 1.j began job:0@1404\n\
              90 1.j began job:0@1000000000000\n"
@@ -219,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn missing_runs_are_tolerated_only_if_a_clock_was_wrong_at_that_time() {
+    fn a_wrong_clock_explains_only_the_runs_missed_at_that_time() {
         let is_wrong = |at: u64| is_wrong(&format!("{at} - entry skipped 8600 3601\n"));
         assert_eq!([5, 30, 60, 70].map(is_wrong), [true, false, false, true]);
     }
 
     #[test]
-    fn missing_runs_are_tolerated_only_if_a_server_fault_may_have_lost_the_job_state() {
+    fn a_server_fault_explains_missing_runs_only_if_it_can_lose_the_job_state() {
         let after =
             |from: u64, why: &str| is_wrong(&format!("{from} - lost {from} 80 80 * {why}\n"));
         assert!(!after(30, "flush") && !after(58, "flush") && after(70, "flush"));

@@ -5,29 +5,30 @@
 //!
 //! # Rule
 //!
-//! No key has two `effect` lines, unless one of the excuses below applies. If a key has more than
-//! two, each pair needs an excuse.
+//! No key has two `effect` lines in the journal, except in the cases below. If a key has more than
+//! two, one of these cases must apply to each pair.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! Before an attempt runs its function, it writes an at-most-once *mark*, which should stop later
-//! attempts. Each excuse is an accepted reason why that mark didn't stop the second attempt. A loss
-//! of data only counts if it overlaps the time from the start of the first call to the start of the
-//! second attempt's function.
+//! Before an at-most-once call runs its function, it writes an in-progress marker to the store,
+//! which should stop later attempts. The cases below are the accepted reasons why that marker
+//! didn't stop a second attempt. A data loss only counts if it overlaps the time from the start of
+//! the first call to the start of the second attempt's function.
 //!
-//! - **The store may have lost the mark or the result** (`Loss::forgets_result`). A success deletes
-//!   its mark, so nothing else remembers a lost result. A failover or a restart from a snapshot
-//!   counts only if the mark was written within the replication lag. If such a fault has lost only
-//!   the result, it has also lost the mark's deletion, so the key must end up in doubt.
+//! - **The store may have lost the marker or the result** (`Loss::forgets_result`). A successful
+//!   call deletes its marker, so a lost result leaves no trace of the call. A failover or a restart
+//!   from a snapshot only counts if the marker was written within the replication lag. If such a
+//!   fault loses only the result, it also undoes the marker's deletion, so the key must end up in
+//!   doubt.
 //! - With `recover`: **the first effect happened within a failover's lag.** The first attempt may
 //!   then have kept its lock on the old primary, while `settle` passed on the new one.
-//! - With `recover`: **a clock step made the mark look older than `settle`**, so that `recover`
-//!   searched too early. The clock step must have begun before the first effect was visible.
+//! - With `recover`: **a clock jump made the marker look older than `settle`**, so that `recover`
+//!   searched too early. The jump must have begun before the first effect was visible.
 //! - With `recover`: **the first client was paused right before its effect**, until its lease had
 //!   expired and `settle` had passed. The second attempt's function must have started after that
 //!   time.
 //!
-//! The report limits the share of keys that may have an excused repeat.
+//! The report limits the share of keys for which a repeated effect is tolerated.
 //!
 //! # Blind spots
 //!
@@ -50,14 +51,15 @@ pub(crate) struct Effects {
     pub(crate) keys: usize,
     /// The keys whose side effect was repeated for an accepted reason, grouped by that reason.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
-    /// The number of keys whose side effect the clients repeated for an accepted reason, and the
-    /// number of keys for which the clients caused any side effect.
+    /// Two counts of keys: those whose side effect the clients repeated for an accepted reason, and
+    /// those for which the clients caused any side effect.
     ///
-    /// The calls at the end of a run aren't counted. They repeat every charge with `recover` that
-    /// the store has lost at any point, which is half of all keys after one late `FLUSHALL`.
+    /// This excludes the calls that complete all charges at the end of a test run. Those calls
+    /// repeat every charge that uses `recover` and that the store has lost, which is half of all
+    /// keys after one late `FLUSHALL`.
     pub(crate) repeated: (usize, usize),
-    /// The number of the clients' keys whose side effect was allowed to repeat because of a
-    /// failover, whether or not it did repeat.
+    /// The number of keys for which a failover would have justified a repeated side effect, whether
+    /// or not one occurred. Only the clients' side effects are counted.
     pub(crate) within_lag: usize,
 }
 
@@ -74,13 +76,13 @@ impl Effects {
 /// The side effect of one attempt.
 struct Effect<'a> {
     who: &'a str,
-    /// When the call started, and when its function started. The store confirmed the at-most-once
-    /// mark in between.
+    /// When the at-most-once call started (`since`), and when its function started (`marked`). The
+    /// store confirmed the call's in-progress marker between these two times.
     since: Timestamp,
     marked: Timestamp,
     at: Timestamp,
-    /// When `recover` is guaranteed to find the effect: [`LAG`] after the effect, or once its
-    /// client's pause is over.
+    /// The time from which `recover` is guaranteed to find this side effect. That is [`LAG`] after
+    /// the effect or, if the client was paused, the end of the pause.
     visible: Timestamp,
     /// The lease's deadline plus `settle`, if the client was paused beyond that time.
     overdue: Option<Timestamp>,
@@ -101,8 +103,8 @@ pub(super) fn check(events: &[Event], failed: &Failed) -> (Effects, Vec<Violatio
         found.within_lag += usize::from(of_clients().any(is_within_lag));
         for (index, later) in effects.iter().enumerate() {
             for earlier in &effects[..index] {
-                // The attempt with the later effect may have written its mark first, so try both
-                // orders.
+                // Try both orders, because the attempt with the later side effect may have written
+                // its in-progress marker first.
                 let excuse = |one, other| excuse(key, one, other, failed, begin);
                 if let Some(excuse) = excuse(earlier, later).or_else(|| excuse(later, earlier)) {
                     found
@@ -159,8 +161,8 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     all
 }
 
-/// Returns the reason, if any, why the at-most-once mark of attempt `one` may not have stopped
-/// attempt `other`. Times in the message are in milliseconds since `begin`.
+/// Returns the reason, if any, why attempt `other` could run despite the in-progress marker of
+/// attempt `one`. Times in the returned message are in milliseconds since `begin`.
 fn excuse(
     key: &str,
     one: &Effect<'_>,
@@ -220,8 +222,8 @@ mod tests {
         format!("{at} - lost {at} {at} {at} * {why}\n")
     }
 
-    /// Returns whether effects at 100 ms and 2 s are a violation, first without `recover` and then
-    /// with it.
+    /// Returns whether the check finds a violation if one key has side effects at 100 ms and at
+    /// 2 s. The first result is for a call without `recover`, and the second for a call with it.
     fn is_wrong(more: &str) -> [bool; 2] {
         [1, 2].map(|number| {
             let events = read(
@@ -243,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_second_effect_is_a_violation() {
+    fn a_duplicate_side_effect_is_a_violation() {
         assert_eq!(is_wrong(""), [true, true]);
         let events = read(&[effect("1.7", 1, 100), effect("1.7", 2, 200)].concat());
         assert!(check(&events, &Failed::default()).1.is_empty());
     }
 
     #[test]
-    fn a_second_effect_is_tolerated_only_if_data_was_lost_between_the_two_attempts() {
+    fn data_loss_between_two_attempts_explains_a_duplicate_side_effect() {
         assert_eq!(is_wrong(&loss("flush", 1_000)), [false, false]);
         assert_eq!(is_wrong(&loss("flush", 70)), [true, true]);
         assert_eq!(is_wrong(&loss("flush", 1_995)), [true, true]);
@@ -258,23 +260,25 @@ mod tests {
         assert_eq!(is_wrong(&loss(SAVED, 85)), [false, false]);
     }
 
+    /// The duplicate is only tolerated if the clock jumps before `recover` can see the first
+    /// effect.
     #[test]
-    fn a_clock_jump_allows_a_second_effect_only_while_recover_cannot_see_the_first() {
+    fn a_clock_jump_can_make_recover_miss_a_recent_side_effect() {
         assert_eq!(is_wrong(&loss(STEP, 200)), [true, false]);
         assert_eq!(is_wrong(&loss(STEP, 500)), [true, true]);
     }
 
-    /// Renewals don't rewrite the at-most-once mark, so a snapshot with the first write contains
-    /// everything that the next holder needs.
+    /// The snapshot was taken after the call wrote its in-progress marker. Renewals don't rewrite
+    /// that marker, so the snapshot contains everything that the next holder needs.
     #[test]
-    fn a_second_effect_is_a_violation_if_a_restart_preserved_the_at_most_once_mark() {
+    fn a_restart_from_a_recent_snapshot_does_not_explain_a_duplicate_side_effect() {
         assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
     }
 
-    /// The first attempt's at-most-once mark is confirmed at 90 ms, and the failover is over at
-    /// 1.5 s.
+    /// A duplicate is only tolerated if the first attempt happened within the replication lag. That
+    /// attempt's in-progress marker is confirmed at 90 ms, and the failover is over at 1.5 s.
     #[test]
-    fn a_failover_allows_a_second_effect_only_if_the_first_was_within_the_replication_lag() {
+    fn a_failover_explains_a_duplicate_side_effect_only_within_the_replication_lag() {
         let after = |replicated: u64, why: &str| {
             let (from, to) = (replicated * MILLI, 1_500 * MILLI);
             is_wrong(&format!("{from} - lost {from} {to} {to} * {why}\n"))
@@ -287,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rate_of_repeated_effects_counts_only_effects_caused_by_clients() {
+    fn the_duplicate_rate_counts_only_side_effects_caused_by_clients() {
         let journal = [
             effect("1.7", 1, 100),
             effect("1.7", 2, 150),
@@ -301,8 +305,9 @@ mod tests {
         assert_eq!(found.repeated, (1, 2));
     }
 
+    /// This only applies to calls that use `recover`.
     #[test]
-    fn a_client_pause_allows_a_second_effect_only_with_recover_and_after_the_settle_time() {
+    fn a_client_paused_past_the_settle_time_may_cause_a_duplicate_side_effect() {
         let paused = |who: &str, settled: u64| {
             format!(
                 "{} {who} paused {} {}\n",
@@ -317,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_third_effect_is_a_violation_if_the_store_lost_data_only_once() {
+    fn one_data_loss_explains_only_one_duplicate_side_effect() {
         let events = read(
             &[
                 effect("1.7", 1, 100),

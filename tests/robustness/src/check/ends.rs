@@ -9,17 +9,18 @@
 //! that its function saw. The rule doesn't apply to a `Bounded` call that fails with `HeldTooLong`,
 //! because `max_hold` is meant to stop it.
 //!
-//! # Excuse
+//! # Tolerated case
 //!
-//! An earlier failure is tolerated if the store lost the lock and reported that to the client. The
-//! error's reason must be `Gone`, and a loss of data must overlap the call. If the lock was
-//! requested before the call started, the time since that request is included. Any such loss
-//! counts, regardless of its cause and its keys.
+//! A call may fail earlier if the store lost the lock and reported that to the client. The error's
+//! reason must be `Gone`, and the store must have lost data during the call. If the lock was
+//! requested before the call started, a data loss since that request also counts. It doesn't matter
+//! what caused the loss, or which keys it affected.
 //!
 //! # Blind spots
 //!
-//! A call whose function wrote no `believes` line always passes. So does a lease that expires
-//! because its renewals were never sent. The check doesn't test that `max_hold` had passed.
+//! The check accepts any call whose function never recorded a lease deadline in a `believes` line.
+//! It also misses a lease that expires because its renewals were never sent, and it doesn't verify
+//! that `max_hold` had really passed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,8 +31,8 @@ use crate::loss::Failed;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long before its deadline a call may fail as lost and still be treated as expired. This
-/// allows for a busy machine.
+/// If a call fails with `LockError::Lost` at most this long before its lease deadline, the lease is
+/// treated as expired. This allows for a busy machine.
 const SLACK: Duration = Duration::from_millis(50);
 
 /// A worker's latest call.
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn after_data_loss_a_lock_may_be_reported_early_as_gone_but_not_as_expired() {
+    fn data_loss_explains_an_early_gone_error_but_not_an_early_expired_error() {
         assert!(!is_wrong(
             "300 - lost 300 310 310 * flush\n400 0.1 done lost Gone"
         ));
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_may_fail_early_if_it_was_handed_a_lock_that_the_store_had_already_lost() {
+    fn a_call_may_fail_early_if_it_is_handed_an_already_lost_lock() {
         let events = read(
             "900000010 0.1 call Tried 1\n900000020 0.1 believes t 1500000000\n900000000 - lost 900000000 900000001 900000001 * flush\n900000040 0.1 done lost Gone\n",
         );

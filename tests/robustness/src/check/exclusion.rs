@@ -11,10 +11,11 @@
 //! suspended lock counts as an exclusive hold without renewals, for as long as
 //! `tickets::suspensions` says that it must last.
 //!
-//! # Excuse
+//! # Tolerated case
 //!
-//! An overlap is tolerated if the store has lost a lock, and its holder hasn't noticed yet. We call
-//! such a holder *stale*. A holder is stale if one loss of its key meets all these conditions:
+//! Two holders may overlap if the store has lost the lock of one of them, and that holder hasn't
+//! noticed yet. We call such a holder *stale*. A holder is stale if a single data loss that affects
+//! its key meets all these conditions:
 //!
 //! 1. The holder requested its lock before the loss was over, and the loss began before the other
 //!    holder arrived.
@@ -22,14 +23,15 @@
 //! 3. The holder stopped working by [`Loss::ends`]. That is normally the time of its next renewal.
 //!    It is one ttl after the loss if the lock has no renewals, or if another fault may delay them.
 //!
-//! The stale holder is usually the one that started first. It can also start second, if the grant's
-//! reply was delayed, or if its process handed over or re-entered the lost lock.
+//! The stale holder is usually the one that started first. It can also start second, if the store's
+//! reply to its lock request was delayed, or if its process handed over or re-entered a lock that
+//! was already lost.
 //!
 //! # Blind spots
 //!
-//! The check only knows when the locked functions were running. It misses a lock that was granted
-//! twice if the two functions didn't overlap, and it ignores steps that a process pause
-//! interrupted. The `leases` check compares holders with the store's contents.
+//! The check is based only on when the locked functions were running. It misses a lock that was
+//! granted twice if the two functions didn't overlap, and it ignores work that was interrupted by a
+//! process pause. The `leases` check compares holders with the store's contents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,11 +44,11 @@ use crate::loss::{Failed, Loss};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// A hold with its lease.
+/// A period in which a function held a lock, together with its lease.
 #[derive(Clone, Copy)]
 struct Holder<'a> {
     hold: &'a Hold,
-    /// When the lock was requested, or the start of the hold if the lease is unknown.
+    /// When the lock was requested, or when the locked function started if its lease is unknown.
     since: Timestamp,
     leased: Option<&'a Leased>,
 }
@@ -59,12 +61,12 @@ struct Holder<'a> {
 /// remain. This constant stays below that figure.
 const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 
-/// How long after the start of a hold a Redlock lock may exist on only a bare majority of the
-/// servers. The first renewal also sets it on the other servers. The value allows one ttl for that
-/// renewal to be sent, and the command timeout for its reply.
+/// How long after a locked function starts its Redlock lock may still exist on only a bare majority
+/// of the servers. The first renewal sets the lock on the remaining servers. This value allows one
+/// ttl for that renewal to be sent, plus the command timeout for its reply.
 const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
-/// Like [`check`], but adds a hold for each suspended lock.
+/// Like [`check`], but also treats each suspended lock as held.
 pub(super) fn check_with_tickets(
     holds: &[Hold],
     events: &[Event],
@@ -81,8 +83,9 @@ pub(super) fn check_with_tickets(
     check(&holds, events, &leased, failed)
 }
 
-/// Checks each hold against the holds in progress at its start. `holds` must be sorted by start.
-/// Returns the violations, and the number of tolerated overlaps.
+/// Checks that each holder is compatible with the other holders of its key at the moment it starts.
+/// `holds` must be sorted by start time. Returns the violations, and the number of tolerated
+/// overlaps.
 fn check(
     holds: &[Hold],
     events: &[Event],
@@ -106,8 +109,9 @@ fn check(
                 .filter(|before| !is_stale(before, hold.from, failed))
                 .copied()
                 .collect();
-            // The new holder may be the stale one. In that case, the loss must have begun before
-            // any of the remaining holders received its grant.
+            // The overlap is also tolerated if it was the new holder whose lock was lost. In that
+            // case, the data loss must have begun before any of the remaining holders acquired the
+            // lock.
             let first = left
                 .iter()
                 .map(|before| granted(before, events))
@@ -124,9 +128,9 @@ fn check(
     (violations, excused)
 }
 
-/// Returns when the holder's client last received a grant of the key before the hold began, or
-/// `since` if the journal has no such line. A function that re-enters a lock, or receives it in a
-/// hand-over, starts much later than that.
+/// Returns when the store last granted the key to the holder's client before the holder started, or
+/// `holder.since` if the journal has no such grant. The holder may have started much later, if it
+/// re-entered the lock or received it from another call in its process.
 fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
     let hold = holder.hold;
     let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
@@ -149,8 +153,9 @@ fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
     Kind::go_together(&kinds)
 }
 
-/// Returns whether `holder` is stale, and so may overlap with a holder that arrived at `next`. The
-/// module docs list the conditions.
+/// Returns whether the store may have lost the lock of `holder` without that holder noticing. If
+/// so, it may overlap with another holder that arrived at `next`. The module docs list the exact
+/// conditions.
 fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     let hold = holder.hold;
     let is_renewed = holder.leased.is_none_or(|leased| leased.is_renewed);
@@ -309,14 +314,15 @@ mod tests {
         );
     }
 
+    /// The store loses the lock after it was requested, but before the locked function starts.
     #[test]
-    fn an_overlap_is_tolerated_if_a_lock_was_lost_between_its_request_and_its_first_use() {
+    fn data_loss_just_after_a_lock_request_can_explain_an_overlap() {
         assert_eq!(checked(&OVERLAP, &[(89, 89)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(95, 95)]), (0, 1));
     }
 
     #[test]
-    fn a_clock_jump_on_one_redlock_server_allows_an_overlap_only_if_the_lock_is_new() {
+    fn a_clock_jump_on_one_redlock_server_endangers_only_newly_acquired_locks() {
         let log = |begin| {
             [
                 (begin, "start a x k"),
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlap_is_a_violation_if_data_was_lost_before_or_after_both_grants() {
+    fn data_loss_before_or_after_both_acquisitions_does_not_explain_an_overlap() {
         assert_eq!(checked(&OVERLAP, &[(50, 60)]), (1, 0));
         assert_eq!(checked(&OVERLAP, &[(350, 360)]), (1, 0));
     }
@@ -405,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn permits_granted_before_a_data_loss_do_not_count_towards_the_limit() {
+    fn permits_lost_by_the_store_do_not_count_towards_the_limit() {
         let log = |late| {
             [
                 (100, "start a p2 k"),
@@ -423,10 +429,11 @@ mod tests {
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
-    /// Both holders request their locks before the loss. `b` runs for too long to be stale, so `a`
-    /// must be the stale one, and `b` must have received its grant after the loss.
+    /// Both holders request their locks before the store loses data. `b` keeps running for too long
+    /// to have lost its lock, so `a` must be the one that lost it. The overlap is therefore only
+    /// tolerated if the store granted the lock to `b` after the data loss.
     #[test]
-    fn an_overlap_is_tolerated_only_if_the_valid_holder_got_its_lock_after_the_data_loss() {
+    fn the_surviving_holder_must_have_acquired_its_lock_after_the_data_loss() {
         let violations = |grants: &[(u64, &str)]| {
             let log = [
                 (220, "start b x k"),
@@ -476,7 +483,8 @@ mod tests {
         );
     }
 
-    /// Client `a` acquires the lock again after the loss, so its second holder isn't stale.
+    /// Client `a` acquires the lock again after the store has lost data, so that data loss can't
+    /// explain why `a` then overlaps with `b`.
     #[test]
     fn an_overlap_is_a_violation_if_both_locks_were_acquired_after_the_data_loss() {
         let log = [
@@ -490,8 +498,9 @@ mod tests {
         assert_eq!(checked(&log, &[(200, 210)]), (1, 0));
     }
 
-    /// A renewal is due after a third of the ttl (267 ms), and its reply arrives within the command
-    /// timeout (400 ms). Without another fault, a stale holder must stop by then.
+    /// A holder whose lock was lost must stop once its next renewal is answered, unless another
+    /// fault delays that renewal. The renewal is due after a third of the ttl (267 ms), and its
+    /// reply arrives within the command timeout (400 ms).
     #[test]
     fn a_stale_holder_must_stop_by_its_next_renewal() {
         let log = [

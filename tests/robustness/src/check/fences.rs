@@ -9,18 +9,18 @@
 //! that had finished before it started. Two holders of one worker may have equal tokens, because a
 //! nested call reuses the token of its outer call.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! - **The later holder is stale.** It requested its lock before a loss of the store's data was
-//!   over, and the earlier holder started after that loss began. For example, its process has
-//!   handed over a lock that it didn't know to be lost. The low token is then correct: it lets a
-//!   database reject the stale holder. The stale holder must start within one ttl and 50 ms of the
-//!   loss.
+//! - **The later holder is stale.** It requested its lock before the store's data loss was over,
+//!   and the earlier holder started after that loss began. For example, its process handed over a
+//!   lock without knowing that the store had lost it. The low token is then correct, because it
+//!   lets a database reject the stale holder. The stale holder must start within one ttl plus 50 ms
+//!   of the data loss.
 //! - **The store lost a token that was ahead of its clock.** The server then derives the next token
 //!   from its clock, which is lower. Three conditions must hold. The clock was ahead before the
-//!   earlier holder ended. A loss other than a clock step happened between the earlier holder's
-//!   request and the later holder's start. Finally, the later holder started before the clock had
-//!   caught up (`Ahead::caught_up`).
+//!   earlier holder ended. The store lost data between the earlier holder's request and the later
+//!   holder's start, and a clock jump doesn't count as such a loss. Finally, the later holder
+//!   started before the clock had caught up (`Ahead::caught_up`).
 //!
 //! # Blind spots
 //!
@@ -37,10 +37,10 @@ use crate::history::{Event, Hold, What, leased};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// An exclusive hold with its fencing token.
+/// A period in which a function held an exclusive lock, together with its fencing token.
 struct FencedHold<'a> {
     hold: &'a Hold,
-    /// When the lock was requested, or the start of the hold if the lease is unknown.
+    /// When the lock was requested, or when the locked function started if its lease is unknown.
     since: Timestamp,
     token: u64,
 }
@@ -98,8 +98,9 @@ pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compar
     compared
 }
 
-/// Returns whether the pair breaks the rule: `before` had ended when `now` started, and its token
-/// is either higher, or equal even though the holders belong to different workers.
+/// Returns whether the fencing token failed to increase from `before` to `now`. This only applies
+/// if `before` had ended when `now` started. Equal tokens are accepted if both holders belong to
+/// the same worker.
 fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
     let is_nested = worker(before.hold) == worker(now.hold);
     before.hold.to < now.hold.from
@@ -110,8 +111,8 @@ fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
 /// `before`. The module docs list the two cases.
 fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
-    // A stale holder may start at any time within its lease, so we pass `is_renewed = false` to
-    // `ends`.
+    // Pass `is_renewed = false` to `ends`, because a holder whose lock was lost may start at any
+    // time until its lease expires.
     let mut late = failed.losses_between(key, now.since, before.hold.from);
     if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, failed)) {
         return true;
@@ -119,7 +120,8 @@ fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) ->
     let was_ahead = |ahead: &&crate::loss::Ahead| {
         ahead.from <= before.hold.to && now.hold.from <= ahead.caught_up()
     };
-    // A clock step alone doesn't lower tokens, because the store still has the last one.
+    // A clock jump alone can't lower the fencing token, because the store still has the previous
+    // token. The store must also have lost data.
     failed.ahead.iter().any(|ahead| was_ahead(&ahead))
         && failed
             .losses_between(key, before.since, now.hold.from)
@@ -195,10 +197,10 @@ mod tests {
         assert_eq!([8, 7, 6].map(of), [(0, 0), (1, 0), (1, 0)]);
     }
 
-    /// Client 0 hands over a lock that the store has lost. Client 1 has acquired the lock
-    /// meanwhile, with a higher token.
+    /// Client 0 passes a lock from one of its calls to the next, although the store has lost that
+    /// lock. Meanwhile, client 1 has acquired the lock with a higher fencing token.
     #[test]
-    fn the_holder_of_a_lock_that_the_store_lost_may_have_a_lower_fencing_token() {
+    fn a_stale_holder_may_have_a_lower_fencing_token() {
         let log = "900000010 start 1.1/1 x k\n900000020 step 1.1/1 x k\n900000030 start 0.2/2 x k\n900000040 step 0.2/2 x k\n";
         let of = |until: u64, at: u64| {
             let journal = format!(
@@ -225,10 +227,10 @@ mod tests {
         assert_eq!(checked(&ahead, log, &[loss("flush", 350)]), (1, 0));
     }
 
-    /// Both holders start after the clock step and the flush, and the second holder starts a minute
-    /// later.
+    /// Both holders start after the server's clock has jumped and its data has been flushed. The
+    /// second holder starts about a minute after these faults.
     #[test]
-    fn a_lower_token_is_a_violation_if_the_data_loss_happened_long_before() {
+    fn an_old_data_loss_does_not_explain_a_lower_fencing_token() {
         const SECOND: u64 = 1_000_000_000;
         let losses = [loss("step of the clock", SECOND), loss("flush", 2 * SECOND)];
         let at = |second: u64, millis: u64| second * SECOND + millis * 1_000_000;

@@ -9,11 +9,12 @@
 //!
 //! No `began` line follows a `finished` line with the same key.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! - **The store may have lost the due time's lock or its outcome.** The loss must overlap the time
-//!   from one ttl before the finished run began to the start of the repeat. A loss that began after
-//!   the save counts only if it can destroy a result (`Loss::forgets_result`).
+//! - **The store may have lost the run's lock or its outcome.** The data loss must overlap the
+//!   period that starts one ttl before the finished run began, and ends when the run is repeated.
+//!   If the loss began after the outcome was saved, it only counts if it can destroy a saved result
+//!   (`Loss::forgets_result`).
 //! - **A fault stopped the outcome from reaching the store.** There must be no `saved` line between
 //!   the finish and the repeat, and a fault must have hit the finished run's client between the
 //!   starts of the two runs.
@@ -36,8 +37,9 @@ use crate::loss::Failed;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long a stall may delay the save of an outcome before the lease expires. A renewed lease has
-/// at least 533 ms left, and the save may take up to 350 ms, like a release.
+/// How long a machine stall may delay saving a run's outcome before the lease expires. A lease that
+/// is being renewed always has at least 533 ms left, and saving may take up to 350 ms, like a
+/// release.
 const LEASE_MARGIN: Duration = Duration::from_millis(183);
 
 /// A run that has finished.
@@ -45,7 +47,8 @@ struct Finished<'a> {
     who: &'a str,
     began: Timestamp,
     at: Timestamp,
-    /// When the store first confirmed an outcome for this due time after the run had finished.
+    /// When the store first confirmed that it had saved an outcome for this scheduled run, after
+    /// the run had finished.
     saved: Option<Timestamp>,
 }
 
@@ -103,11 +106,12 @@ fn excuse(
     again: Timestamp,
     failed: &Failed,
 ) -> Option<&'static str> {
-    // Without a confirmed save, any loss up to the repeat may have destroyed the lock.
+    // If the store never confirmed saving the run's outcome, any data loss before the repeated run
+    // may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
-    // A holder may take up to one ttl to notice a loss, so a run can begin under a lock that is
-    // already lost. If the lock is lost before the outcome is saved, a second client can acquire it
-    // and repeat the run.
+    // Look back by one ttl, because a holder may take that long to notice a data loss, so a run can
+    // begin under a lock that is already lost. If the lock is lost before the outcome is saved, a
+    // second client can acquire it and repeat the run.
     let mut losses = failed.losses_between(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);
@@ -161,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_fault_allows_a_repeat_only_if_that_client_had_not_saved_its_outcome() {
+    fn a_run_may_repeat_if_a_client_fault_kept_its_outcome_from_being_saved() {
         assert!(!is_wrong("25 - broken 1 25 26\n"));
         assert!(is_wrong("25 - broken 2 25 26\n"));
         assert!(is_wrong(&format!("{SAVED}25 - broken 1 25 26\n")));
     }
 
     #[test]
-    fn a_stall_allows_a_repeat_only_if_it_is_long_enough_for_the_lease_to_expire() {
+    fn a_run_may_repeat_after_a_stall_that_is_long_enough_to_expire_the_lease() {
         let is_wrong = |millis: u64| {
             let events = read(&format!(
                 "10 1.j began job:0@7\n20 1.j finished job:0@7\n900000000 2.j began job:0@7\n\
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn data_loss_allows_a_repeat_only_if_it_may_have_destroyed_the_lock_or_the_outcome() {
+    fn a_run_may_repeat_if_the_store_lost_its_lock_or_its_outcome() {
         let after =
             |at: u64, why: &str| is_wrong(&format!("{SAVED}{at} - lost {at} {at} {at} * {why}\n"));
         assert!(!after(40, "flush") && !after(15, STEP));

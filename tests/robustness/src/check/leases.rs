@@ -14,19 +14,20 @@
 //! 2. Each lease deadline that the holder had seen before the snapshot was requested is less than
 //!    [`ROUNDING`] after that entry's expiry.
 //!
-//! # Excuse
+//! # Tolerated case
 //!
-//! A broken rule is tolerated if the store may have lost the key between the lock's request and the
-//! snapshot, and the holder may not have noticed yet. The holder has until `Loss::ends` to notice,
-//! which is normally its next renewal. It has one ttl if the lock isn't renewed, or if another
-//! fault may delay its renewals. Unlike in `exclusion`, a loss counts regardless of its cause.
+//! A broken rule is tolerated if the store may have lost the key between the lock request and the
+//! snapshot, and the holder may not have noticed yet. The holder must notice by `Loss::ends`, which
+//! is normally the time of its next renewal. It gets a full ttl if the lock isn't renewed, or if
+//! another fault may delay its renewals. Unlike the `exclusion` check, this one accepts a data loss
+//! of any cause.
 //!
 //! # Blind spots
 //!
-//! Only a single Redis server and PostgreSQL have snapshots, so the check does nothing on the other
-//! topologies. It can't see what happens between two snapshots, and it skips holders without a
-//! `believes` line. Expiry times are measured from the snapshot's reply, so a slow reply hides an
-//! expiry that is too early by less than its delay.
+//! The test can only take snapshots of a single Redis server or of PostgreSQL, so the check does
+//! nothing on the other topologies. It can't see what happens between two snapshots, and it skips
+//! holders without a `believes` line. Expiry times are measured from the arrival of the snapshot's
+//! reply, so a slow reply makes them look later and can hide an early expiry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,8 +41,9 @@ use crate::timestamp::Timestamp;
 /// The tolerance for expiry times, which the store and the watcher round to milliseconds.
 const ROUNDING: Duration = Duration::from_millis(5);
 
-/// An upper bound on the time between checking a lease and timestamping the step of work that
-/// follows. A step that takes longer is treated as interrupted, and doesn't extend its hold.
+/// An upper bound on the time from a locked function's lease check until it logs its next unit of
+/// work. If it takes longer, the function is treated as interrupted, and that work doesn't count as
+/// holding the lock.
 const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
@@ -51,7 +53,7 @@ struct Snapshot<'a> {
     locks: BTreeMap<&'a str, Vec<StoredLock<'a>>>,
 }
 
-/// A lock in a snapshot, or one share of a shared lock.
+/// A lock in a snapshot of the store. A shared lock has one such entry for each holder.
 struct StoredLock<'a> {
     token: &'a str,
     owner: &'a str,
@@ -59,8 +61,8 @@ struct StoredLock<'a> {
     until: Timestamp,
 }
 
-/// Compares each hold with the snapshots taken during it. Returns the first violation of each hold,
-/// and the number of comparisons.
+/// Compares each holder with the snapshots of the store that were taken while it held its lock.
+/// Returns the first violation of each holder, and the number of comparisons.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -74,9 +76,9 @@ pub(super) fn check(
         let Some(leased) = leased.get(&*hold.token) else {
             continue;
         };
-        // The lock only has to appear in a snapshot if it was granted before the snapshot, and the
-        // lease was still valid afterwards. The hold's start proves the former, and a step
-        // `ONE_STEP` later proves the latter.
+        // Only use the snapshots that must contain the lock. These were requested after the locked
+        // function started, and answered at least `ONE_STEP` before its last logged work, which
+        // proves that the lease was still valid.
         let first = snapshots.partition_point(|snapshot| snapshot.sent < hold.from);
         let during = snapshots[first..]
             .iter()
@@ -111,7 +113,8 @@ pub(super) fn check(
     (violations, compared)
 }
 
-/// Groups the `stands` lines under their `looked` lines.
+/// Builds the snapshots from the journal. Each consists of a `looked` line, followed by a `stands`
+/// line for each lock.
 fn snapshots(events: &[Event]) -> Vec<Snapshot<'_>> {
     let mut snapshots: Vec<Snapshot<'_>> = Vec::new();
     for event in events {
@@ -162,7 +165,8 @@ fn broken_rule(snapshot: &Snapshot<'_>, hold: &Hold, leased: &Leased) -> Option<
             others.join(", ")
         ));
     };
-    // A deadline that the holder saw later may come from a renewal after the snapshot.
+    // Ignore the lease deadlines that the holder saw after the snapshot was requested, because they
+    // may come from a later renewal.
     let deadline = leased
         .deadlines
         .iter()
@@ -213,13 +217,13 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_another_token_is_accepted_if_the_same_client_owns_it() {
+    fn a_stored_lock_with_another_token_is_accepted_if_the_same_client_owns_it() {
         assert!(!is_wrong("40000000 - stands k u client-7 800000000\n"));
         assert!(is_wrong("40000000 - stands k u client-7 790000000\n"));
     }
 
     #[test]
-    fn the_entry_with_the_holders_token_is_preferred_over_other_entries_of_its_client() {
+    fn a_stored_lock_is_matched_by_token_before_falling_back_to_its_owner() {
         let other = "40000000 - stands k u client-7 900000000\n";
         assert!(is_wrong(&format!(
             "{other}40000000 - stands k t client-7 790000000\n"

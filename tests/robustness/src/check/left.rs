@@ -7,33 +7,34 @@
 //!
 //! # Rules
 //!
-//! 1. No entry in the store expires too late or never. The journal records such an entry as an
-//!    `endless` line.
+//! 1. Every entry in the store expires within the expected time. The journal records any entry that
+//!    doesn't as an `endless` line.
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key. The call must be in progress, or have ended at
-//!    most [`RELEASE_GRACE`] before the watcher's request. A lock on an at-most-once mark may also
-//!    stay for `RELEASE_GRACE` after the watcher first saw it. A suspended lock may stay for that
-//!    long after its suspension expires, but only if the caller received its ticket. Time in which
-//!    the machine has stalled doesn't count.
+//!    most [`RELEASE_GRACE`] before the watcher's request. A lock on the in-progress marker of an
+//!    at-most-once call may also stay for `RELEASE_GRACE` after the watcher first saw it. A
+//!    suspended lock may stay for that long after its suspension expires, but only if the caller
+//!    received its ticket. Time in which the machine has stalled doesn't count.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
 //! A violation of rule 3 is tolerated in the following cases. The other rules have no exceptions.
 //!
-//! - **A fault** may have blocked the release, or a loss of data may have undone it. The fault must
+//! - **A fault** may have blocked the release, or a data loss may have undone it. The fault must
 //!   overlap the time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer.
 //!   If the lock has more than one ttl left, we look back by [`CLOCK_STEP_LOOKBACK`] instead. There
-//!   is no limit on how long an excused lock may stay.
-//! - **The client is silent**: it has written no line for [`MAX_SILENCE`], so it may not be getting
-//!   any CPU time. This excuse applies for as long as the client stays silent.
+//!   is no limit on how long the lock may then stay.
+//! - **The client is silent**: it has written nothing to the journal for [`MAX_SILENCE`], so it may
+//!   not be getting any CPU time. The lock may stay for as long as the client remains silent.
 //! - **The release was slow, and so was the watcher**, both within the last `RELEASE_GRACE`. The
 //!   report allows this for 1 lock in 100.
 //!
 //! # Blind spots
 //!
-//! The check matches locks to calls by client and key rather than by token, so a client's next call
-//! for the key hides a leftover lock. The job's locks always count as needed. Only snapshots yield
-//! `endless` lines, so rule 1 covers only a single Redis server and PostgreSQL.
+//! The check matches locks to calls by client and key rather than by token, so it misses a lock
+//! that was left behind if the same client makes another call for that key. The job's locks always
+//! count as needed. Only snapshots yield `endless` lines, so rule 1 covers only a single Redis
+//! server and PostgreSQL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -60,11 +61,11 @@ const MAX_SILENCE: Duration = Duration::from_millis(250);
 /// this multiple of its polling interval.
 const OVERLOAD_FACTOR: u32 = 3;
 /// How far back to look for a fault if a lock has more than one ttl left. Such a lock was set
-/// before the server's clock stepped back by up to 10 s, so it stays that much longer.
+/// before the server's clock jumped back by up to 10 s, which delays its expiry by the same amount.
 const CLOCK_STEP_LOOKBACK: Duration = Duration::from_secs(12);
 
-/// The reason that is recorded when a leftover lock is tolerated because its release was slow. The
-/// report limits how often this may happen.
+/// The reason that the report gives for tolerating a lock that outlived its call because the
+/// release was slow. The report limits how often this may happen.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
 
 /// The results of the check.
@@ -83,7 +84,7 @@ struct Calls<'a> {
     open: BTreeMap<&'a str, &'a str>,
     /// The finished calls with their end times, sorted by end time.
     done: Vec<(Timestamp, &'a str)>,
-    /// The timestamp of the client's latest line.
+    /// When the client last wrote to the journal.
     last_activity: Timestamp,
 }
 
@@ -103,8 +104,8 @@ impl Calls<'_> {
     }
 }
 
-/// Checks each entry that the watcher has seen. Reports each token, and each `endless` entry, at
-/// most once.
+/// Checks each entry that was seen in the store during the run. Each lock, and each entry that
+/// doesn't expire in time, is reported at most once.
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Left {
     let mut check = Check::default();
     for event in events {
@@ -123,23 +124,25 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     }
 }
 
-/// The state of the leftover check while it processes the events in order.
+/// The state of the search for locks left behind, which processes the journal's events in order.
 #[derive(Default)]
 struct Check<'a> {
     clients: BTreeMap<String, Calls<'a>>,
-    /// The violations, by token or by the name of an entry that doesn't expire in time.
+    /// The violations, keyed by the lock's token, or by the entry's name if the entry doesn't
+    /// expire in time.
     violations: BTreeMap<&'a str, Violation>,
-    /// The keys and tokens of the tolerated leftover locks, grouped by the reason for tolerating
-    /// them.
+    /// The key and token of each lock that was left behind but tolerated, grouped by the reason for
+    /// tolerating it.
     by_excuse: BTreeMap<&'static str, BTreeSet<(&'a str, &'a str)>>,
-    /// For each key and token: the lock's `Leftover::first`, and the timestamp of its first
-    /// sighting.
+    /// Maps the key and token of each lock to two times: when the lock is assumed to have appeared
+    /// (`Leftover::first`), and when the watcher first saw it.
     first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
     /// The latest expiry of each suspended lock, by its token.
     suspended: BTreeMap<&'a str, Timestamp>,
     /// When the watcher sent its latest request.
     requested: Timestamp,
-    /// The value of `Leftover::first` for any lock that is new in the reply to the latest request.
+    /// If the watcher's latest reply contains a new lock, that lock is assumed to have existed
+    /// since this time. The value becomes its `Leftover::first`.
     new_since: Timestamp,
 }
 
@@ -174,7 +177,8 @@ impl<'a> Check<'a> {
         self.clients.entry(owner_of(&event.who)).or_default()
     }
 
-    /// Returns the lock in `event`, unless one of its client's recent calls needs it.
+    /// Returns the stored lock that `event` reports if it was left behind, which means that none of
+    /// its client's recent calls needs it.
     fn leftover(&mut self, event: &'a Event, failed: &Failed) -> Option<Leftover<'a>> {
         let What::StoredLock {
             key,
@@ -188,9 +192,9 @@ impl<'a> Check<'a> {
         let sighting = self.first.entry((key, token));
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
         let recently = failed.before(self.requested, scaled(RELEASE_GRACE));
-        // The coordination stores lock an at-most-once mark in order to change it under contention.
-        // The watchdog may do that long after the call has ended, so we check the age of such a
-        // lock instead of looking for its call.
+        // Under contention, the coordination stores lock an at-most-once call's in-progress marker
+        // in order to update it. The watchdog may do that long after the call has ended, so we
+        // check the age of such a lock instead of looking for its call.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
         let calls = self.clients.get(owner);
         let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
@@ -207,8 +211,8 @@ impl<'a> Check<'a> {
         })
     }
 
-    /// Records the reason why a leftover lock is tolerated, or a violation if there is no such
-    /// reason.
+    /// Records a violation for a lock that was left behind, or the reason why that lock is
+    /// tolerated.
     fn judge(&mut self, lock: &Leftover<'a>, events: &[Event], failed: &Failed) {
         let Leftover {
             key, token, owner, ..
@@ -239,13 +243,14 @@ impl<'a> Check<'a> {
     }
 }
 
-/// A sighting of a lock that no recent call of its client needs.
+/// A lock that was seen in the store, although none of its client's recent calls needs it.
 struct Leftover<'a> {
     key: &'a str,
     token: &'a str,
     owner: &'a str,
-    /// When the watcher requested the first snapshot that contained this lock, or the last listing
-    /// that didn't.
+    /// When this lock is assumed to have appeared. With snapshots, that is when the watcher
+    /// requested the first one that contained the lock. With listings, it is when the watcher
+    /// requested the last one that didn't.
     first: Timestamp,
     /// When the watcher sent the request that returned this lock.
     requested: Timestamp,
@@ -256,8 +261,8 @@ struct Leftover<'a> {
 }
 
 impl Leftover<'_> {
-    /// Returns the reason, if any, why this leftover lock is tolerated. The module docs list the
-    /// possible reasons.
+    /// Returns the reason, if any, why it is acceptable that this lock was left behind. The module
+    /// docs list the possible reasons.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
         let Leftover {
             key,
@@ -292,8 +297,9 @@ impl Leftover<'_> {
     }
 }
 
-/// Returns whether a fault may have blocked the owner's release between `from` and `to`, or a loss
-/// may have undone it. A snapshot or a lagging replica can bring a released lock back.
+/// Returns whether a fault between `from` and `to` may have stopped `owner` from releasing the
+/// lock, or a data loss may have undone the release. Restoring a snapshot or promoting a lagging
+/// replica can bring a released lock back.
 fn may_be_left(owner: &str, key: &str, from: Timestamp, to: Timestamp, failed: &Failed) -> bool {
     let client = owner.strip_prefix("client-").unwrap_or_default();
     failed.may_delay(client, from, to) || failed.losses_between(key, from, to).next().is_some()
@@ -323,8 +329,9 @@ fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
 
 /// Returns whether a call, given as `<function> <number>`, may need `key`.
 ///
-/// The journal records only the first key of a `Both..` call, so that call may need any key of its
-/// kind. A call or a key in an unknown format always matches.
+/// For calls that take two locks (`BothWaited` and `BothTried`), the journal records only the first
+/// key, so they match any key of the same kind. A call or a key in an unknown format always
+/// matches.
 fn may_need(call: &str, key: &str) -> bool {
     let (Some((function, number)), Some((kind, of_key))) =
         (call.split_once(' '), key.split_once(':'))
@@ -335,8 +342,8 @@ fn may_need(call: &str, key: &str) -> bool {
     let is_kind = match kind {
         "x" => is_any(&EXCLUSIVE) || is_any(&TICKETED),
         "rw" => is_any(&READERS_AND_WRITERS),
-        // The scheduler is a single call that runs for as long as its client does, so a job's
-        // leftover lock can only be detected at the end of a run.
+        // The scheduler is a single call that runs for as long as its client does, so a lock that
+        // the job leaves behind can only be detected at the end of a test run.
         "job" => return function == "Scheduled",
         "order" if is_any(&POSTING) => {
             return number.parse().is_ok_and(|order| lock_key(order) == key);
@@ -411,14 +418,15 @@ mod tests {
         ))
     }
 
+    /// The call was still running when the listing was requested, so its lock wasn't left behind.
     #[test]
-    fn a_lock_is_not_a_leftover_if_its_call_was_running_when_the_snapshot_was_requested() {
+    fn a_slow_listing_may_show_the_lock_of_a_call_that_has_since_ended() {
         assert!(is_listed_late(1_890, ""));
         assert!(!is_listed_late(40, ""));
     }
 
     #[test]
-    fn a_leftover_lock_is_a_violation_if_it_first_appeared_well_after_the_fault() {
+    fn a_fault_does_not_explain_an_unreleased_lock_that_appears_much_later() {
         let fault = "45000000 - broken server 40000000 45000000\n";
         assert!(!is_listed_late(
             1_890,
@@ -431,14 +439,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leftover_lock_is_tolerated_while_its_client_logs_nothing() {
+    fn an_unreleased_lock_is_tolerated_while_its_client_is_unresponsive() {
         let calls = "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n";
         let seen = "600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n";
         assert!(!is_wrong(&format!("{calls}{seen}")));
     }
 
     #[test]
-    fn a_lock_is_not_a_leftover_if_another_call_of_its_client_may_need_it() {
+    fn a_lock_may_remain_while_another_call_of_the_same_client_needs_it() {
         assert!(!seen_late("300000000 7.2 call Waited 1\n"));
         assert!(!seen_late(
             "300000000 7.2 call BothTried 2\n400000000 7.2 done ok\n"
@@ -449,13 +457,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leftover_lock_is_tolerated_only_if_the_fault_hit_its_owner_or_the_server() {
+    fn only_a_fault_of_the_owner_or_the_server_explains_an_unreleased_lock() {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
     }
 
-    /// The lock is seen 540 ms after its call has ended, which is 190 ms over the limit.
+    /// The lock is still in the store 540 ms after its call has ended, which exceeds the grace
+    /// period by 190 ms.
     #[test]
     fn a_stall_extends_the_grace_period_only_by_its_own_length() {
         let stall = |from: u64, to: u64| format!("{to}000000 - stall {from}000000 {to}000000\n");
@@ -474,8 +483,9 @@ mod tests {
         seen_late(&format!("{}{more}", replies.concat()))
     }
 
+    /// The release must also have been in flight shortly before the lock was seen.
     #[test]
-    fn a_leftover_lock_is_tolerated_only_if_its_own_release_was_slow_at_that_time() {
+    fn a_slow_release_explains_only_its_own_lock_remaining_in_the_store() {
         let seen_late = |more| seen_late_with_snapshots(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
@@ -520,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grace_period_for_a_lock_on_an_at_most_once_mark_starts_when_the_lock_appears() {
+    fn the_grace_period_of_a_lock_on_an_in_progress_marker_starts_when_it_is_first_seen() {
         let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }

@@ -1,7 +1,8 @@
 //! Checks the journal and the log of holders against the guarantees in `docs/guarantees.md`.
 //!
-//! Read `history.rs` first, for the terms and the journal's lines, and then `loss.rs`, for the
-//! faults. Each module here states its rule, its excuses, and what it can't see.
+//! Start with `history.rs`, which defines the terms and the journal's format, and then read
+//! `loss.rs`, which describes the faults. Each module here documents the rule that it checks, the
+//! cases that it tolerates, and what it can't detect.
 //!
 //! - `exclusion`: conflicting holders of a key don't overlap.
 //! - `fences`: the fencing tokens of a key increase from one holder to the next.
@@ -23,18 +24,18 @@
 //!
 //! # Deadlines
 //!
-//! This module itself checks that no locked function takes a step of work after its lease's
-//! deadline. The function writes a `late` line if it runs more than 5 ms after that deadline, and
+//! This module itself checks that no locked function does any work after its lease's deadline. The
+//! function writes a `late` line to the journal if it runs more than 5 ms after that deadline, and
 //! each such line is a violation.
 //!
 //! A lease can't stop a process that is paused between checking the lease and acting on it. For
-//! that reason, a step that happens more than 5 ms after its poll started is treated as
-//! *interrupted*. It writes no `late` line, and doesn't extend its hold.
+//! that reason, work that happens more than 5 ms after the start of the future's current poll is
+//! treated as *interrupted*. It causes no `late` line, and doesn't count as holding the lock.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! An *excuse* is a case that breaks a rule, but that the guarantees allow, mostly because a server
-//! has lost data. [`Excuses`] counts them for the report.
+//! The guarantees allow a rule to be broken in some cases, mostly after a server has lost data. The
+//! code calls such a case an *excuse*, and [`Excuses`] counts them for the report.
 //!
 //! All durations in these comments assume time scale 1, where the ttl is 800 ms.
 
@@ -97,12 +98,11 @@ pub(crate) struct Checked {
     pub(crate) exempt: Exempt,
     /// How many writes and reads of the lock-protected data were checked.
     pub(crate) operations: usize,
-    /// The number of comparisons between a hold and a snapshot of the store.
+    /// How many times a lock holder was compared with a snapshot of the store.
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many of those locks outlived their calls, but were tolerated because their release was
-    /// slow.
+    /// How many locks outlived their calls, but were tolerated because their release was slow.
     pub(crate) slow: usize,
     /// How many calls ended with `LockError::Lost`.
     pub(crate) lost: usize,
@@ -144,7 +144,8 @@ pub(crate) struct Exempt {
 }
 
 impl Exempt {
-    /// Returns whether the share of exempt time or of exempt pairs exceeds `share`.
+    /// Returns whether more than `share` of the time, or of the pairs of fencing tokens, was exempt
+    /// from the checks.
     pub(crate) fn is_above(&self, share: f64) -> bool {
         let (exempt, pairs) = self.pairs;
         #[allow(clippy::cast_precision_loss, reason = "some thousands")]
@@ -224,11 +225,11 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
     }
 }
 
-/// Returns whether a run has no violation once its `stall` lines are added.
+/// Returns whether a run passes the checks once the machine's stalls are taken into account.
 ///
-/// A stall extends time limits by its own length: the limits for releasing a lock, for saving an
-/// outcome and for noticing a loss. Two holders of a lock that the store hasn't lost are a
-/// violation even during a stall.
+/// A stall extends three time limits by its own duration: those for releasing a lock, saving an
+/// outcome and noticing a lost lock. It never explains two holders of a lock that the store hasn't
+/// lost.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
     check(&[journal, stalls].concat(), holders).passes()
 }
@@ -247,7 +248,7 @@ impl Checked {
     }
 }
 
-/// Returns the number of the client that a hold belongs to.
+/// Returns the ID of the client that held the lock.
 fn client(hold: &Hold) -> &str {
     hold.token.split('.').next().unwrap_or_default()
 }

@@ -17,17 +17,18 @@
 //!    that was known to be accepted before this write was sent. This rule spans all registers of
 //!    the key.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
-//! A violation is never tolerated, whatever faults were injected. However, the model knows only its
-//! own register's tokens, so a rejected write is always considered correct if a higher token was
-//! sent to another register of the key before the reply ([`Reply::Superseded`]). The report doesn't
-//! count these rejections.
+//! A violation is never tolerated, whatever faults were injected. However, the model only tracks
+//! the tokens of one register, so a rejected write is always considered correct if a higher token
+//! was sent to another register of the key before the reply ([`Reply::Superseded`]). The report
+//! doesn't count these rejections.
 //!
 //! # Blind spots
 //!
-//! The script rejects a low token even if the lock issued it by mistake, so this check says nothing
-//! about the order of the lock's tokens. `fences` checks that.
+//! This check doesn't verify that the lock issues its fencing tokens in order, because the
+//! `REDIS_SET` script rejects a low token even if the lock issued it by mistake. The `fences` check
+//! covers that.
 
 use std::collections::BTreeMap;
 
@@ -207,7 +208,8 @@ struct Pending<'a> {
     number: usize,
     /// The fencing token of a write, or 0 for a read.
     fence: u64,
-    /// The key's highest token that was known to be accepted when this request was sent.
+    /// The highest fencing token that was known to be accepted for the key when this request was
+    /// sent.
     accepted: u64,
 }
 
@@ -232,7 +234,8 @@ impl<'a> Tokens<'a> {
         *sent = fence.max(*sent);
     }
 
-    /// Records the token of an accepted write, and returns a violation if it breaks rule 2.
+    /// Records the fencing token of an accepted write. Returns a violation if a higher token was
+    /// known to be accepted for the same key before the write was sent.
     fn answered(&mut self, event: &Event, pending: &Pending<'a>) -> Option<Violation> {
         if event.what != What::Wrote(true) {
             return None;
@@ -325,7 +328,8 @@ mod tests {
         assert!(!is_wrong("1 a write k@1 5 10\n3 b read k@1\n4 b was 0\n"));
     }
 
-    /// Each second has its own register, but all registers of a key share the last token.
+    /// The clients write to a new Redis value each second, but all values that one lock protects
+    /// share the record of the last accepted fencing token.
     #[test]
     fn fencing_tokens_are_compared_across_all_values_that_one_lock_protects() {
         assert!(is_wrong(

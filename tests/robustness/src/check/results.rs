@@ -11,7 +11,7 @@
 //! received it. From then on, no run with another token may begin, and no other result may be saved
 //! or returned. Before that, the function may run any number of times.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
 //! - **The other run was overtaken**: it had lost its lock before the result was saved. It may
 //!   still begin, or return its result within its own process, but must not save it. A run is
@@ -45,9 +45,9 @@ struct RunEvent<'a> {
     what: &'static str,
     /// Whether this event proves that the run's result was saved.
     is_saved: bool,
-    /// Whether the result was returned to a call other than the one that ran the function, and that
-    /// call began before the run's `settled` line. In that case, the run's process may still have
-    /// been trying to save the result.
+    /// Whether the run's process may still have been trying to save this result when it was
+    /// returned. That is the case if it was returned to a call that didn't run the function itself,
+    /// and that began before the run's `settled` line.
     is_pending: bool,
 }
 
@@ -56,7 +56,7 @@ struct Run<'a> {
     worker: &'a str,
     /// When the run's lock was requested.
     since: Timestamp,
-    /// The timestamp of the run's first `believes` line.
+    /// When the run first recorded its lease deadline in the journal.
     began: Timestamp,
     /// The latest lease deadline that the run saw.
     until: Timestamp,
@@ -109,7 +109,7 @@ fn acts<'a>(
     runs: &BTreeMap<&str, Run<'_>>,
 ) -> BTreeMap<&'a str, Vec<RunEvent<'a>>> {
     let mut all: BTreeMap<&str, Vec<RunEvent<'_>>> = BTreeMap::new();
-    // When each worker's current call began, and when each run's result was settled.
+    // When each worker's current call began, and when each run stopped trying to save its result.
     let (mut called, mut settled) = (
         BTreeMap::<&str, Timestamp>::new(),
         BTreeMap::<&str, Timestamp>::new(),
@@ -120,8 +120,8 @@ fn acts<'a>(
                 called.insert(&event.who, event.at);
                 continue;
             }
-            // Ignore a release that happened before the function began, because it says nothing
-            // about the function's result.
+            // Ignore a release that happened before the function began, because it is unrelated to
+            // the function's result.
             What::Settled { token }
                 if runs.get(&**token).is_some_and(|run| run.began < event.at) =>
             {
@@ -136,8 +136,8 @@ fn acts<'a>(
                 );
                 let is_own = run.is_some_and(|run| run.worker == event.who && called < run.began);
                 let is_pending = !is_own && settled.get(&**token).is_none_or(|at| called <= *at);
-                // A process shares a result among its callers before it's saved. Another process
-                // can only receive a saved result.
+                // Only a result that reaches another process is known to be saved, because callers
+                // in the same process can receive it before it is saved.
                 let is_shared = run.is_none_or(|run| process(run.worker) == process(&event.who));
                 (key, token, "was returned", !is_shared, is_pending)
             }
@@ -168,7 +168,7 @@ fn acts<'a>(
     all
 }
 
-/// Returns the number of a worker's client.
+/// Returns the ID of the client that a worker belongs to.
 fn process(worker: &str) -> &str {
     worker.split('.').next().unwrap_or(worker)
 }
@@ -186,8 +186,8 @@ fn wrong(
     let mut saved: Option<&RunEvent<'_>> = None;
     for act in acts {
         if let Some(saved) = saved.filter(|saved| saved.token != act.token) {
-            // Either run may have saved first and then lost its result, so the search starts at the
-            // earlier request.
+            // Look for a data loss since the earlier of the two lock requests, because either run
+            // may have saved its result first and then lost it.
             let mut losses = failed.losses_between(key, since(saved).min(since(act)), act.at);
             if is_overtaken(key, act, saved, runs, failed) {
                 excuses.add("runs or results of an overtaken call", 1);
@@ -206,7 +206,8 @@ fn wrong(
                 });
             }
         }
-        // An older run's line may be written late, and must not replace a newer result.
+        // Keep the result of the newer run, because an older run's journal line may be written
+        // late.
         if act.is_saved && saved.is_none_or(|saved| since(saved) <= since(act)) {
             saved = Some(act);
         }
@@ -214,8 +215,9 @@ fn wrong(
     None
 }
 
-/// Returns whether the run of `act` had lost its lock before `saved`, by a loss or by expiry. That
-/// run can't have saved its result, so only its own process may return it.
+/// Returns whether the run that `act` belongs to had lost its lock before `saved`, because the
+/// store lost data or the lease expired. That run can't have saved its result, so only its own
+/// process may return the result.
 fn is_overtaken(
     key: &str,
     act: &RunEvent<'_>,
@@ -330,9 +332,10 @@ mod tests {
         ));
     }
 
-    /// The store was down for longer than the ttl. The process is still trying to save its result.
+    /// The store was down for longer than the ttl, so the lease has expired. The process that ran
+    /// the function is still trying to save the result.
     #[test]
-    fn the_result_of_a_run_whose_lease_expired_may_be_returned_only_in_its_own_process() {
+    fn after_a_lease_expires_its_result_may_be_shared_only_within_the_process() {
         let after = |until: u64, caller: &str| {
             let run = format!("100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b {until}\n");
             is_wrong(
@@ -345,8 +348,9 @@ mod tests {
         );
     }
 
+    /// The lease of the call that computed the result has expired.
     #[test]
-    fn a_run_whose_lease_expired_may_share_its_result_only_until_the_save_is_rejected() {
+    fn an_unsaved_result_may_be_shared_only_until_the_store_rejects_it() {
         let after = |journal: &str| {
             let run = "90000000 2.5 call pay\n100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b 890000000\n";
             is_wrong(

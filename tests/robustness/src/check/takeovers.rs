@@ -9,13 +9,14 @@
 //! 2. No run begins after a run that was scheduled for a later time. That scheduled time is the
 //!    run's *due time*.
 //!
-//! # Excuses
+//! # Tolerated cases
 //!
 //! - **The store may have lost the job's state or its lock** between the two runs. A failover or a
 //!   restart from a snapshot counts only if the earlier run began within the replication lag.
-//! - For rule 2: **one of the runs came from a wrong clock.** The job must not stay stuck after
-//!   such a run. The faults step a client's clock by an hour, and the job is due every few seconds,
-//!   so this excuse applies only if the two due times are more than [`WRONG_CLOCK_SECS`] apart.
+//! - For rule 2: **one of the runs was scheduled by a client with a wrong clock.** The job must not
+//!   stay stuck after such a run. The faults move a client's clock by an hour, and the job is due
+//!   every few seconds, so this case applies only if the two due times are more than
+//!   [`WRONG_CLOCK_SECS`] apart.
 
 use std::collections::BTreeSet;
 
@@ -25,10 +26,12 @@ use crate::history::{Event, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// The number of digits in a due time, which is in seconds. A trigger's time has more digits.
+/// The number of digits in the key of a scheduled run, whose time is in seconds. The key of a
+/// manually triggered run uses milliseconds, so it has more digits.
 const DUE_DIGITS: usize = 10;
 
-/// Only a wrong clock can explain a gap this large between two consecutive due times.
+/// If two consecutive runs were scheduled more than this many seconds apart, a client's clock must
+/// have been wrong.
 pub(super) const WRONG_CLOCK_SECS: u64 = 3_000;
 
 /// The key of a run, and when it began.
@@ -57,7 +60,8 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
         } else {
             None
         };
-        // All due times have the same number of digits, so their keys sort chronologically.
+        // Comparing the keys as strings is enough, because all scheduled times have the same number
+        // of digits.
         let mut overtaken = overtaken.filter(|(other, _)| *other > key);
         let is_of_wrong_clock =
             |(other, _): &mut Begun<'_>| due(other) > due(key) + WRONG_CLOCK_SECS;
@@ -108,8 +112,9 @@ mod tests {
     use super::*;
     use crate::history::read;
 
-    /// Returns whether the check finds a violation if client 1 begins the run for second 7 at time
-    /// 10, and client 2 begins the run for `next` at time 50.
+    /// Returns whether the check finds a violation in the following journal, with `more` added. At
+    /// timestamp 10, client 1 begins the run scheduled for second 7. At timestamp 50, client 2
+    /// begins the run scheduled for `next`.
     fn is_wrong(next: &str, more: &str) -> bool {
         let events = read(&format!(
             "10 1.j began job:0@7\n50 2.j began job:0@{next}\n{more}"
@@ -134,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_order_runs_are_blamed_on_a_wrong_clock_only_if_they_are_far_apart() {
+    fn a_wrong_clock_explains_out_of_order_runs_only_if_they_are_far_apart() {
         for (later, violations) in [(4_600, 0), (1_060, 1)] {
             let events = read(&format!(
                 "10 1.j began job:0@{later}\n20 1.j finished job:0@{later}\n50 2.j began job:0@1000\n"
@@ -145,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_or_out_of_order_run_is_tolerated_only_if_data_was_lost_between_the_runs() {
+    fn data_loss_between_two_runs_explains_a_dropped_or_out_of_order_run() {
         assert!(!is_wrong("6", "30 - lost 30 30 30 * flush\n"));
         assert!(is_wrong("6", "60 - lost 60 60 60 * flush\n"));
         assert!(is_wrong("8", "30 - broken 1 30 31\n"));

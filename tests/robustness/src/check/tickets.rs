@@ -1,4 +1,5 @@
-//! Checks that a ticket starts work at most once, and tells `exclusion` when a lock was suspended.
+//! Checks that the ticket of a suspended lock can be used to resume it at most once. This module
+//! also provides the `exclusion` check with the periods in which locks were suspended.
 //!
 //! The check reads the journal's `suspended`, `resumes`, `resumed` and `lost` lines. These lines
 //! identify a ticket by the token of its lock.
@@ -7,11 +8,11 @@
 //!
 //! A ticket has at most one `resumed` line.
 //!
-//! # Excuse
+//! # Tolerated case
 //!
-//! A second use is tolerated if the store may have lost its record of the previous use
-//! (`Loss::forgets_result`). The loss must overlap the time from the first attempt to use the
-//! ticket until its repeated use. A clock step doesn't count as such a loss, and neither does a
+//! A ticket may work a second time if the store may have lost its record of the previous use
+//! (`Loss::forgets_result`). The data loss must overlap the time from the first attempt to use the
+//! ticket until its repeated use. A clock jump doesn't count as such a loss, and neither does a
 //! failover in which `replica_acks` covers all replicas.
 //!
 //! # Blind spots
@@ -64,8 +65,9 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-/// Returns a hold and its lease for each suspended lock. The hold lasts from the reply to `suspend`
-/// until the first attempt to resume the lock, or until the lock may have expired.
+/// Returns the period in which each suspended lock must have stayed held, together with its lease.
+/// The period lasts from the reply to `suspend` until the first attempt to resume the lock, or
+/// until the lock may have expired.
 pub(super) fn suspensions(events: &[Event]) -> Vec<(Hold, Leased)> {
     let attempts = first_attempts(events);
     let suspension = |event: &Event| {
@@ -91,7 +93,8 @@ pub(super) fn suspensions(events: &[Event]) -> Vec<(Hold, Leased)> {
             deadlines: vec![(event.at, expiry)],
         };
 
-        // A late reply proves nothing, because the lock may have expired before it arrived.
+        // Skip the suspension if the reply to `suspend` came so late that the lock may already have
+        // expired.
         (hold.from < hold.to).then_some((hold, lease))
     };
     events.iter().filter_map(suspension).collect()
@@ -134,8 +137,9 @@ mod tests {
         }
     }
 
+    /// A suspension ends when the lock is resumed, when the store loses it, or when it expires.
     #[test]
-    fn a_suspended_lock_excludes_others_until_it_is_resumed_or_lost_or_expires() {
+    fn a_suspended_lock_excludes_other_holders_until_the_suspension_ends() {
         let other = |at: u64| format!("{at} start 1.1/a x x:1\n");
         assert_eq!(broken("", &other(30)), [Promise::Exclusion]);
         assert_eq!(broken("20 2.r resumes t\n", &other(30)), []);
@@ -143,8 +147,9 @@ mod tests {
         assert_eq!(broken("", &other(900_000_000)), []);
     }
 
+    /// A lock whose caller never received a ticket isn't treated as suspended at all.
     #[test]
-    fn a_suspended_lock_is_a_leftover_if_it_has_no_ticket_or_outlives_its_suspension() {
+    fn a_suspended_lock_must_not_outlive_its_suspension() {
         let seen = |token: &str, millis: u64| {
             let at = millis * 1_000_000;
             let activity = format!("{at} 0.1 call Tried 3\n");

@@ -24,24 +24,26 @@ pub(super) struct Worker {
     pub(super) locks: LockManager,
     pub(super) store: MultiplexedConnection,
     pub(super) journal: Arc<Journal>,
-    /// The folder that contains the holder log and the effects.
+    /// The folder that contains the log of lock holders, and the side effects of at-most-once
+    /// calls.
     pub(super) folder: PathBuf,
     /// The violations that the client itself has detected.
     pub(super) complaints: Arc<Mutex<Vec<String>>>,
 }
 
-/// Describes the work that a body does.
+/// Describes the work that a locked function does.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Work {
     pub(super) steps: u32,
     /// Whether the function writes to the data that its lock protects.
     pub(super) writes: bool,
-    /// Whether the body checks its lease before each step. This is for bodies that aren't cancelled
-    /// when the lock is lost.
+    /// Whether the locked function checks its lease before each unit of work. This is for functions
+    /// that aren't cancelled when the lock is lost.
     pub(super) checks_lease: bool,
 }
 
-/// The longest time from the start of a poll to the body's step, unless the process is paused.
+/// The longest time from the start of a poll until the locked function does its work, unless the
+/// process is paused.
 const ONE_POLL: Duration = Duration::from_millis(5);
 
 impl Worker {
@@ -76,7 +78,7 @@ impl Worker {
         }
         let mut deadline = self.journal_lease(lease, keys, Timestamp::ZERO);
         for step in 0..work.steps {
-            // This sleep sets the pace of the steps.
+            // This sleep determines how long each unit of work takes.
             tokio::time::sleep(scaled_millis(3)).await;
             if work.checks_lease {
                 lease.ensure_held()?;
@@ -113,8 +115,8 @@ impl Worker {
             }
             return until.max(deadline);
         }
-        // The watchdog's thread may detect a loss before the body first checks its lease. In that
-        // case, lateness is measured from that check.
+        // The watchdog's thread may detect a lost lock before the function has ever read its lease
+        // deadline. In that case, use the current time as the deadline.
         let deadline = if deadline == Timestamp::ZERO {
             now
         } else {
@@ -128,7 +130,7 @@ impl Worker {
         deadline
     }
 
-    /// Makes a fenced write to the key's current register.
+    /// Writes to the Redis value that the lock on `key` protects, using the fencing token.
     async fn write(&self, key: &str, fence: FencingToken) {
         let (register, value) = (register_of(key), Timestamp::now().as_nanos());
         self.journal
@@ -163,7 +165,7 @@ impl Worker {
         self.journal.note(&self.name, &format!("counted {value}"));
     }
 
-    /// Reads the key's current register without a lock.
+    /// Reads the Redis value that the lock on `key` protects, without taking the lock.
     pub(super) async fn read(&self, key: &str) {
         let register = register_of(key);
         self.journal.note(&self.name, &format!("read {register}"));

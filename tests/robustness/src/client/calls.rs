@@ -36,8 +36,8 @@ const LONG_HELD: u32 = 3;
 const ORDER_PERIOD: Duration = Duration::from_millis(100);
 /// A call may repeat any of this many earlier orders.
 const EARLIER_ORDERS: u32 = 100;
-/// Half of the charge calls repeat one of this many recent charges, so they find in-doubt keys both
-/// before and after `settle` has passed.
+/// Half of the charge calls retry one of this many recent charges. That way, they encounter
+/// in-doubt keys both before and after `settle` has passed.
 const EARLIER_CHARGES: u32 = 20;
 
 /// Returns the order that all customers are currently paying.
@@ -117,16 +117,17 @@ pub(crate) const PERMITTED: [Call; 4] = [
 ];
 /// The idempotent calls. Each order has its own key.
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
-/// The at-most-once calls. Their keys contain order numbers.
+/// The at-most-once calls. Their lock keys contain order numbers.
 pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
-/// The HTTP requests. They also use order numbers.
+/// The calls that send HTTP requests. Their idempotency keys are based on order numbers.
 pub(crate) const POSTING: [Call; 1] = [Call::Posted];
-/// The calls that pass an exclusive lock on with a ticket. `tickets.rs` has their tasks.
+/// The calls that suspend an exclusive lock, and resume it with a ticket. The tasks that make them
+/// are in `tickets.rs`.
 pub(crate) const TICKETED: [Call; 2] = [Call::Suspended, Call::Resumed];
 
 impl Call {
-    /// Whether dropping the call stops its locked function. The history can't represent a function
-    /// that outlives its call.
+    /// Whether dropping the call stops its locked function. Other calls must not be dropped,
+    /// because the recorded history can't represent a function that outlives its call.
     fn is_cancellable(self) -> bool {
         !matches!(self, Call::Blocking | Call::Posted)
     }
@@ -142,8 +143,8 @@ impl Call {
     }
 }
 
-/// Returns the calls of the task with this number. Task 0 holds its locks for a long time, so that
-/// nearly every fault hits a lease.
+/// Returns the kinds of calls that a task makes. Task 0 holds its locks for a long time, so that
+/// nearly every fault happens while a lock is held.
 fn call_mix(task: usize, only_exclusive: bool) -> &'static [Call] {
     match task {
         0 => &LONG_RUNNING,
@@ -228,9 +229,9 @@ pub(super) async fn journaled<T>(
     outcome
 }
 
-/// Picks two different keys. The long-running task avoids some keys, so that the other tasks make
-/// progress. Each client prefers one of the avoided keys, so that its tasks contend for the lock
-/// and hand it over.
+/// Picks two different keys for a call. The long-running task leaves some keys alone, so that the
+/// other tasks make progress. Each client prefers one of those keys, so that its tasks contend for
+/// the same lock and hand it over to each other.
 pub(super) fn keys(
     random: &mut Rng,
     call: Call,
@@ -282,12 +283,12 @@ fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
             }
         }
         Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
-        // These calls run long enough to need renewals. A fault can then end the lease while the
-        // at-most-once mark still says that the call is running.
+        // Let some charges run long enough to need renewals. A fault can then end the lease while
+        // the call is still marked as in progress in the store.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // The sibling calls should together take about as long as one ordinary call, and two locks
-        // should only be held briefly.
+        // Keep these short. The two concurrent calls of `Siblings` should together take about as
+        // long as one ordinary call, and a call with two locks should only hold them briefly.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {

@@ -20,8 +20,8 @@ use crate::scale::{scaled, scaled_millis};
 use crate::timestamp::Timestamp;
 
 const SETTLE: Duration = Duration::from_millis(400);
-/// How long the provider hides an effect from `recover`. A call that doesn't wait for `settle`
-/// repeats the effect.
+/// How long the payment provider takes to make a charge visible to `recover`. A call that didn't
+/// wait for `settle` would miss the charge, and repeat it.
 pub(crate) const LAG: Duration = Duration::from_millis(300);
 
 /// The name of the caller that finishes the charges at the end of a run.
@@ -71,8 +71,8 @@ pub(super) async fn charge(
     Err(error)
 }
 
-/// Calls a charge with `recover` until it succeeds. Returns the last error if that takes longer
-/// than `timeout`.
+/// Retries a charge that uses `recover` until it succeeds. Returns the last error if that takes
+/// longer than `timeout`.
 pub(crate) async fn finish(
     locks: &LockManager,
     folder: &Path,
@@ -146,8 +146,8 @@ impl From<LockError> for ChargeError {
 /// What the locked function of a call does.
 struct Plan<'a> {
     work: Option<(&'a Worker, Work)>,
-    /// Whether the effect happens before the work. If it does, a fault or an impatient caller can
-    /// stop the function after the effect.
+    /// Whether the side effect happens before the rest of the function's work. If it does, a fault
+    /// or an impatient caller can stop the function after the side effect.
     is_early: bool,
     has_effect: bool,
     error: Option<ChargeError>,
@@ -175,7 +175,8 @@ impl<'a> Customer<'a> {
         }
     }
 
-    /// Returns the receipt, which identifies the call that had the effect.
+    /// Does the planned work and side effect. Returns a receipt, which identifies the call that
+    /// made the charge.
     async fn run(&self, plan: Plan<'_>, lease: &Lease) -> Result<String, ChargeError> {
         let marked = Timestamp::now();
         if plan.has_effect && plan.is_early {
@@ -220,7 +221,7 @@ impl<'a> Customer<'a> {
     async fn find(&self) -> Result<Option<String>, ChargeError> {
         let asked = Timestamp::now();
         let text = std::fs::read_to_string(self.effects()).unwrap_or_default();
-        // Another process may be writing the last line.
+        // Ignore an incomplete last line, because another process may still be writing it.
         let mut events = read(text.rsplit_once('\n').map_or("", |(lines, _)| lines)).into_iter();
         let found = events.find(|event| {
             matches!(event.what, What::Effect { .. }) && event.at + scaled(LAG) <= asked

@@ -60,7 +60,8 @@ pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), 
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
 pub(super) async fn siblings(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
-    // Both calls use the same worker name, so the journal couldn't tell their writes apart.
+    // Turn off writes, because both nested calls use the same worker name, so their writes would be
+    // indistinguishable in the journal.
     let work = Work {
         writes: false,
         ..work
@@ -125,7 +126,8 @@ pub(super) async fn finished(
         )
         .await;
     if held.is_err() {
-        // If the function were wrongly cancelled, that would happen at this await point.
+        // Await once more after losing the lock, so that the test notices if the function is
+        // wrongly cancelled.
         tokio::time::sleep(scaled_millis(20)).await;
     }
     ended.store(true, Ordering::Relaxed);

@@ -18,15 +18,15 @@ pub(crate) const JOB: &str = "job:0";
 pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     worker.journal.note(&worker.name, "call Scheduled 0");
     let job = |run| {
-        // Some runs are still working when the next run is due, and last longer than their initial
-        // lease.
+        // Make some runs so long that they overlap the next scheduled time and outlive their
+        // initial lease.
         let steps = if random.u8(..5) == 0 {
             random.u32(300..500)
         } else {
             random.u32(2..60)
         };
-        // A run may be dropped without writing a journal line, so each run needs its own worker
-        // name.
+        // Give each run its own worker name, because a run may be dropped without recording its end
+        // in the journal.
         run_once(
             Worker {
                 name: format!("{}-{}", worker.name, Timestamp::now()),
@@ -52,7 +52,8 @@ pub(super) async fn operate(locks: LockManager, mut random: Rng) {
         .await
         .is_ok()
     {
-        // Either request may fail during a fault. The checks apply whether or not it took effect.
+        // Ignore errors, because triggering or pausing the job may fail during a fault. The checks
+        // apply whether or not the request took effect.
         let _ = if random.bool() {
             locks.trigger_job(JOB).await.map(drop)
         } else {

@@ -54,7 +54,7 @@ const TASKS: usize = 5;
 /// makes at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
-/// The suffix that turns a key into the key of its at-most-once mark.
+/// The suffix that is appended to a key to name the in-progress marker of its at-most-once call.
 pub(crate) const MARK: &str = "%distlock.mark";
 
 /// The configuration of a client process, which is passed as command-line arguments.

@@ -9,8 +9,8 @@ use harness::holders::Kind;
 use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
 
-/// How long results are retained. This is longer than any run, and nothing on the servers expires
-/// later.
+/// How long results are retained. This is longer than any test run, and is the longest expiry that
+/// the test sets.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
 /// Pays an order. A saved result can only be replayed by the function that saved it, so all

@@ -57,7 +57,7 @@ pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), 
     Ok(())
 }
 
-/// Responds with the token of its lock.
+/// Handles an HTTP request, and responds with the token of the lock that it runs under.
 async fn handle(
     worker: Worker,
     order: u32,

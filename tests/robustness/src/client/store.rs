@@ -18,8 +18,8 @@ use crate::scale::scaled;
 use crate::settings::Plant;
 use crate::timestamp::Timestamp;
 
-/// Forwards every request to the real store, unless the planted fault changes it. Records grants,
-/// saved results and slow releases in the journal.
+/// Forwards every request to the real store, unless a deliberately planted bug changes it. Records
+/// granted locks, saved results and slow releases in the journal.
 #[derive(Debug)]
 pub(super) struct ClientStore {
     pub(super) store: Arc<dyn Store>,
@@ -29,8 +29,8 @@ pub(super) struct ClientStore {
     pub(super) planted: Option<Planted>,
 }
 
-/// The timeout for the requests that a planted fault sends itself. A healthy server responds well
-/// within it.
+/// The timeout for the requests that a planted bug sends directly to the server. A healthy server
+/// responds well within it.
 const PLANT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Releases that take longer than this are recorded in the journal.
@@ -40,8 +40,8 @@ const SLOW: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Planted {
     pub(super) plant: Plant,
-    /// The URL of the lock server. Some faults use it to send commands that no real store would
-    /// send.
+    /// The URL of the lock server. Some planted bugs use it to send commands that a correct store
+    /// would never send.
     pub(super) server: String,
 }
 
@@ -141,8 +141,8 @@ impl ClientStore {
         }
     }
 
-    /// Journals a release after which the lock may still be in the store, or may still be set by a
-    /// delayed request.
+    /// Records a release in the journal if it may not have freed the lock: either it failed, or a
+    /// delayed request may still set the lock.
     fn note_if_open(
         &self,
         lock: &Lock<'_>,
@@ -271,8 +271,8 @@ impl Store for ClientStore {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        // Record this before sending the request, because the client may be killed before the reply
-        // arrives.
+        // Record the skipped runs before sending the request, because the client may be killed
+        // before the reply arrives.
         for key in job::new_skips(old, new) {
             self.journal.note(&self.client, &format!("skipped {key}"));
         }
@@ -293,8 +293,8 @@ mod tests {
     use super::*;
     use crate::history::{Event, What, read};
 
-    /// Without these journal lines, the results check would be too lenient, and the exclusion check
-    /// too strict.
+    /// The checks depend on these journal lines. Without them, the `results` check would be too
+    /// lenient, and the `exclusion` check too strict.
     #[tokio::test]
     async fn grants_and_releases_are_recorded_in_the_journal() {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_renewal_is_recorded_as_a_slow_release_only_if_it_saves_a_result() {
+    async fn a_slow_renewal_that_saves_a_result_is_recorded_as_a_slow_release() {
         let (file, slow) = (tempfile::NamedTempFile::new().unwrap(), TestStore::new());
         slow.delay(2 * SLOW);
         let journal = Journal::open(file.path());

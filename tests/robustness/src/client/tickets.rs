@@ -89,8 +89,8 @@ async fn suspend(worker: &Worker, key: u32, mut random: Rng) -> Result<Ticket, L
     let guard = lock.acquire().await?;
     work(worker, &key, &guard, &mut random).await?;
 
-    // Suspend for a full ttl, because a shorter suspension could expire before a lost reply is
-    // retried. The call would then report a lost lock before the deadline of its lease.
+    // Suspend the lock for a full ttl. If a reply is lost, a shorter suspension could expire before
+    // the request is retried, and the call would then report a lost lock before its lease deadline.
     let sent = Timestamp::now();
     let ticket = guard.suspend(ttl()).await?;
 

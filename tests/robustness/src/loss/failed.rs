@@ -46,7 +46,8 @@ impl Failed {
         self.stalls.iter().map(|stall| stall.within(from, to)).sum()
     }
 
-    /// Returns the end of a time limit that starts at `from`, not counting time spent in stalls.
+    /// Returns the time that is `limit` after `from`, not counting the time in which the machine
+    /// stalled.
     pub(crate) fn deadline(&self, from: Timestamp, limit: Duration) -> Timestamp {
         let mut deadline = from.saturating_add(limit);
         for stall in &self.stalls {
@@ -57,7 +58,8 @@ impl Failed {
         deadline
     }
 
-    /// Returns the start of a time limit that ends at `to`, not counting time spent in stalls.
+    /// Returns the time that is `limit` before `to`, not counting the time in which the machine
+    /// stalled.
     pub(crate) fn before(&self, to: Timestamp, limit: Duration) -> Timestamp {
         let mut start = to.saturating_sub(limit);
         for stall in self.stalls.iter().rev() {
@@ -102,8 +104,8 @@ impl Failed {
         exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// Returns the losses that could explain why an entry of `key`, which was requested at `since`,
-    /// was missing at `next`.
+    /// Returns the data losses that could explain why an entry for `key` was missing at `next`,
+    /// although it was requested at `since`.
     pub(crate) fn losses_between<'a>(
         &'a self,
         key: &'a str,
@@ -165,8 +167,9 @@ mod tests {
         );
     }
 
+    /// The test checks the share of time in which data loss makes a run exempt from the checks.
     #[test]
-    fn overlapping_data_losses_count_once_towards_the_time_exempt_from_checks() {
+    fn overlapping_data_losses_are_not_counted_twice() {
         let failed = |losses| {
             Failed {
                 losses,
@@ -189,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_loss_affects_only_locks_on_the_lost_keys_requested_before_the_loss_ended() {
+    fn a_data_loss_does_not_affect_other_keys_or_later_locks() {
         let failed = |keys: &[&str]| {
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             Failed {
@@ -212,9 +215,10 @@ mod tests {
         assert!(!is_forgotten(failed(&[]), 210, 300) && !is_forgotten(failed(&[]), 100, 199));
     }
 
+    /// A charge is stored in two hash slots, one for its key and one for its in-progress marker.
     /// The slot numbers come from `CLUSTER KEYSLOT`.
     #[test]
-    fn a_node_losing_data_affects_a_charge_only_if_it_stores_the_key_or_at_most_once_mark() {
+    fn data_loss_on_a_cluster_node_affects_only_the_charges_in_its_slots() {
         let concerns = |slots: &str| {
             let keys = vec!["x:1".to_owned(), slots.to_owned()];
             Loss { keys, ..loss() }.concerns("charge:1")
@@ -223,8 +227,9 @@ mod tests {
         assert!(!concerns("0-100"));
     }
 
+    /// If another fault delays that renewal, the holder has until its lease expires.
     #[test]
-    fn a_lost_lock_must_be_noticed_by_the_next_renewal_unless_another_fault_delays_it() {
+    fn a_holder_must_notice_a_lost_lock_at_its_next_renewal() {
         let ends = |broken: &[Broken]| {
             let failed = Failed {
                 broken: broken.to_vec(),
@@ -248,7 +253,8 @@ mod tests {
             ends(&broken("7", 300, 400)),
             Timestamp::from_millis(210 + 800 + 50)
         );
-        // An earlier server fault delays the renewal. The fault that caused the loss doesn't.
+        // An earlier server fault extends the time to notice the lost lock, but the fault that
+        // caused the data loss doesn't.
         assert_eq!(
             ends(&broken("server", 10, 20)),
             Timestamp::from_millis(210 + 800 + 50)
@@ -262,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn time_limits_exclude_stalled_time() {
+    fn time_limits_are_paused_while_the_machine_stalls() {
         let failed = Failed::of(&read("20 - stall 10 20\n70 - stall 40 70\n"));
         let (at, nanos) = (Timestamp::from_nanos, Duration::from_nanos);
         let deadlines = [(0, 10), (0, 11), (15, 10), (0, 31), (70, 5)];
