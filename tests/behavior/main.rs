@@ -118,11 +118,11 @@ const SAMPLE: &[&str] = &[
     "at_most_once::crash_leaves_the_key_in_doubt",
     "at_most_once::definite_error_does_not_leave_the_key_in_doubt",
     "at_most_once::recovered_result_is_saved",
-    "at_most_once::success_leaves_no_mark",
+    "at_most_once::a_successful_call_leaves_no_in_progress_marker_behind",
     "at_most_once::a_successful_call_takes_two_to_four_requests",
     "doubts::only_in_doubt_keys_are_listed",
     "jobs::a_failed_run_is_recorded",
-    "jobs::triggers_and_pauses_reach_the_replicas",
+    "jobs::a_job_can_be_triggered_and_paused_from_another_process",
     "standby::a_standby_polls_about_once_a_second",
     "standby::three_candidates_take_over_from_each_other_in_turn",
     "names::a_process_follows_a_dns_change",
@@ -135,7 +135,7 @@ const SAMPLE: &[&str] = &[
     "revoke::revoke_alone_does_not_free_the_lock",
     "revoke::an_unknown_token_revokes_nothing",
     "tickets::tickets_either_work_or_are_rejected_as_unsupported",
-    "tickets::exactly_one_of_many_resumers_wins",
+    "tickets::only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds",
     #[cfg(feature = "all-stores")]
     "command::migrate_reports_the_schema_and_doctor_confirms_the_permissions",
 ];
@@ -170,7 +170,7 @@ const ENGINE_SAMPLE: &[&str] = &[
     "reentrancy::fencing_tokens_increase_across_nested_calls",
     "reentrancy::a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock",
     "reentrancy::nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key",
-    "queue::local_waiter_inherits_the_queue_position_of_one_that_timed_out",
+    "queue::local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out",
 ];
 
 /// The modules with tests that wait for half a minute or more.
