@@ -6,10 +6,10 @@ mod socket {
 
     /// The base scenario, in which the socket never fills up and the server stays silent.
     const SILENT: Scenario = Scenario {
-        // Two callers, one with a small command and one with a large one, cover every combination.
-        // The size of the first command doesn't matter, because it is always written immediately on
-        // an idle connection.
+        // On an idle connection, the first command is written immediately whatever its size. Either
+        // caller can be first, so the second command is explored in both sizes.
         callers: &[Size::Small, Size::Large],
+        starts_busy: false,
         has_reader_started: true,
         room: usize::MAX,
         write_event: None,
@@ -44,6 +44,17 @@ mod socket {
     }
 
     #[test]
+    fn commands_that_wait_in_the_queue_together_receive_their_own_replies() {
+        for callers in [&[Size::Small; 3], &[Size::Small, Size::Small, Size::Large]] {
+            explore(Scenario {
+                callers,
+                starts_busy: true,
+                ..SILENT
+            });
+        }
+    }
+
+    #[test]
     fn writing_resumes_when_a_full_socket_has_room_again() {
         // The socket has room for only five bytes, so the first write stops partway through a
         // command.
@@ -68,18 +79,24 @@ mod socket {
 
     #[test]
     fn a_write_error_leaves_no_caller_waiting() {
-        explore(Scenario {
-            write_event: Some(WriteEvent::Error),
-            ..SILENT
-        });
+        for room in [usize::MAX, 5] {
+            explore(Scenario {
+                room,
+                write_event: Some(WriteEvent::Error),
+                ..SILENT
+            });
+        }
     }
 
     #[test]
     fn a_closed_connection_leaves_no_caller_waiting() {
-        explore(Scenario {
-            read_event: Some(ReadEvent::Close),
-            ..SILENT
-        });
+        for room in [usize::MAX, 5] {
+            explore(Scenario {
+                room,
+                read_event: Some(ReadEvent::Close),
+                ..SILENT
+            });
+        }
     }
 }
 
@@ -116,7 +133,7 @@ mod fences {
             let ending = lease.clone();
             let release = thread::spawn(move || ending.end_and_hand_over());
 
-            let is_used = lease.use_in_transaction();
+            let is_used = lease.start_transaction();
             let is_handed_over = release.join().unwrap();
 
             assert!(

@@ -15,13 +15,19 @@ pub(super) struct Transaction {
 }
 
 impl Lease {
+    /// Records that a transaction holds this lease's locks, and returns whether the lease is still
+    /// valid. If it isn't, the transaction must not use the locks' tokens.
     #[cfg(feature = "postgres")]
-    pub(crate) fn hold_in_transaction(&self) {
-        self.0.transaction.holds.store(true, Ordering::Relaxed);
+    pub(crate) fn hold_in_transaction(&self) -> bool {
+        for root in self.roots() {
+            root.0.transaction.holds.store(true, Ordering::Relaxed);
+        }
+
         // Pairs with the fence in `is_held_in_transaction`. The transaction sets this flag and then
         // checks the lease, while the call ends the lease and then reads the flag. At least one of
         // them therefore sees the other's write.
         fence(Ordering::SeqCst);
+        self.check().is_ok()
     }
 
     pub(crate) fn is_held_in_transaction(&self) -> bool {

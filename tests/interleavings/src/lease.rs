@@ -53,11 +53,9 @@ impl Lease {
         self.wake_stopping();
     }
 
-    /// Returns whether a transaction may use the lock's token. This follows the same steps as the
-    /// `locks` function in `manager/transaction/statement.rs`.
-    pub fn use_in_transaction(&self) -> bool {
-        self.hold_in_transaction();
-        self.check().is_ok()
+    /// Returns whether a transaction may use the lock's token.
+    pub fn start_transaction(&self) -> bool {
+        self.hold_in_transaction()
     }
 
     /// Ends the lease, and returns whether `LockGuard::pass_on` may hand the lock over.

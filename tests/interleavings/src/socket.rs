@@ -40,8 +40,11 @@ const STACK_SIZE: usize = 0x8000;
 /// The initial state of the connection, and what happens to it.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// The size of each caller's command. The sizes must differ.
+    /// The size of each caller's command.
     pub callers: &'static [Size],
+    /// Whether the first caller sends its command before the others start. The connection is then
+    /// busy, so several commands can wait in the queue together.
+    pub starts_busy: bool,
     /// Whether the reader has been polled, and has registered its waker, before the callers start.
     pub has_reader_started: bool,
     /// How many bytes the socket accepts before it is full.
@@ -111,7 +114,8 @@ impl Scenario {
 
     /// Runs one interleaving, in which the read event arrives after `reads` reads.
     fn run(self, reads: usize) -> Outcome {
-        let commands: Vec<_> = self.callers.iter().map(|size| size.command()).collect();
+        let callers = || self.callers.iter().copied().enumerate();
+        let commands: Vec<_> = callers().map(|(index, size)| size.command(index)).collect();
         let server = Server::new(&commands, self.room);
         let broken = Arc::new(AtomicBool::new(false));
         let socket = server.stream().into_socket(broken.clone());
@@ -127,13 +131,16 @@ impl Scenario {
 
         let mut slots = Vec::new();
         let mut threads: Vec<Box<dyn FnOnce()>> = Vec::new();
-        for &size in self.callers {
+        for (index, size) in callers() {
             let slot = Rc::new(Cell::new(None));
             slots.push(slot.clone());
             let socket = socket.clone();
-            threads.push(Box::new(move || {
-                slot.set(Some(Caller::send(size, &socket)))
-            }));
+            let send = move || slot.set(Some(Caller::send(index, size, &socket)));
+            if self.starts_busy && index == 0 {
+                send();
+            } else {
+                threads.push(Box::new(send));
+            }
         }
         if let Some(event) = self.write_event {
             let server = server.clone();
@@ -141,13 +148,20 @@ impl Scenario {
         }
         reader.run_alongside(threads);
 
-        let saw_read_event = self.read_event.is_some() && !server.has_planned_event();
-        let received = server.received();
-        let has_failed = server.has_failed();
-        if !has_failed {
-            server.plan(ReadEvent::Replies(commands.len()), 0);
+        let saw_read_event = self.read_event.is_some() && !server.cancel_planned_event();
+        if !saw_read_event && self.read_event == Some(ReadEvent::Close) {
+            // The connection has stayed open, so a full socket has to accept the rest eventually.
+            server.cause(WriteEvent::Room);
             reader.run_until_idle();
         }
+
+        let received = server.received();
+        let has_failed = server.has_failed();
+        let is_broken = broken.load(Ordering::Acquire);
+
+        // Reply even after a failed write, because that is when a reply could reach the wrong caller.
+        server.plan(ReadEvent::Replies(commands.len()), 0);
+        reader.run_until_idle();
 
         let callers: Vec<_> = slots.iter().map(|slot| slot.take().unwrap()).collect();
         Outcome {
@@ -156,7 +170,7 @@ impl Scenario {
             replies: callers.into_iter().map(Caller::into_result).collect(),
             has_failed,
             saw_read_event,
-            is_broken: broken.load(Ordering::Acquire),
+            is_broken,
         }
     }
 }

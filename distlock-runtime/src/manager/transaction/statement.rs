@@ -277,7 +277,6 @@ fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, 
 fn locks(lease: &Lease) -> Value {
     let mut locks = Vec::new();
     for root in newest_first(lease) {
-        root.hold_in_transaction();
         locks.extend_from_slice(
             &root
                 .acquisition()
@@ -288,7 +287,7 @@ fn locks(lease: &Lease) -> Value {
     // If the lease is no longer valid, send an empty token so that the statement fails. The real
     // token might still match, because a lock keeps its token when it is handed over to another
     // call in this process.
-    let is_held = lease.check().is_ok();
+    let is_held = lease.hold_in_transaction();
     locks
         .iter()
         .map(|lock| json!([lock.key, if is_held { lock.token } else { "" }]))

@@ -28,15 +28,20 @@ pub(super) struct Caller {
     waker: Arc<CallerWaker>,
 }
 
-/// Represents the application's waker, and records whether it ran while a mutex was locked.
+/// Stands in for the application's waker.
 #[derive(Default)]
-struct CallerWaker(AtomicBool);
+struct CallerWaker {
+    has_run: AtomicBool,
+    has_run_under_mutex: AtomicBool,
+}
 
 impl Size {
-    pub(super) fn command(self) -> Command {
+    /// Returns a command of this size that no other caller sends.
+    pub(super) fn command(self, caller: usize) -> Command {
+        let command = Command::new("CALLER").arg(&caller.to_string());
         match self {
-            Size::Small => Command::new("SMALL"),
-            Size::Large => Command::new("LARGE").arg(&"x".repeat(4_000)),
+            Size::Small => command,
+            Size::Large => command.arg(&"x".repeat(4_000)),
         }
     }
 }
@@ -44,8 +49,8 @@ impl Size {
 impl Caller {
     /// Sends a command. A small command is sent as `Outgoing::Deferred`, like an ordinary request
     /// to acquire a lock.
-    pub(super) fn send(size: Size, socket: &Socket) -> Caller {
-        let command = size.command();
+    pub(super) fn send(index: usize, size: Size, socket: &Socket) -> Caller {
+        let command = size.command(index);
         let outgoing = match size {
             Size::Small => Outgoing::Deferred(&command),
             Size::Large => Outgoing::Command(&command),
@@ -61,11 +66,15 @@ impl Caller {
     }
 
     pub(super) fn was_woken_under_mutex(&self) -> bool {
-        self.waker.0.load(Ordering::Relaxed)
+        self.waker.has_run_under_mutex.load(Ordering::Relaxed)
     }
 
+    /// Returns the caller's reply. Like a real task, the caller is polled again only if it has been
+    /// woken.
     pub(super) fn into_result(mut self) -> Poll<Result<Value, RedisError>> {
-        self.poll();
+        if self.waker.has_run.load(Ordering::Relaxed) {
+            self.poll();
+        }
         self.result
     }
 
@@ -79,6 +88,8 @@ impl Caller {
 
 impl Wake for CallerWaker {
     fn wake(self: Arc<Self>) {
-        self.0.store(is_any_mutex_locked(), Ordering::Relaxed);
+        self.has_run.store(true, Ordering::Relaxed);
+        self.has_run_under_mutex
+            .fetch_or(is_any_mutex_locked(), Ordering::Relaxed);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::{io, mem};
 
@@ -25,7 +26,7 @@ pub enum WriteEvent {
 ///
 /// No other thread can observe the event, so all that matters is which read sees it first. The
 /// model tries each read in turn, which takes far fewer runs than giving the event its own thread.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ReadEvent {
     /// The server replies to at most this many of the commands that it has received.
     Replies(usize),
@@ -38,6 +39,10 @@ pub(super) struct Server {
     /// Each caller's encoded command.
     commands: Arc<[Vec<u8>]>,
     requests: Arc<Mutex<Requests>>,
+    /// How many bytes were written through this clone. As with TLS, the server receives them only
+    /// after a flush.
+    written: usize,
+    flushed: Arc<AtomicUsize>,
     /// This is a standard mutex rather than loom's, because only the reader's thread uses it.
     replies: Arc<std::sync::Mutex<Replies>>,
 }
@@ -80,6 +85,8 @@ impl Server {
         Server {
             commands: commands.iter().map(encode).collect(),
             requests: Arc::new(Mutex::new(requests)),
+            written: 0,
+            flushed: Arc::default(),
             replies: Arc::default(),
         }
     }
@@ -147,15 +154,16 @@ impl Server {
         self.replies.lock().unwrap()
     }
 
-    pub(super) fn has_planned_event(&self) -> bool {
-        self.replies().planned.is_some()
+    /// Cancels the planned event. Returns `false` if the reader has already seen it.
+    pub(super) fn cancel_planned_event(&self) -> bool {
+        self.replies().planned.take().is_some()
     }
 
     /// Returns the callers whose commands have arrived completely, in order. Returns `None` if the
     /// bytes aren't a sequence of commands.
     pub(super) fn received(&self) -> Option<Vec<usize>> {
         let requests = self.requests.lock();
-        let mut rest = requests.bytes.as_slice();
+        let mut rest = requests.bytes.get(..self.flushed.load(Ordering::Relaxed))?;
         let mut callers = Vec::new();
         while let Some(caller) = self.commands.iter().position(|it| rest.starts_with(it)) {
             rest = rest.get(self.commands.get(caller)?.len()..)?;
@@ -199,7 +207,7 @@ impl AsyncRead for Server {
 
 impl AsyncWrite for Server {
     fn poll_write(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
@@ -216,10 +224,14 @@ impl AsyncWrite for Server {
         let (accepted, _) = bytes.split_at(bytes.len().min(requests.room));
         requests.room -= accepted.len();
         requests.bytes.extend_from_slice(accepted);
+        drop(requests);
+
+        self.written += accepted.len();
         Poll::Ready(Ok(accepted.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.flushed.store(self.written, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 
