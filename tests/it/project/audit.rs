@@ -18,17 +18,28 @@ fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
 
     let mut problems = Vec::new();
     for invariant in invariants {
-        let missing = field(invariant, "Code").filter(|name| !path_of(name).exists());
+        let code = fields(invariant, "Code").into_iter().flat_map(names);
+        let missing = code.filter(|name| !path_of(name).exists());
         problems.extend(missing.map(|name| format!("`{name}` doesn't exist")));
 
-        let test = field(invariant, "Test").next().unwrap();
-        if !sources.iter().any(|file| defines(file, test)) {
-            problems.push(format!("there is no test `{test}`"));
-        }
+        let tests = fields(invariant, "Test");
+        let faults = fields(invariant, "Planted fault");
+        assert_eq!(
+            tests.len(),
+            faults.len(),
+            "each test needs one fault:\n{invariant}"
+        );
 
-        let file = field(invariant, "Planted fault").next().unwrap();
-        if !has_fault(&path_of(file), test) {
-            problems.push(format!("faults.txt has no fault in `{file}` for `{test}`"));
+        for (test, fault) in tests.into_iter().zip(faults) {
+            let test = names(test).next().unwrap();
+            if !sources.iter().any(|file| defines(file, test)) {
+                problems.push(format!("there is no test `{test}`"));
+            }
+
+            let file = names(fault).next().unwrap();
+            if !has_fault(&path_of(file), test) {
+                problems.push(format!("faults.txt has no fault in `{file}` for `{test}`"));
+            }
         }
     }
     none_of("outdated invariants in ARCHITECTURE.md", problems);
@@ -75,12 +86,18 @@ fn section(heading: &str) -> &'static str {
     rest.split("\n## ").next().unwrap()
 }
 
-/// Returns the backticked names in one field of an invariant. The field is the nested list item
-/// that starts with `label`.
-fn field<'a>(invariant: &'a str, label: &str) -> impl Iterator<Item = &'a str> {
-    let mut items = invariant.split("\n  - ");
-    let item = items.find_map(|item| item.strip_prefix(label)?.strip_prefix(": "));
-    names(item.unwrap_or_else(|| panic!("no `{label}:` in this invariant:\n{invariant}")))
+/// Returns the text of each of an invariant's nested list items that starts with `label`. Panics if
+/// there is none.
+fn fields<'a>(invariant: &'a str, label: &str) -> Vec<&'a str> {
+    let fields: Vec<_> = invariant
+        .split("\n  - ")
+        .filter_map(|item| item.strip_prefix(label)?.strip_prefix(": "))
+        .collect();
+    assert!(
+        !fields.is_empty(),
+        "no `{label}:` in this invariant:\n{invariant}"
+    );
+    fields
 }
 
 /// Returns the parts of `text` that are in backticks.
