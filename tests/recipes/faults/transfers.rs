@@ -7,6 +7,7 @@ use crate::replica::pool;
 use crate::scenario::{Call, Scenario};
 
 sample!("transfer-between-two-accounts-1");
+sample!("transfer-between-two-accounts-2");
 
 scenarios! {
     recipe: competing(
@@ -14,6 +15,10 @@ scenarios! {
         call!(unless_overdrawn(transfer(&pool(), "b", 1, 3, 100))),
     ), on redis and postgres, broken by [];
     retries: repeated(call!(transfer(&pool(), "a", 1, 2, 10))), on redis and postgres, broken by [];
+    busy_account: competing(
+        call!(pay_merchant(&pool(), "a", 1, 2, 100)),
+        call!(unless_overdrawn(pay_merchant(&pool(), "b", 1, 3, 100))),
+    ), on redis, broken by [];
 
     flawed_plain_read: competing(
         call!(read_then_write(1, 2, 100)),
