@@ -192,12 +192,12 @@ impl World {
 }
 
 #[test]
-fn charges_once_wherever_the_payment_or_its_recovery_crashes() {
+fn a_payment_is_charged_once_after_a_crash_at_any_step_of_the_call_or_its_recovery() {
     crash_at_each_step(true);
 }
 
 #[test]
-fn charges_once_despite_crashes_when_markers_are_written_separately() {
+fn a_payment_is_charged_once_after_a_crash_if_its_marker_is_written_in_a_separate_request() {
     crash_at_each_step(false);
 }
 
@@ -266,7 +266,7 @@ fn crash_at_each_step(carries_marks: bool) {
 }
 
 #[test]
-fn charges_once_under_random_faults() {
+fn a_payment_is_charged_exactly_once_under_random_faults() {
     let millis = |most| Duration::from_millis(fastrand::u64(..most));
     for seed in 0..300 {
         run(seed, async || {

@@ -143,7 +143,7 @@ fn a_second_resolve_overwrites_the_first() {
 }
 
 #[test]
-fn forget_allows_one_more_charge() {
+fn a_payment_can_be_charged_again_after_its_key_is_forgotten() {
     for body in [Body::Charges, Body::TimesOutAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
             world.pay(Payer::Waits, body).await?;
@@ -189,7 +189,7 @@ fn recover_allows_a_new_attempt_if_it_finds_no_charge() {
 /// A recovery job misses the charge, as if it had looked up the wrong order. The client's retry
 /// then does its own lookup, and finds the charge.
 #[test]
-fn a_wrong_lookup_in_recover_does_not_cause_a_second_charge() {
+fn a_retry_does_not_charge_again_even_if_the_recovery_job_missed_the_first_charge() {
     for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
             let doubt = world.leave_in_doubt(body).await?;
@@ -201,7 +201,7 @@ fn a_wrong_lookup_in_recover_does_not_cause_a_second_charge() {
 }
 
 #[test]
-fn a_retry_charges_if_neither_lookup_finds_a_charge() {
+fn a_retry_runs_the_payment_if_neither_it_nor_the_recovery_job_finds_an_earlier_charge() {
     sweep(LateMark::MayStay, async |world| {
         let doubt = world.leave_in_doubt(Body::CrashesBeforeCharge).await?;
         recover(world, &doubt, Recovery::NotDone).await?;

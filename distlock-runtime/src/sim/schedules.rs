@@ -274,7 +274,7 @@ pub(super) fn from_environment(name: &str, otherwise: u64) -> u64 {
 /// `SIM_SEED` sets the first seed, and `SIM_COUNT` sets the number of seeds. Alternatively,
 /// `SIM_SECONDS` runs random seeds for a fixed time.
 #[test]
-fn no_promise_is_broken_in_any_schedule() {
+fn no_promise_is_broken_in_any_randomized_simulation() {
     let seconds = from_environment("SIM_SECONDS", 0);
     let first = from_environment(
         "SIM_SEED",
@@ -322,7 +322,7 @@ fn check(seed: u64) {
 }
 
 #[test]
-fn the_same_seed_produces_the_same_schedule() {
+fn the_same_seed_produces_the_same_sequence_of_events() {
     let hash = |outcome: &Outcome| {
         let mut hasher = DefaultHasher::new();
         outcome.history.hash(&mut hasher);
@@ -348,7 +348,7 @@ fn the_same_seed_produces_the_same_schedule() {
 }
 
 #[test]
-fn only_odd_seeds_batch_requests() {
+fn the_simulation_batches_requests_only_for_odd_seeds() {
     for seed in 0..20 {
         assert_eq!(
             simulate(seed, None).batched > 0,

@@ -51,7 +51,7 @@ fn a_frozen_replica_does_not_start_a_run_after_losing_its_lock() {
 }
 
 #[test]
-fn waiting_for_a_trigger_returns_interrupted_if_the_only_replica_crashes() {
+fn waiting_for_a_triggered_run_reports_it_as_interrupted_if_the_only_replica_crashes() {
     script(async |world| {
         let replica = world.start_hanging(0, hourly()).await;
         sleep(SECOND).await;

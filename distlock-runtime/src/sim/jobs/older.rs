@@ -40,7 +40,7 @@ fn status_after(minute: u32) -> Value {
 }
 
 #[test]
-fn state_is_read_from_a_legacy_status_record_or_its_copy() {
+fn job_state_saved_by_an_older_version_is_read_from_the_status_key_or_its_backup() {
     for key in ["job@status", "job@copy"] {
         script(async |world| {
             until(125 * MINUTE).await;
@@ -71,7 +71,7 @@ fn old_and_new_versions_read_each_others_outcomes() {
 }
 
 #[test]
-fn a_pause_and_a_legacy_write_do_not_overwrite_each_other() {
+fn pausing_a_job_while_an_older_version_updates_its_status_preserves_both_changes() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(MINUTE).await;

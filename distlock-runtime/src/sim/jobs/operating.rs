@@ -96,7 +96,7 @@ fn a_triggered_run_can_start_between_retries_and_is_not_retried() {
 }
 
 #[test]
-fn a_trigger_is_withdrawn_if_no_replica_is_up() {
+fn triggering_a_job_with_no_live_replicas_fails_and_does_not_run_it_later() {
     script(async |world| {
         for replica in world.three_replicas(SECOND).await {
             replica.shut_down(MINUTE).await;

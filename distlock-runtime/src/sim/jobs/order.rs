@@ -41,7 +41,7 @@ fn a_job_keeps_running_after_its_clock_is_set_back() {
 }
 
 #[test]
-fn a_run_dated_in_the_future_delays_a_restarted_job_by_one_period() {
+fn a_job_skips_one_run_after_restarting_if_its_last_run_has_a_future_timestamp() {
     script(async |world| {
         let ahead = world.start(0, 30 * 60, each_minute(), || Ok(())).await;
         until(150 * SECOND).await;
@@ -53,7 +53,7 @@ fn a_run_dated_in_the_future_delays_a_restarted_job_by_one_period() {
 }
 
 #[test]
-fn a_run_dated_far_in_the_future_does_not_delay_a_restarted_job() {
+fn a_job_restarts_without_delay_if_its_last_run_has_a_timestamp_far_in_the_future() {
     script(async |world| {
         let ahead = world.start(0, 8 * 3_600, each_minute(), || Ok(())).await;
         until(90 * SECOND).await;

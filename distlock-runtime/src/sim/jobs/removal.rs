@@ -33,7 +33,7 @@ fn a_removed_job_does_not_catch_up_when_it_is_added_again() {
 }
 
 #[test]
-fn removing_a_job_clears_its_failure() {
+fn removing_a_failing_job_clears_its_failed_status() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;

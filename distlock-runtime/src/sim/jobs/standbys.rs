@@ -144,7 +144,7 @@ fn continuous_readers_do_not_starve_a_job_after_an_interrupted_run() {
 }
 
 #[test]
-fn a_restarted_leader_does_not_overtake_the_standby() {
+fn a_waiting_standby_becomes_leader_even_if_the_old_leader_restarts_immediately() {
     for has_crashed in [false, true] {
         script(async |world| {
             let terms = Terms::default();

@@ -30,7 +30,7 @@ impl World {
 }
 
 #[test]
-fn a_canary_with_another_schedule_does_not_prevent_a_catch_up_run() {
+fn a_missed_run_is_caught_up_even_if_a_replica_briefly_used_a_different_schedule() {
     script(async |world| {
         world.run_once().await;
         let canary = world.join(1, Schedule::every(7 * HOUR), SECOND).await;
@@ -92,7 +92,7 @@ fn a_monthly_job_is_overdue_after_a_crash_despite_a_recent_trigger() {
 }
 
 #[test]
-fn a_trigger_does_not_hide_a_run_missed_because_of_a_shutdown() {
+fn a_job_is_overdue_if_its_replica_shuts_down_during_a_manual_run_and_misses_the_next_run() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(55 * MINUTE).await;
@@ -106,7 +106,7 @@ fn a_trigger_does_not_hide_a_run_missed_because_of_a_shutdown() {
 }
 
 #[test]
-fn a_job_is_overdue_if_a_trigger_makes_a_run_miss_its_deadline() {
+fn a_job_is_overdue_if_a_manual_run_delays_a_scheduled_run_past_its_start_deadline() {
     script(async |world| {
         world
             .join(0, hourly().start_within(MINUTE), 10 * MINUTE)
@@ -121,7 +121,7 @@ fn a_job_is_overdue_if_a_trigger_makes_a_run_miss_its_deadline() {
 }
 
 #[test]
-fn rerunning_an_earlier_period_does_not_hide_a_crashed_run() {
+fn a_job_is_overdue_after_a_scheduled_run_crashes_even_if_an_older_run_was_just_repeated() {
     script(async |world| {
         let replica = world.join(0, hourly(), 10 * MINUTE).await;
         until(115 * MINUTE).await;
@@ -136,7 +136,7 @@ fn rerunning_an_earlier_period_does_not_hide_a_crashed_run() {
 }
 
 #[test]
-fn a_late_run_does_not_hide_a_crash_of_the_next_run() {
+fn a_job_is_overdue_if_the_run_that_follows_a_late_run_crashes() {
     script(async |world| {
         world.run_once().await;
         until(175 * MINUTE).await;
@@ -149,7 +149,7 @@ fn a_late_run_does_not_hide_a_crash_of_the_next_run() {
 }
 
 #[test]
-fn a_trigger_from_a_fast_clock_does_not_hide_an_overdue_run() {
+fn a_job_is_overdue_after_a_crash_even_if_it_was_triggered_from_a_host_with_a_fast_clock() {
     script(async |world| {
         let replica = world.join(0, hourly(), 5 * MINUTE).await;
         until(HOUR.saturating_sub(20 * SECOND)).await;
@@ -162,7 +162,7 @@ fn a_trigger_from_a_fast_clock_does_not_hide_an_overdue_run() {
 }
 
 #[test]
-fn a_trigger_from_a_slow_clock_does_not_make_a_finished_run_overdue() {
+fn triggering_a_job_from_a_host_with_a_slow_clock_does_not_make_it_overdue() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         until(HOUR + 10 * SECOND).await;
@@ -221,7 +221,7 @@ fn a_job_in_a_crash_loop_is_reported_as_overdue() {
 }
 
 #[test]
-fn a_run_waiting_for_another_lock_holder_is_not_reported_as_a_problem() {
+fn a_run_waiting_for_another_caller_to_release_the_lock_is_not_reported_as_a_problem() {
     script(async |world| {
         let replica = world.join(0, hourly(), SECOND).await;
         until(59 * MINUTE).await;
@@ -250,7 +250,7 @@ fn changing_the_schedule_does_not_clear_a_failure() {
 }
 
 #[test]
-fn runs_missed_outside_a_pause_are_still_overdue() {
+fn a_job_is_overdue_after_resuming_only_if_it_missed_a_run_while_it_was_not_paused() {
     for (pauses, is_overdue) in [
         (&[(185, 186)][..], true),
         (&[(121, 122), (130, 131)], true),

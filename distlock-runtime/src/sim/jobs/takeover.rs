@@ -113,7 +113,7 @@ fn a_retry_that_is_too_late_is_recorded_as_skipped() {
 }
 
 #[test]
-fn a_revoked_run_is_not_retried_once_the_next_run_is_due() {
+fn a_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due() {
     for key in ["job".to_owned(), outer_key()] {
         script(async |world| {
             world.hang_until(hourly(), 125).await;
@@ -128,7 +128,7 @@ fn a_revoked_run_is_not_retried_once_the_next_run_is_due() {
 }
 
 #[test]
-fn a_stale_revoked_run_is_not_retried_even_if_it_blocks_its_thread() {
+fn a_blocked_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due() {
     script(async |world| {
         let hanging = world.hang_until(hourly(), 125).await;
         hanging.process.block(PERIOD);
@@ -141,7 +141,7 @@ fn a_stale_revoked_run_is_not_retried_even_if_it_blocks_its_thread() {
 }
 
 #[test]
-fn a_stale_revoked_run_is_not_retried_after_a_restart() {
+fn a_run_whose_lock_is_revoked_is_not_retried_after_a_restart_if_the_next_run_is_due() {
     script(async |world| {
         let hanging = world.start_hanging(0, hourly()).await;
         until(125 * MINUTE).await;
@@ -168,7 +168,7 @@ fn a_retry_after_a_schedule_change_does_not_start_an_extra_run() {
 }
 
 #[test]
-fn a_revoked_run_is_retried_if_the_next_run_is_not_due_yet() {
+fn a_run_whose_lock_is_revoked_is_retried_if_the_next_run_is_not_due_yet() {
     script(async |world| {
         world.hang_until(hourly(), 62).await;
         world.revoke("job".to_owned()).await;
@@ -191,7 +191,7 @@ fn a_run_whose_only_replica_crashed_is_shown_as_interrupted() {
 /// Older versions of distlock revoke a run's lock without recording the revocation in the job's
 /// state.
 #[test]
-fn a_stale_run_revoked_by_an_older_version_is_not_retried() {
+fn a_run_whose_lock_is_revoked_by_an_older_version_is_not_retried_if_the_next_run_is_due() {
     run(0, async || {
         let world = World::new();
         world.hang_until(hourly(), 125).await;

@@ -80,7 +80,7 @@ fn a_trigger_queues_behind_a_scheduled_run_that_is_waiting_for_the_lock() {
 }
 
 #[test]
-fn a_past_run_can_be_redone_repeatedly_with_its_original_scheduled_time() {
+fn a_past_run_can_be_triggered_again_several_times_with_its_original_scheduled_time() {
     script(async |world| {
         world.join(0, hourly(), 5 * MINUTE).await;
         until(190 * MINUTE).await;
@@ -105,7 +105,7 @@ fn a_past_run_can_be_redone_repeatedly_with_its_original_scheduled_time() {
 }
 
 #[test]
-fn a_redone_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
+fn a_rerun_of_a_past_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
     script(async |world| {
         let hanging = world.start_hanging(0, Schedule::every(PERIOD)).await;
         until(3 * HOUR).await;
@@ -117,7 +117,7 @@ fn a_redone_run_keeps_its_scheduled_time_when_retried_after_a_crash() {
 }
 
 #[test]
-fn only_redoing_the_failed_run_clears_the_jobs_failure() {
+fn a_rerun_clears_the_failed_status_only_if_it_repeats_the_most_recent_failed_run() {
     script(async |world| {
         let fail = || Err("no paper".to_owned());
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;

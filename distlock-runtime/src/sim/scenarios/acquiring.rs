@@ -75,7 +75,7 @@ fn a_waiter_times_out_on_schedule_at_any_queue_position() {
 }
 
 #[test]
-fn a_short_wait_tolerates_a_slow_first_request_after_an_idle_period() {
+fn the_first_call_after_an_idle_period_succeeds_even_if_the_reply_takes_longer_than_wait() {
     slow_store::with_slow_store(async |locks, store| {
         let call = || locks.lock("k").wait(ms(200)).run(work(ms(0)));
         tokio::time::sleep(ms(20_000)).await;
@@ -98,7 +98,7 @@ fn a_short_wait_tolerates_a_slow_first_request_after_an_idle_period() {
 }
 
 #[test]
-fn a_busy_error_recommends_wait_unless_the_caller_chose_not_to_wait() {
+fn busy_error_suggests_the_wait_option_unless_the_caller_chose_not_to_wait() {
     scenario(async |locks, _| {
         let _guard = locks.lock("k").acquire().await.unwrap();
         let lock = || locks.lock("k");
@@ -122,7 +122,7 @@ fn a_busy_error_recommends_wait_unless_the_caller_chose_not_to_wait() {
 }
 
 #[test]
-fn a_busy_error_suggests_that_an_older_holder_with_the_same_name_crashed() {
+fn busy_error_includes_a_crash_hint_if_an_earlier_holder_has_the_same_name() {
     scenario(async |predecessor, store| {
         let _guard = predecessor.lock("k").acquire().await.unwrap();
         tokio::time::sleep(ms(5_000)).await;

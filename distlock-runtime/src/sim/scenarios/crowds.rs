@@ -41,7 +41,7 @@ async fn load(store: &SlowStore) -> (usize, usize) {
 }
 
 #[test]
-fn a_stalled_process_still_uses_only_one_queue_entry() {
+fn waiters_in_one_process_still_share_one_queue_entry_after_the_process_stalls() {
     for stall in [Process::freeze, Process::block] {
         with_slow_store(async |locks, store| {
             let _held = locks.lock("k").acquire().await.unwrap();
@@ -53,7 +53,7 @@ fn a_stalled_process_still_uses_only_one_queue_entry() {
 }
 
 #[test]
-fn only_one_waiter_takes_over_if_the_first_waiter_stops_being_polled() {
+fn only_one_other_waiter_joins_the_store_queue_if_the_first_waiter_is_no_longer_polled() {
     with_slow_store(async |locks, store| {
         let _held = locks.lock("k").acquire().await.unwrap();
         let mut unpolled = Box::pin(locks.lock("k").wait(ms(60_000)).acquire());

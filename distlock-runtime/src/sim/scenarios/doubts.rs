@@ -23,7 +23,7 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
 /// An in-doubt period is short if it is less than 10 × (`ttl` + `settle`). All times in the test
 /// cases are in seconds.
 #[test]
-fn a_short_in_doubt_period_is_extended_by_the_ttl_plus_the_settle_time() {
+fn a_key_with_a_short_retention_stays_in_doubt_for_an_extra_ttl_plus_the_settle_time() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
         scenario(async |locks, _| {
             let pay = || locks.lock("k").idempotent(keep * SECOND).at_most_once();
@@ -40,7 +40,7 @@ fn a_short_in_doubt_period_is_extended_by_the_ttl_plus_the_settle_time() {
 }
 
 #[test]
-fn the_in_doubt_period_starts_at_the_deadline_of_an_unfinished_attempt() {
+fn after_a_crash_the_time_a_key_stays_in_doubt_is_measured_from_the_attempts_deadline() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
 

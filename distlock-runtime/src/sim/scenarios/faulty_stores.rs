@@ -137,7 +137,7 @@ fn with(fault: Fault, script: impl AsyncFn(LockManager)) {
 }
 
 #[test]
-fn a_grant_that_arrives_after_the_ttl_is_treated_as_a_failed_attempt() {
+fn an_acquire_attempt_fails_if_the_store_grants_the_lock_only_after_the_ttl_has_passed() {
     with(Fault::LateGrant, async |locks| {
         assert!(matches!(
             locks.lock("a").run(hang()).await,
@@ -180,7 +180,7 @@ fn the_lock_is_lost_if_a_renewal_reply_arrives_after_expiry() {
 }
 
 #[test]
-fn a_lost_key_is_reported_even_if_another_key_has_no_reply() {
+fn a_multi_key_call_reports_a_lost_lock_even_if_renewing_another_key_gets_no_reply() {
     with(Fault::HalfLost, async |locks| {
         assert_eq!(
             loss(locks.lock_all(["a", "b"]).run(hang())).await.0,

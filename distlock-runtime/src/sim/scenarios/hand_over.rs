@@ -44,7 +44,7 @@ fn a_lost_lock_is_not_handed_over() {
 }
 
 #[test]
-fn a_lock_is_not_handed_over_after_a_pause_longer_than_its_lease() {
+fn a_lock_is_not_handed_over_if_the_process_freezes_until_the_lease_expires() {
     scenario(async |locks, _| {
         let release = async |holder| {
             drop(holder);

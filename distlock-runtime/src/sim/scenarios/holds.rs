@@ -39,7 +39,7 @@ fn min_hold_applies_no_matter_how_the_call_exits() {
 }
 
 #[test]
-fn permits_with_min_hold_limit_the_rate() {
+fn a_semaphore_with_min_hold_acts_as_a_rate_limiter() {
     scenario(async |locks, store| {
         let other = manager(&store).await;
         let call = |number: usize| {

@@ -91,7 +91,7 @@ fn a_leader_campaigns_again_after_a_revocation_or_an_outage() {
 }
 
 #[test]
-fn a_task_that_returns_after_losing_its_lock_runs_again() {
+fn a_leader_task_is_restarted_if_it_returns_after_losing_its_lock() {
     scenario(async |locks, store| {
         let mut terms = 0;
         let task = |lease: crate::Lease| {
@@ -127,7 +127,7 @@ fn releasing_the_lock_completes_the_stopping_future() {
 }
 
 #[test]
-fn lead_rejects_wait_retry_and_invalid_keys() {
+fn lead_rejects_invalid_keys_and_the_wait_and_retry_options() {
     scenario(async |locks, _| {
         for request in [
             locks.lock("k").wait(ms(1)),

@@ -95,7 +95,7 @@ fn the_work_can_run_twice_if_an_outage_lasts_over_two_thirds_of_the_ttl() {
 }
 
 #[test]
-fn a_renewal_has_a_longer_timeout_than_a_call() {
+fn renewals_succeed_even_if_replies_take_longer_than_the_command_timeout() {
     scenario(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.delay(ms(7_000));
@@ -155,7 +155,7 @@ fn a_call_does_not_wait_indefinitely_for_an_unanswered_release() {
 }
 
 #[test]
-fn a_paused_function_does_not_resume_after_its_lease_expires() {
+fn a_function_does_not_continue_if_its_lease_expired_while_the_process_was_frozen() {
     scenario(async |locks, _| {
         let call = locks.lock("k").run(async {
             here().freeze(LEASE);
@@ -249,7 +249,7 @@ fn a_release_just_after_expiry_reports_the_lock_as_lost() {
 }
 
 #[test]
-fn a_release_reports_the_loss_of_any_key() {
+fn releasing_a_multi_key_lock_reports_it_as_lost_if_any_of_its_keys_was_lost() {
     for key in ["a", "b"] {
         scenario(async |locks, store| {
             let guard = locks.lock_all(["a", "b"]).acquire().await.unwrap();

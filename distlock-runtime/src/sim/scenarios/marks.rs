@@ -110,7 +110,7 @@ fn an_at_most_once_call_stops_if_it_cannot_extend_its_deadline() {
 /// Each write of the at-most-once marker times out after a second. The elapsed time shows that the
 /// retries used the call's backoff.
 #[test]
-fn writes_of_the_at_most_once_marker_are_retried_with_the_calls_backoff() {
+fn failed_writes_of_the_at_most_once_marker_are_retried_with_the_configured_backoff() {
     with_slow_store(async |locks, store| {
         store.lose_all(|method, _| method == "replace_result");
         let backoff = crate::Backoff::new(ms(8_000), ms(8_000)).unwrap();

@@ -75,7 +75,7 @@ fn a_renewal_waits_for_a_slow_reply_as_long_as_the_lease_is_valid() {
 }
 
 #[test]
-fn a_renewal_is_retried_if_a_later_ping_is_answered_first() {
+fn an_unanswered_renewal_is_retried_once_the_store_replies_to_a_later_ping() {
     with_slow_store(async |locks, store| {
         let guard = locks.lock("k").acquire().await.unwrap();
         store.lose_next("renew");
@@ -125,7 +125,7 @@ fn a_dead_shard_does_not_affect_other_shards() {
 }
 
 #[test]
-fn a_successful_ping_ends_the_outage() {
+fn locking_works_again_as_soon_as_a_ping_succeeds_after_an_outage() {
     with_slow_store(async |locks, store| {
         take_down(&locks, &store).await;
         assert!(locks.ping().await.unwrap_err().is_transient());
@@ -261,7 +261,7 @@ fn waiters_in_the_same_task_do_not_wake_each_other() {
 }
 
 #[test]
-fn a_delayed_save_completes_before_another_process_retries() {
+fn a_result_whose_save_is_delayed_by_an_outage_is_returned_to_a_retry_in_another_process() {
     with_slow_store(async |locks, store| {
         let other = LockManager::builder()
             .store(store.clone())

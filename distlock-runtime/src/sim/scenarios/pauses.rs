@@ -16,7 +16,7 @@ fn errors() -> [StoreError; 4] {
 }
 
 #[test]
-fn waiters_and_candidates_pause_after_every_kind_of_error() {
+fn lock_waiters_and_leader_candidates_back_off_after_any_store_error() {
     for error in errors() {
         for caller in ["one key", "two keys", "candidate"] {
             with_polled_store(async |locks, store| {

@@ -29,7 +29,7 @@ fn a_permit_is_released_as_soon_as_min_hold_has_passed() {
 }
 
 #[test]
-fn a_lease_is_shortened_even_if_min_hold_is_almost_over() {
+fn the_lease_of_a_rate_limit_permit_is_shortened_even_if_min_hold_is_almost_over() {
     scenario(async |locks, store| {
         limited(&locks).run(work(ms(4_990))).await.unwrap();
         assert_eq!(time_left(&store).await, Some(ms(1_010)));
@@ -38,7 +38,7 @@ fn a_lease_is_shortened_even_if_min_hold_is_almost_over() {
 }
 
 #[test]
-fn releasing_a_guard_shortens_its_lease() {
+fn releasing_a_permit_before_min_hold_has_passed_shortens_its_lease() {
     scenario(async |locks, store| {
         let guard = limited(&locks).acquire().await.unwrap();
         let lease = guard.lease().clone();
@@ -52,7 +52,7 @@ fn releasing_a_guard_shortens_its_lease() {
 }
 
 #[test]
-fn leases_are_not_shortened_for_plain_locks_or_dropped_calls() {
+fn leases_are_not_shortened_for_exclusive_locks_read_locks_or_cancelled_calls() {
     for case in ["exclusive", "reader", "dropped"] {
         scenario(async |locks, store| {
             let lock = locks.lock("k").min_hold(ms(5_000));
@@ -103,7 +103,7 @@ fn a_renewal_in_flight_does_not_delay_the_release() {
 }
 
 #[test]
-fn failing_to_shorten_the_lease_affects_neither_the_result_nor_the_release() {
+fn a_call_still_succeeds_and_releases_its_permit_on_time_if_shortening_the_lease_fails() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
         scenario(async |locks, store| {
             let body = async {
@@ -145,7 +145,7 @@ fn after_a_shutdown_a_permit_stays_held_until_the_end_of_min_hold() {
 }
 
 #[test]
-fn only_a_confirmed_release_waits_for_the_lease_to_be_shortened() {
+fn a_call_waits_for_its_lease_to_be_shortened_only_in_confirmed_release_mode() {
     for (release, end) in [(Release::Confirmed, 1_000), (Release::Background, 0)] {
         scenario(async |locks, store| {
             let body = async {

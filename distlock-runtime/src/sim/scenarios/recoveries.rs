@@ -86,7 +86,7 @@ fn a_retry_looks_for_the_charge_every_second_during_the_settle_time() {
 }
 
 #[test]
-fn slow_lookups_still_leave_time_for_a_final_lookup_after_the_settle_time() {
+fn a_retry_does_not_run_out_of_time_when_looking_up_the_earlier_charge_is_slow() {
     for seconds in 1..=9 {
         with_polled_store(async |locks, _| {
             let provider = Provider::new(20 * SECOND, seconds * SECOND);
@@ -113,7 +113,7 @@ fn a_retry_returns_in_doubt_if_it_cannot_wait_for_the_settle_time() {
 }
 
 #[test]
-fn a_retry_soon_after_a_crash_returns_in_doubt() {
+fn a_retry_soon_after_a_crash_fails_with_an_in_doubt_error() {
     scenario(async |locks, store| {
         advance_between_readings();
 
@@ -163,7 +163,7 @@ fn a_retry_stops_looking_for_the_charge_when_it_runs_out_of_time() {
 }
 
 #[test]
-fn the_max_hold_of_a_reentrant_retry_is_ignored() {
+fn a_retry_ignores_its_max_hold_when_nested_in_a_call_that_holds_the_same_lock() {
     with_polled_store(async |locks, _| {
         let provider = Provider::new(40 * SECOND, ms(2));
         provider.fail(&locks).await;

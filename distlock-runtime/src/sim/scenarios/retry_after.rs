@@ -74,7 +74,7 @@ fn a_client_needs_at_most_eight_retries_for_a_lock_held_for_thirty_seconds() {
 }
 
 #[test]
-fn retry_after_stays_at_one_second_for_many_short_holds() {
+fn retry_after_stays_at_one_second_if_the_lock_is_held_often_but_briefly() {
     scenario(async |holder, store| {
         let other = manager(&store).await;
         for _ in 0..100 {

@@ -47,7 +47,7 @@ fn a_call_returns_its_result_even_if_the_save_times_out() {
 }
 
 #[test]
-fn a_save_times_out_even_if_the_lock_stays_held() {
+fn saving_a_result_times_out_even_if_the_lock_is_kept_after_the_function_returns() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay_and_retain(&locks).await.unwrap(), 1);
@@ -108,7 +108,7 @@ fn a_nested_calls_result_is_replayed_even_if_the_call_is_dropped_while_saving() 
 }
 
 #[test]
-fn a_nested_call_waits_for_its_save_beyond_the_command_timeout() {
+fn a_nested_call_keeps_waiting_for_its_result_to_be_saved_after_the_command_timeout() {
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             lose_saves(&store);

@@ -182,7 +182,7 @@ fn lock_holders_stop_waiting_for_other_locks_at_the_shutdown_deadline() {
 }
 
 #[test]
-fn a_holder_cannot_campaign_for_leadership_during_shutdown() {
+fn a_lock_holder_cannot_become_a_leader_during_shutdown() {
     scenario(async |locks, store| {
         let _busy = manager(&store).await.lock("busy").acquire().await.unwrap();
         let function = locks.lock("k").run(async {

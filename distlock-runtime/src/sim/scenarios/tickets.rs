@@ -59,7 +59,7 @@ fn a_ticket_resumes_its_lock_only_once() {
 }
 
 #[test]
-fn a_resumed_lock_has_its_own_ttl_and_is_renewed() {
+fn a_resumed_lock_uses_the_normal_ttl_and_is_renewed() {
     scenario(async |locks, store| {
         let ticket = suspend(&locks, HOLD).await;
         let body = async {
@@ -72,7 +72,7 @@ fn a_resumed_lock_has_its_own_ttl_and_is_renewed() {
 }
 
 #[test]
-fn a_renewal_in_flight_neither_shortens_the_suspension_nor_reports_a_loss() {
+fn suspending_a_lock_during_a_renewal_does_not_expire_it_early_or_report_it_as_lost() {
     for wait in [ms(0), ms(1_000)] {
         scenario(async |locks, store| {
             let guard = locks.lock("k").wait(wait).acquire().await.unwrap();
@@ -110,7 +110,7 @@ fn suspend_and_resume_retry_after_a_lost_reply() {
 /// Suspending a lock replaces its token. If the requests fail, the lock is still held under the old
 /// token. If only the replies are lost, it is held under the new token.
 #[test]
-fn a_failed_suspension_releases_the_lock_under_its_old_or_new_token() {
+fn a_failed_suspend_releases_the_lock_whether_or_not_the_request_reached_the_store() {
     for fault in [TestStore::fail, TestStore::drop_replies] {
         scenario(async |locks, store| {
             let guard = locks.lock("k").acquire().await.unwrap();
@@ -126,7 +126,7 @@ fn a_failed_suspension_releases_the_lock_under_its_old_or_new_token() {
 }
 
 #[test]
-fn a_dropped_suspension_releases_the_lock_under_its_old_or_new_token() {
+fn a_cancelled_suspend_releases_the_lock_whether_or_not_the_request_reached_the_store() {
     for has_arrived in [false, true] {
         scenario(async |locks, store| {
             let guard = locks.lock("k").acquire().await.unwrap();
@@ -137,7 +137,7 @@ fn a_dropped_suspension_releases_the_lock_under_its_old_or_new_token() {
 }
 
 #[test]
-fn a_dropped_resumption_either_leaves_the_ticket_valid_or_releases_the_lock() {
+fn a_cancelled_resume_either_leaves_the_ticket_valid_or_releases_the_lock() {
     for has_arrived in [false, true] {
         scenario(async |locks, store| {
             let ticket = suspend(&locks, HOLD).await;
@@ -178,7 +178,7 @@ fn a_ticket_survives_an_outage() {
 }
 
 #[test]
-fn a_call_that_has_already_used_its_ticket_still_runs_during_a_shutdown() {
+fn a_call_that_is_already_resuming_a_lock_still_runs_after_shutdown_starts() {
     scenario(async |locks, store| {
         let ticket = suspend(&locks, HOLD).await;
         store.delay(ms(1_000));

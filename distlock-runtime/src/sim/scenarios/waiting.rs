@@ -31,7 +31,7 @@ fn local_waiters_time_out_with_a_store_error_during_an_outage() {
 /// By the time each waiter reaches the front of the in-process queue, its deadline is too close for
 /// a request to complete.
 #[test]
-fn a_request_cut_short_by_the_deadline_is_not_treated_as_an_outage() {
+fn a_waiter_fails_with_busy_and_not_a_store_error_if_its_deadline_passes_mid_request() {
     scenario(async |locks, store| {
         let _held = manager(&store).await.lock("k").acquire().await.unwrap();
         store.delay(ms(20));
@@ -75,7 +75,7 @@ fn the_guard_of_a_lost_lock_does_not_block_other_callers() {
 }
 
 #[test]
-fn a_dropped_waiter_does_not_delay_waiters_in_other_modes() {
+fn a_cancelled_waiter_does_not_delay_callers_waiting_in_other_lock_modes() {
     scenario(async |locks, store| {
         let (other, request) = (manager(&store).await, || locks.lock("k").wait(ms(60_000)));
         let ended = tokio::join!(

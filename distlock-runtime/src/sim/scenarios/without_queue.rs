@@ -43,7 +43,7 @@ fn shared_locks_do_not_starve_a_waiting_writer() {
 }
 
 #[test]
-fn a_reservation_expires_soon_after_its_writer_gives_up() {
+fn a_writer_that_gives_up_waiting_soon_stops_blocking_new_readers() {
     with_polled_store(async |locks, store| {
         let other = store.manager().await;
         let _reader = read(&other).acquire().await.unwrap();
@@ -57,7 +57,7 @@ fn a_reservation_expires_soon_after_its_writer_gives_up() {
 }
 
 #[test]
-fn a_standby_does_not_reserve_the_lock() {
+fn a_waiting_leader_candidate_does_not_block_new_readers() {
     with_polled_store(async |locks, store| {
         let other = store.manager().await;
         let _reader = read(&other).acquire().await.unwrap();
