@@ -126,7 +126,7 @@ async fn an_unanswered_save_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_acquisition_is_released_after_its_write_finishes() {
+async fn a_lock_is_released_if_its_write_completes_after_the_call_was_cancelled() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let delay = COMMAND_TIMEOUT * 9 / 10;
     database.delay_next(Request::Write, delay);
@@ -140,7 +140,7 @@ async fn a_cancelled_acquisition_is_released_after_its_write_finishes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_waits_for_a_slow_request_that_is_still_active() {
+async fn a_lock_is_not_lost_when_a_slow_read_delays_its_renewal() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 

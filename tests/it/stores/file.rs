@@ -63,7 +63,7 @@ async fn a_damaged_record_affects_only_its_own_key() {
 /// again, unless the file contained a result or a fencing token.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn a_wiped_file_blocks_its_key_if_a_result_or_fencing_token_was_lost() {
+async fn locking_fails_if_a_power_failure_wiped_a_file_with_a_result_or_fencing_token() {
     for (has_result, has_token) in [(false, false), (true, false), (false, true)] {
         for lost in [&[][..], &[0; 200]] {
             let folder = Folder::new();

@@ -19,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_secs(3);
 
 #[tokio::test]
-async fn a_standby_sends_at_most_two_redis_commands_per_second() {
+async fn a_waiting_leader_candidate_sends_at_most_two_redis_commands_per_second() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let bare = connect(&format!("{}?keys=bare&prefix=bare:", server.url())).await;
@@ -75,7 +75,7 @@ async fn a_standby_sends_at_most_two_redis_commands_per_second() {
 }
 
 #[tokio::test]
-async fn a_standby_does_not_wait_for_its_own_lock_after_a_lost_reply() {
+async fn a_candidate_becomes_leader_even_if_the_reply_to_its_lock_request_is_lost() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (leader, locks) = (connect(&server.url()).await, connect(&proxy.url()).await);
@@ -124,7 +124,7 @@ async fn a_lock_is_renewed_even_if_redis_reaches_maxclients() {
 }
 
 #[tokio::test]
-async fn a_job_run_transfers_few_bytes_on_redis() {
+async fn a_scheduled_job_causes_little_network_traffic_on_redis() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     assert_few_bytes(&proxy, &proxy.url()).await;
@@ -132,7 +132,7 @@ async fn a_job_run_transfers_few_bytes_on_redis() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_job_run_transfers_few_bytes_on_postgres() {
+async fn a_scheduled_job_causes_little_network_traffic_on_postgres() {
     let server = harness::postgres::Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     assert_few_bytes(&proxy, &server.url_at(&proxy.address())).await;
@@ -181,7 +181,7 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
 /// ID, and leaves a row version behind while a snapshot is open.
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_standby_writes_nothing_to_postgres() {
+async fn a_waiting_leader_candidate_writes_nothing_to_postgres() {
     let server = harness::postgres::Postgres::start().await;
     let locks = connect(&server.url()).await;
     let _leaders = [

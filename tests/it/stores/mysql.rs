@@ -19,7 +19,7 @@ async fn refusal(url: String) -> String {
 }
 
 #[tokio::test]
-async fn the_table_is_created_once_and_keeps_similar_keys_distinct() {
+async fn migrate_creates_a_table_in_which_similar_keys_do_not_collide() {
     let server = Mysql::start("--sql-mode=NO_BACKSLASH_ESCAPES,ANSI --autocommit=0").await;
     let locks = builder(server.url()).build().await.unwrap();
     let error = locks.lock("k").acquire().await.unwrap_err();
@@ -167,7 +167,7 @@ async fn several_short_lived_processes_together_sweep_all_expired_rows() {
 }
 
 #[tokio::test]
-async fn a_sweep_wraps_around_even_while_new_keys_keep_being_added() {
+async fn the_cleanup_returns_to_the_first_row_even_while_new_keys_keep_being_added() {
     let server = littered(&["z"]).await;
     // Appends a page of 1,000 rows. The last row has expired, so its deletion shows that the sweep
     // has reached the end of the page.

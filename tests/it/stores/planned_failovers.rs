@@ -55,7 +55,7 @@ async fn sentinel_failover_is_safe() {
 /// operator requests one.
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]
-async fn sentinel_failover_during_the_pause_is_safe() {
+async fn sentinel_failover_is_safe_if_it_starts_automatically_while_writes_are_paused() {
     let guarded = Guarded::start(1).await;
     let orders = Orders::start(&guarded.url()).await;
 

@@ -19,7 +19,7 @@ enum Kind {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn a_short_wait_adds_statements_only_to_idempotent_calls_on_postgres() {
+async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_on_postgres() {
     let options = harness::postgres::Postgres::options().setting("log_statement", "all");
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();

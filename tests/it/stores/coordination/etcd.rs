@@ -64,7 +64,7 @@ async fn a_key_and_its_subkeys_are_separate_locks() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_exceed_the_clock_and_unresponsive_holders_are_evicted() {
+async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&etcd.addresses[0], |address| {
@@ -138,7 +138,7 @@ async fn concurrent_calls_share_transactions_and_leases() {
 /// distlock limits the keys per lease because each put by a non-root user makes current versions of
 /// etcd check the permissions for every key of the lease.
 #[tokio::test]
-async fn the_number_of_keys_per_lease_is_limited_when_logged_in() {
+async fn an_authenticated_client_limits_the_number_of_keys_per_lease() {
     let etcd = Options::single("").start().await;
     let locks = connect(format!("etcd://app:password@{}", etcd.addresses[0])).await;
     let _guard = hold(
@@ -438,7 +438,7 @@ async fn tls_verifies_the_server_and_client_certificates() {
 }
 
 #[tokio::test]
-async fn a_function_does_not_start_if_the_user_cannot_save_its_result() {
+async fn an_idempotent_call_does_not_run_without_permission_to_save_its_result() {
     let (etcd, anonymous) = single().await;
     pay(&anonymous, "order:1", "first".to_owned())
         .await

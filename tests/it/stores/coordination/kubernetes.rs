@@ -12,7 +12,7 @@ use super::*;
 
 /// An API server takes seconds to start, so these cases share one.
 #[tokio::test]
-async fn all_cases_pass_on_a_shared_api_server() {
+async fn locking_logins_and_cleanup_work_against_a_real_api_server() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;
     let locks = connect(cluster.url("shop")).await;

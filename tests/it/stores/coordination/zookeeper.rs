@@ -66,7 +66,7 @@ async fn distlock_and_the_curator_mutex_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn fencing_tokens_exceed_the_clock_and_unresponsive_holders_are_evicted() {
+async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
     let (server, locks) = shared().await;
     tokens_are_above_the_time(&locks).await;
     a_silent_holder_is_evicted_after_its_ttl(&server.addresses[0], |address| {
@@ -160,7 +160,7 @@ async fn exceeding_a_limit_returns_an_error_that_suggests_a_fix() {
 }
 
 #[tokio::test]
-async fn a_session_holds_no_more_locks_than_fit_in_one_packet() {
+async fn acquiring_fails_if_the_locks_of_a_session_would_exceed_the_packet_size_limit() {
     let (_server, locks) = shared().await;
     let call = |call: usize| {
         locks
@@ -538,7 +538,7 @@ async fn try_a_payment(url: String) -> &'static str {
 }
 
 #[tokio::test]
-async fn the_error_for_local_sessions_suggests_a_fix() {
+async fn the_error_suggests_enabling_session_upgrades_if_the_server_uses_local_sessions() {
     let ensemble = Options {
         config: "localSessionsEnabled=true".to_owned(),
         ..Options::default()

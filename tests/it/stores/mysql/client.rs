@@ -68,7 +68,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn the_client_never_fails_over_to_a_host_that_was_a_second_primary() {
+async fn the_client_never_fails_over_to_a_host_that_was_writable_alongside_the_primary() {
     events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
@@ -184,7 +184,7 @@ async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
 }
 
 #[tokio::test]
-async fn doctor_reports_a_host_that_could_not_take_over() {
+async fn doctor_warns_about_hosts_that_would_be_unusable_after_a_failover() {
     // Disable the binary log, which MySQL enables by default, because `doctor` would otherwise need
     // permission to list the replicas.
     let (primary, replica) = tokio::join!(Mysql::start("--skip-log-bin"), Mysql::start(""));
@@ -219,7 +219,7 @@ async fn doctor_reports_a_host_that_could_not_take_over() {
 /// distlock treats a replica as promoted only if it has stopped replicating and has made its own
 /// writes since. Processes that are already running keep using the primary.
 #[tokio::test]
-async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
+async fn a_new_process_rejects_the_primary_if_a_mariadb_replica_seems_to_have_been_promoted() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
@@ -252,7 +252,7 @@ async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
 }
 
 #[tokio::test]
-async fn a_login_rejected_by_the_primary_fails_instead_of_using_the_next_host() {
+async fn the_client_does_not_fall_back_to_the_next_host_if_the_primary_rejects_its_login() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
     let error =
@@ -407,7 +407,7 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
 }
 
 #[tokio::test]
-async fn connections_close_cleanly_and_rejected_logins_back_off() {
+async fn the_client_closes_connections_cleanly_and_backs_off_after_a_rejected_login() {
     let server = Mysql::start(WITHOUT_TLS).await;
     // Count only the log lines about the `app` user, because the test's own connections don't close
     // cleanly.
@@ -591,7 +591,7 @@ async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
 }
 
 #[tokio::test]
-async fn a_wrong_clock_estimate_does_not_affect_other_writes_in_the_batch() {
+async fn a_write_with_a_wrong_estimate_of_the_server_time_does_not_affect_the_rest_of_its_batch() {
     const KEYS: usize = 40;
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));

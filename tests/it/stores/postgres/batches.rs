@@ -161,7 +161,7 @@ async fn readers_in_a_batch_let_a_waiting_writer_go_first() {
 }
 
 #[tokio::test]
-async fn a_batched_release_keeps_a_shared_lock_held_by_a_transaction() {
+async fn a_batched_release_does_not_free_a_shared_lock_that_a_transaction_still_holds() {
     let database = Database::create().await;
     let (locks, operator) = (locks(&database.url()).await, client(&database.url()).await);
     let read = |key| locks.lock(key).mode(Mode::Read).ttl(10 * LONG).acquire();
@@ -239,7 +239,7 @@ async fn a_batched_release_does_not_free_another_holders_lock() {
 /// batch is waiting for the lock's row. The limit must hold even if the batch times out and is
 /// retried.
 #[tokio::test]
-async fn a_batch_respects_the_permit_limit_despite_a_concurrent_grant() {
+async fn a_batch_respects_the_permit_limit_if_another_transaction_takes_a_permit_meanwhile() {
     let database = Database::create().await;
     let (store, operator) = (
         locks(&database.url()).await.store(),

@@ -29,7 +29,7 @@ async fn create(transaction: &tokio_postgres::Transaction<'_>, id: u32) -> Resul
 /// The waiter's clock is paused, so only a notification can make it retry.
 #[rstest]
 #[tokio::test]
-async fn the_end_of_a_transaction_wakes_the_waiter(
+async fn a_waiter_is_woken_when_the_holders_transaction_commits_or_rolls_back(
     #[values("COMMIT", "ROLLBACK")] end: &str,
     #[values(LockMode::Exclusive, LockMode::Permits(1))] mode: LockMode,
 ) {
@@ -94,7 +94,7 @@ async fn a_transaction_without_waiters_sends_no_notification() {
 #[case(IsolationLevel::RepeatableRead, "REPEATABLE READ")]
 #[case(IsolationLevel::Serializable, "SERIALIZABLE")]
 #[tokio::test]
-async fn a_snapshot_older_than_the_lock_causes_a_clear_error(
+async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error(
     #[case] level: IsolationLevel,
     #[case] name: &str,
 ) {
@@ -131,7 +131,7 @@ async fn a_snapshot_older_than_the_lock_causes_a_clear_error(
 
 #[rstest]
 #[tokio::test]
-async fn a_snapshot_is_rejected_only_if_it_predates_the_inner_lock(
+async fn a_nested_call_rejects_a_transaction_only_if_its_snapshot_predates_the_inner_lock(
     #[values(Mode::Exclusive, Mode::Read)] mode: Mode,
     #[values(true, false)] is_old: bool,
 ) {
@@ -194,7 +194,7 @@ async fn locking_the_same_key_twice_in_one_transaction_fails() {
 /// Each transaction stays open long enough for the waiting call to run its deadlock check, which
 /// must not report a deadlock.
 #[tokio::test]
-async fn a_call_waits_for_other_transactions_of_the_same_task() {
+async fn waiting_for_another_transaction_in_the_same_task_is_not_reported_as_a_deadlock() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let pool = PgPool::connect(&database.url()).await.unwrap();

@@ -255,7 +255,7 @@ async fn a_quoted_url_with_an_unescaped_password_still_respects_sslmode() {
 }
 
 #[tokio::test]
-async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
+async fn a_read_only_host_is_skipped_and_a_failed_connect_reports_the_error_from_each_host() {
     let first = Postgres::options()
         .setting("default_transaction_read_only", "on")
         .start()
@@ -319,7 +319,7 @@ async fn connection_settings_are_read_from_the_environment() {
     "X.509 version 1"
 )]
 #[tokio::test]
-async fn the_error_explains_a_certificate_that_only_openssl_accepts(
+async fn the_error_explains_why_a_certificate_that_openssl_accepts_was_rejected(
     #[case] issue: &str,
     #[case] expected: &str,
 ) {

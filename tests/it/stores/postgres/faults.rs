@@ -16,7 +16,7 @@ use crate::fixture::{builder, connect_fail_fast};
 
 /// The server only receives the request after the caller has given up and sent its release.
 #[tokio::test]
-async fn a_request_that_arrives_too_late_leaves_no_lock() {
+async fn a_request_that_arrives_after_the_caller_gave_up_does_not_leave_the_key_locked() {
     let server = Postgres::start().await;
     let locks = connect_fail_fast(&server.url()).await;
     let elsewhere = super::locks(&server.url()).await;
@@ -219,7 +219,7 @@ async fn all_calls_give_up_in_time_while_the_server_is_frozen() {
 }
 
 #[tokio::test]
-async fn a_reply_lost_behind_a_pooler_leaves_no_lock() {
+async fn a_reply_lost_between_the_server_and_a_pooler_does_not_leave_the_key_locked() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
     let pooler = Pooler::via(&server, &proxy.address()).await;

@@ -102,7 +102,7 @@ async fn a_lock_is_granted_only_if_a_connection_is_available_to_renew_it() {
 }
 
 #[tokio::test]
-async fn a_holder_reconnects_long_before_its_next_renewal() {
+async fn a_lock_holder_reconnects_without_waiting_for_its_next_renewal() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;
     let locks = locks(&url).await;

@@ -156,7 +156,7 @@ async fn a_key_that_contains_a_nul_byte_is_invalid() {
 /// A call with a short `wait` sets short timeouts on its session. The next request may need more
 /// time, so it must not run with those timeouts.
 #[tokio::test]
-async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
+async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_of_the_next_request() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE TABLE seen (timeout interval);
@@ -189,7 +189,7 @@ async fn a_request_does_not_inherit_the_timeout_of_an_earlier_short_wait() {
 /// A short `wait` makes the acquisition set a `statement_timeout` of less than a second, and the
 /// first attempt to release the lock still runs with that timeout.
 #[tokio::test]
-async fn a_slow_release_succeeds_after_an_acquisition_with_a_short_wait() {
+async fn a_slow_release_succeeds_even_if_the_lock_was_acquired_with_a_short_wait_timeout() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let slow = "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -215,7 +215,9 @@ async fn a_slow_release_succeeds_after_an_acquisition_with_a_short_wait() {
 #[case::idempotent(false)]
 #[case::at_most_once(true)]
 #[tokio::test]
-async fn a_save_does_not_inherit_the_timeout_of_a_short_wait(#[case] is_at_most_once: bool) {
+async fn a_short_wait_timeout_does_not_shorten_the_statement_timeout_for_saving_the_result(
+    #[case] is_at_most_once: bool,
+) {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     let record = "CREATE TABLE seen (key text, timeout interval);

@@ -222,7 +222,7 @@ async fn definitions(database: &Database) -> harness::postgres::Rows {
 }
 
 #[tokio::test]
-async fn a_damaged_schema_is_repaired_and_keeps_its_locks() {
+async fn migrate_repairs_a_damaged_schema_without_losing_held_locks() {
     let database = Database::create().await;
     database.run(&postgres::migration("public")).await;
     let (locks, intact) = (

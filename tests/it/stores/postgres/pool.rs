@@ -75,7 +75,7 @@ async fn the_pool_respects_its_size_and_shrinks_when_idle() {
 }
 
 #[tokio::test]
-async fn calls_share_the_connections_that_the_server_allows() {
+async fn a_burst_of_calls_succeeds_even_if_the_server_allows_only_a_few_connections() {
     let database = Database::create().await;
     let locks = locks(&limited(&database, 4).await.0).await;
     for _ in 0..3 {
@@ -119,7 +119,9 @@ async fn the_pool_closes_a_connection_so_that_the_watchdog_can_reconnect() {
 
 #[rstest::rstest]
 #[tokio::test]
-async fn blocked_releases_leave_a_connection_for_renewals(#[values(-1, 8)] limit: i32) {
+async fn blocked_releases_do_not_use_up_the_connection_needed_for_renewals(
+    #[values(-1, 8)] limit: i32,
+) {
     let database = Database::create().await;
     let (locks, other) = (
         locks(&limited(&database, limit).await.0).await,
@@ -267,7 +269,9 @@ async fn blocked_runtimes_do_not_tie_up_shared_connections() {
 /// The server allows one connection for renewals, and one or two for the calls of all workers.
 #[rstest::rstest]
 #[tokio::test]
-async fn workers_share_the_few_connections_that_are_available(#[values(2, 3)] limit: i32) {
+async fn calls_on_many_runtimes_succeed_even_if_the_server_allows_only_a_few_connections(
+    #[values(2, 3)] limit: i32,
+) {
     let database = Database::create().await;
     let locks = locks(&limited(&database, limit).await.0).await;
     let all_done = Arc::new(tokio::sync::Barrier::new(8));

@@ -197,7 +197,7 @@ async fn a_running_process_stops_using_a_primary_that_was_replaced(
 }
 
 #[tokio::test]
-async fn an_idle_process_sends_nothing_and_then_finds_the_promoted_server() {
+async fn an_idle_process_finds_the_promoted_server_on_its_next_call_without_polling() {
     let (former, promoted) = pair().await;
     let proxy = Proxy::before_postgres(&promoted).await;
     let url = url("postgres", &former.address(), &proxy.address());
@@ -259,7 +259,7 @@ async fn the_client_returns_to_the_primary_once_a_promoted_standby_is_rebuilt() 
 }
 
 #[tokio::test]
-async fn a_demoted_standby_on_a_later_timeline_only_causes_a_warning() {
+async fn a_standby_that_was_promoted_and_then_demoted_only_causes_a_warning() {
     let (primary, stray) = pair().await;
     stray.promote().await;
     let running = connect("postgres", &primary, &stray).await;
@@ -336,7 +336,7 @@ async fn the_client_does_not_return_to_the_old_server_after_a_logical_cutover() 
 }
 
 #[tokio::test]
-async fn a_stray_promoted_host_is_not_used_alongside_a_healthy_pair() {
+async fn connecting_fails_if_a_host_was_promoted_while_the_primary_still_has_a_standby() {
     let (primary, third) = pair().await;
     let standby = primary.standby(true).await;
     third.promote().await;
@@ -357,7 +357,7 @@ async fn a_stray_promoted_host_is_not_used_alongside_a_healthy_pair() {
 
 #[rstest]
 #[tokio::test]
-async fn an_idle_process_waits_for_a_slow_standby_only_if_it_was_promoted(
+async fn the_first_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it_was_promoted(
     #[values(false, true)] is_promoted: bool,
 ) {
     let (primary, standby) = pair().await;

@@ -40,7 +40,7 @@ async fn shop() -> (Database, LockManager, Client) {
 }
 
 #[tokio::test]
-async fn work_and_result_commit_together() {
+async fn a_functions_writes_and_its_result_are_committed_in_the_same_transaction() {
     let (database, locks, mut client) = shop().await;
     assert_eq!(
         pay(&locks, &mut client, 42, "first", "COMMIT")
@@ -184,7 +184,7 @@ async fn serializable_saves_of_different_keys_do_not_conflict() {
 }
 
 #[tokio::test]
-async fn a_recovered_result_is_returned_only_for_the_same_request() {
+async fn a_recovered_result_is_not_returned_to_a_call_with_a_different_fingerprint() {
     let (database, locks, _) = shop().await;
     let refusal = "ALTER TABLE distlock_results ADD CHECK (result NOT LIKE '%refuse me%')";
     database.run(refusal).await;
@@ -211,7 +211,7 @@ async fn a_recovered_result_is_returned_only_for_the_same_request() {
 /// After the call returns, a background task watches the caller's transaction. When the transaction
 /// rolls back, the task records in the call's in-progress marker that the attempt has ended.
 #[tokio::test]
-async fn a_rollback_after_the_call_marks_the_attempt_as_ended() {
+async fn a_rollback_after_the_call_returns_is_recorded_in_the_in_progress_marker() {
     let (database, locks, mut client) = shop().await;
     let transaction = client.transaction().await.unwrap();
     pay_in(&transaction, &locks, "k").await;

@@ -31,7 +31,7 @@ async fn a_request_fails_if_a_concurrent_transaction_takes_the_last_permit() {
 }
 
 #[tokio::test]
-async fn a_grant_commits_synchronously_and_a_release_does_not() {
+async fn acquiring_a_shared_lock_commits_synchronously_but_releasing_it_does_not() {
     let database = Database::create().await;
     let locks = locks(&database.url()).await;
     database

@@ -103,7 +103,7 @@ async fn a_transaction_fails_if_another_caller_holds_the_lock(#[case] level: Iso
 
 #[rstest]
 #[tokio::test]
-async fn a_revocation_neither_waits_for_nor_aborts_a_transaction(
+async fn revoking_a_lock_does_not_wait_for_or_abort_the_holders_transaction(
     #[values(Mode::Exclusive, Mode::Read)] mode: Mode,
 ) {
     let database = Database::create().await;
@@ -159,7 +159,7 @@ async fn a_revocation_neither_waits_for_nor_aborts_a_transaction(
 }
 
 #[tokio::test]
-async fn the_hold_statement_detects_a_lost_lock() {
+async fn holding_a_lock_in_a_transaction_fails_if_the_lock_was_already_lost() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let guard = locks.lock("order:42").ttl(LONG).acquire().await.unwrap();
@@ -186,7 +186,7 @@ async fn the_hold_statement_detects_a_lost_lock() {
 #[case::reader(|locks: &LockManager| locks.lock("prices").mode(Mode::Read))]
 #[case::permit(|locks: &LockManager| locks.lock("prices").permits(3))]
 #[tokio::test]
-async fn a_transaction_keeps_a_shared_lock_held(
+async fn a_shared_lock_stays_held_until_its_transaction_commits(
     #[case] request: fn(&LockManager) -> distlock::LockRequest,
 ) {
     let database = Database::create().await;
@@ -233,7 +233,7 @@ async fn a_waiter_in_the_same_process_waits_for_the_holders_transaction() {
 /// The next call in this process may reuse the same lock token, so a matching token doesn't prove
 /// that the earlier call still holds the lock.
 #[tokio::test]
-async fn the_hold_statement_rejects_the_lease_of_a_call_that_has_ended() {
+async fn holding_a_lock_in_a_transaction_fails_if_the_call_has_already_released_it() {
     let database = Database::create().await;
     let (locks, mut client) = (locks(&database.url()).await, client(&database.url()).await);
     let guard = locks.lock("order:42").wait(LONG).acquire().await.unwrap();

@@ -248,7 +248,7 @@ async fn the_error_names_each_missing_acl_rule() {
 }
 
 #[tokio::test]
-async fn a_forbidden_renewal_is_logged() {
+async fn a_renewal_denied_by_the_acl_logs_a_warning() {
     events::capture_logs();
     let server = Server::options().user(&documented_acl()).start().await;
     let manager = connect(&url(&server)).await;

@@ -60,7 +60,7 @@ async fn a_call_returns_without_waiting_for_the_reply_to_its_release() {
 
 /// Each call must succeed without retrying, even if the previous call's release is still in flight.
 #[tokio::test]
-async fn the_next_call_acquires_the_lock_right_away() {
+async fn the_next_call_acquires_the_lock_even_if_the_previous_release_is_still_in_flight() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for round in 0..200 {
@@ -159,7 +159,7 @@ async fn a_call_fails_if_another_process_took_the_lock_after_a_background_releas
 }
 
 #[tokio::test]
-async fn a_loss_discovered_during_the_release_is_reported() {
+async fn the_listener_is_notified_if_a_background_release_finds_that_the_lock_was_lost() {
     let server = Server::start().await;
     let lost = Arc::new(Mutex::new(Vec::new()));
     let heard = lost.clone();
@@ -223,7 +223,7 @@ async fn the_lock_is_released_even_if_its_runtime_goes_idle() {
 /// An idempotent call must not return before its result is saved. Otherwise, a crash could cause
 /// the work to be repeated after the caller was told that it was done.
 #[tokio::test]
-async fn an_idempotent_call_waits_for_its_save() {
+async fn an_idempotent_call_does_not_return_until_its_result_is_saved() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = connect(&link.url()).await;

@@ -129,7 +129,7 @@ async fn set_nx_and_distlock_exclude_each_other(
 
 #[rstest]
 #[tokio::test]
-async fn results_and_in_doubt_keys_work_alongside_set_nx(
+async fn at_most_once_calls_work_on_keys_that_other_programs_lock_with_set_nx(
     #[values("single", "sentinel", "cluster")] name: &str,
 ) {
     let topology = Topology::start(name).await;
@@ -399,7 +399,7 @@ async fn waiters_do_not_starve_other_programs() {
 }
 
 #[tokio::test]
-async fn a_jobs_lock_excludes_other_programs_and_the_job_is_listed() {
+async fn a_running_job_blocks_set_nx_on_its_key_and_appears_in_the_job_list() {
     let topology = Topology::start("cluster").await;
     let locks = topology.connect("").await;
     let body = Body::default();
@@ -506,7 +506,7 @@ fn a_misspelled_keys_parameter_is_rejected_with_a_hint() {
 }
 
 #[tokio::test]
-async fn an_empty_prefix_in_a_config_file_applies_only_to_bare_keys() {
+async fn an_empty_prefix_in_a_config_file_is_ignored_unless_the_key_layout_is_bare() {
     let server = Server::start().await;
     for (keys, name) in [("bare", "k"), ("tagged", "lock:{k}")] {
         let config = serde_json::json!({ "keys": keys, "prefix": "" });

@@ -52,7 +52,7 @@ async fn calls_are_batched_even_after_the_script_cache_is_flushed() {
 }
 
 #[tokio::test]
-async fn permits_are_counted_within_a_batch() {
+async fn batched_requests_do_not_exceed_the_permit_limit() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all((0..20).map(|_| manager.lock("k").permits(5).acquire())).await;
@@ -132,7 +132,7 @@ async fn a_batched_release_does_not_free_another_holders_lock() {
 /// Even in a batch, each caller must learn whether its own lock was still held, and a waiter must
 /// receive the released lock.
 #[tokio::test]
-async fn plain_releases_are_batched() {
+async fn concurrent_releases_of_exclusive_locks_are_batched() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all((0..100).map(|id| hold(manager.lock(id.to_string()).ttl(10 * LONG))));
@@ -214,7 +214,7 @@ async fn a_failed_batch_does_not_report_a_lost_lock() {
 }
 
 #[tokio::test]
-async fn a_batched_call_that_is_replayed_or_refused_takes_one_command() {
+async fn a_batched_call_needs_only_one_command_if_it_finds_a_saved_result_or_a_held_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     pay(&manager, "paid", 1).await.unwrap();

@@ -146,7 +146,7 @@ async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
 /// Clients need the announced host name when a node's own IP address is unreachable, for example
 /// behind NAT.
 #[tokio::test]
-async fn announced_host_names_are_used() {
+async fn the_client_connects_to_the_host_name_that_a_node_announces() {
     let options = Server::options()
         .directive("cluster-enabled", "yes")
         .directive("cluster-port", &free_port().to_string());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn each_retry_is_one_request() {
+async fn each_retry_sends_exactly_one_lock_request() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     warm_up(&manager).await;
@@ -109,7 +109,7 @@ async fn a_key_expires_after_its_ttl() {
 }
 
 #[tokio::test]
-async fn a_refused_multi_key_call_writes_nothing() {
+async fn a_multi_key_call_writes_nothing_if_one_of_its_keys_is_already_locked() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set_for(&redis_key("b"), ANOTHER, FOREVER).await;
@@ -150,7 +150,7 @@ const ODD: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn keys_are_escaped_into_one_hash_tag() {
+async fn special_characters_are_escaped_so_that_the_whole_key_is_inside_the_hash_tag() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let mut guards = Vec::new();

@@ -68,7 +68,7 @@ async fn the_error_for_a_bad_address_includes_its_cause() {
 }
 
 #[tokio::test]
-async fn the_error_for_a_full_server_mentions_maxclients() {
+async fn the_error_mentions_maxclients_if_the_server_has_too_many_connections() {
     let server = Server::start().await;
     let mut only = redis::Client::open(server.url())
         .unwrap()

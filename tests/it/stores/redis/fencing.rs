@@ -120,7 +120,7 @@ async fn a_fenced_write_rejects_older_tokens() {
 }
 
 #[tokio::test]
-async fn tokens_used_in_local_hand_overs_are_not_reissued_after_data_loss() {
+async fn tokens_increase_after_data_loss_even_if_the_lock_was_passed_between_local_callers() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set(COUNTER, &future_token().to_string()).await;

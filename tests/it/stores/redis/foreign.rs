@@ -117,7 +117,7 @@ async fn values_of_other_types_are_reported_and_left_untouched() {
 }
 
 #[tokio::test]
-async fn foreign_sorted_sets_are_left_untouched() {
+async fn another_programs_sorted_sets_are_left_untouched() {
     let server = Server::start().await;
     let soon_to_be = time(&server).await + 300_000;
     let set = |member: &str, score: i64| {
@@ -200,7 +200,7 @@ async fn set_nx_locks_and_all_lock_modes_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_foreign_queue_or_reservation_does_not_block_a_release() {
+async fn release_succeeds_even_if_the_queue_or_reservation_key_contains_junk() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let data: [&[&str]; 5] = [
@@ -286,7 +286,7 @@ async fn a_writer_keeps_working_if_its_reservation_is_overwritten() {
 /// Another program's value may be megabytes long, so the reply to a lock request must not include
 /// all of it.
 #[tokio::test]
-async fn long_foreign_values_are_not_downloaded() {
+async fn a_large_value_that_another_program_stored_in_the_lock_key_is_not_downloaded() {
     let server = Server::start().await;
     let manager = owned(&server, "ours").await;
     let (name, long) = (redis_key("k"), "x".repeat(5_000_000));
@@ -371,7 +371,7 @@ async fn a_shared_lock_entry_that_never_expires_does_not_cause_busy_polling() {
 /// Another program overwrites the lock while our lease is still valid. Our release must leave that
 /// program's value in place.
 #[tokio::test]
-async fn a_release_does_not_delete_a_foreign_value() {
+async fn release_does_not_delete_a_value_written_by_another_program() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for theirs in [
@@ -401,7 +401,7 @@ async fn a_release_does_not_delete_a_foreign_value() {
 /// Only the first waiter in a process queries the store, so it must pass the error on to the
 /// others.
 #[tokio::test]
-async fn a_foreign_value_fails_every_waiter_in_the_process() {
+async fn every_waiter_in_the_process_gets_an_error_if_the_lock_key_contains_junk() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     server.set(&redis_key("k"), "no lock").await;

@@ -36,7 +36,7 @@ async fn locks_are_renewed_and_handed_over_while_the_server_is_out_of_memory(
 /// When the server is out of memory, a shared lock is granted either completely or not at all.
 /// Existing holders can still release theirs.
 #[tokio::test]
-async fn a_shared_lock_is_granted_completely_or_not_at_all() {
+async fn running_out_of_memory_does_not_leave_a_shared_lock_partially_written() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     for mode in [Read, Permits(4)] {

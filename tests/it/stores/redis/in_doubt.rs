@@ -55,7 +55,7 @@ async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Rea
 /// The watchdog releases the lock that the first request acquired. The delayed second request then
 /// acquires the lock again, and must be undone too.
 #[tokio::test]
-async fn two_unanswered_requests_are_both_undone() {
+async fn the_lock_is_released_even_if_both_the_request_and_its_retry_go_unanswered() {
     let (server, link, manager) = proxied().await;
     link.arm("{k}", 0, Trip::LoseReply(TIMEOUT / 2));
     let call = tokio::spawn(hold(manager.lock("k")));
@@ -70,7 +70,7 @@ async fn two_unanswered_requests_are_both_undone() {
 /// either the waiter's entry in the queue, or a lock that was already handed over to the waiter.
 #[rstest]
 #[tokio::test]
-async fn a_cancelled_waiters_delayed_heartbeat_leaves_nothing_behind(
+async fn a_heartbeat_that_arrives_after_its_waiter_was_cancelled_leaves_no_keys_behind(
     #[values(false, true)] is_handed_over: bool,
 ) {
     let (server, link, manager) = proxied().await;

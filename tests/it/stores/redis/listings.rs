@@ -37,7 +37,7 @@ async fn save(manager: &LockManager, key: &str) {
 }
 
 #[tokio::test]
-async fn three_listings_cost_one_scan_and_download_no_results() {
+async fn concurrent_listings_share_one_scan_and_do_not_download_saved_results() {
     let server = Server::start().await;
     fill(&server, "").await;
     let manager = connect(&server.url()).await;
@@ -71,7 +71,7 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
 
 #[rstest]
 #[tokio::test]
-async fn each_listing_returns_only_its_own_keys(
+async fn listings_do_not_mix_up_locks_jobs_and_in_progress_markers(
     #[values(KeyLayout::Tagged, KeyLayout::Bare)] layout: KeyLayout,
 ) {
     let server = Server::start().await;

@@ -82,7 +82,7 @@ async fn a_missing_replica_does_not_stop_a_running_call() {
 }
 
 #[tokio::test]
-async fn an_unconfirmed_lock_does_not_leave_the_key_in_doubt() {
+async fn a_key_is_not_left_in_doubt_if_no_replica_confirms_its_lock() {
     let servers = followed(1, Server::options()).await;
     let builder = builder(servers[0].url()).replica_acks(1);
     let locks = builder.build().await.unwrap();
@@ -227,7 +227,7 @@ async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
 /// Simulates an older version of distlock that has locked the key of an in-progress marker, has
 /// read the marker, and is about to write it.
 #[tokio::test]
-async fn an_in_progress_marker_is_not_written_while_an_older_version_locks_it() {
+async fn an_at_most_once_call_fails_if_an_older_version_has_locked_its_in_progress_marker() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();

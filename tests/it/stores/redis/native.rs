@@ -75,7 +75,7 @@ async fn an_uncontended_lock_needs_no_script(#[case] options: Options, #[case] c
 /// With `protocol=resp2`, the client must not send `HELLO`, because a proxy may close the
 /// connection when it receives an unknown command.
 #[tokio::test]
-async fn resp2_sends_no_hello() {
+async fn the_client_does_not_send_hello_when_using_resp2() {
     let server = Server::options().valkey().start().await;
     take_and_free(&server, &format!("{}?protocol=resp2", server.url())).await;
     assert_eq!(calls(&server, "hello").await, (0, 0));
@@ -151,7 +151,7 @@ async fn plain_locks_work_without_lua() {
 }
 
 #[tokio::test]
-async fn tickets_are_rejected_without_lua() {
+async fn suspending_and_resuming_a_lock_fail_if_lua_is_unavailable() {
     let server = without_lua().await;
     let locks = connect(&server.url()).await;
     let suspended = hold(locks.lock("k")).await.suspend(FOREVER).await;
@@ -168,7 +168,7 @@ async fn tickets_are_rejected_without_lua() {
 }
 
 #[tokio::test]
-async fn a_lock_granted_too_late_is_released_even_without_lua() {
+async fn a_lock_granted_after_the_request_timed_out_is_released_even_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;
     let builder = builder(link.url()).command_timeout(TIMEOUT);

@@ -138,7 +138,7 @@ async fn the_error_names_a_permission_that_a_script_is_missing() {
 }
 
 #[tokio::test]
-async fn an_error_from_a_distlock_script_is_explained() {
+async fn a_script_reports_a_corrupt_fencing_counter_with_a_clear_error() {
     let server = redis_6().start().await;
     let locks = connect(&server.url()).await;
     let counter = format!("{}:fence", redis_key("k"));

@@ -84,7 +84,7 @@ async fn is_free(servers: &[Server], key: &str) {
 /// servers.
 #[rstest]
 #[tokio::test]
-async fn locks_keep_working_while_a_minority_has_failed(
+async fn locks_keep_working_while_a_minority_of_servers_are_down(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
@@ -110,7 +110,7 @@ async fn locks_keep_working_while_a_minority_has_failed(
 
 #[rstest]
 #[tokio::test]
-async fn no_lock_is_granted_or_kept_while_a_majority_has_failed(
+async fn locks_cannot_be_acquired_or_renewed_while_a_majority_of_servers_are_down(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
     let five = Five::start().await;
@@ -139,7 +139,7 @@ async fn no_lock_is_granted_or_kept_while_a_majority_has_failed(
 }
 
 #[tokio::test]
-async fn a_lost_reply_fails_only_one_attempt() {
+async fn a_retry_acquires_the_lock_after_a_reply_from_one_server_is_lost() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     five.fail(Fault::Dead, 2);
@@ -152,7 +152,7 @@ async fn a_lost_reply_fails_only_one_attempt() {
 }
 
 #[tokio::test]
-async fn four_servers_require_three_votes_and_log_a_warning() {
+async fn using_four_servers_logs_a_warning_and_requires_a_quorum_of_three() {
     events::capture_logs();
     let five = Five::start().await;
     let manager = over(&five.links[..4]).await;

@@ -27,7 +27,7 @@ async fn a_failed_renewal_is_retried(#[case] trip: Trip) {
 }
 
 #[tokio::test]
-async fn a_batch_renews_each_lock_with_its_own_ttl_and_outcome() {
+async fn locks_renewed_in_one_batch_keep_their_own_ttls_and_fail_independently() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (mut guards, longer) = tokio::join!(
@@ -73,7 +73,7 @@ async fn a_lock_is_renewed_while_its_spawn_blocking_closure_is_running() {
 /// Redis checks the ACL for all of a script's keys before running it, so one forbidden key makes
 /// Redis reject the whole batch. The other locks must still be renewed.
 #[tokio::test]
-async fn a_forbidden_key_does_not_fail_its_batch() {
+async fn other_locks_in_a_batch_are_still_renewed_if_the_acl_denies_access_to_one_key() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let (_forbidden, guards) = tokio::join!(
@@ -88,7 +88,7 @@ async fn a_forbidden_key_does_not_fail_its_batch() {
 }
 
 #[tokio::test]
-async fn a_forbidden_command_is_not_treated_as_a_lost_lock() {
+async fn an_acl_error_during_a_renewal_is_not_treated_as_a_lost_lock() {
     let server = Server::start().await;
     let guards = take(&connect(&server.url()).await, "k", SHORT_TTL).await;
     server
@@ -111,7 +111,7 @@ async fn a_forbidden_command_is_not_treated_as_a_lost_lock() {
 }
 
 #[tokio::test]
-async fn a_crossslot_error_splits_the_batch() {
+async fn locks_are_still_renewed_if_their_batch_fails_with_a_crossslot_error() {
     let cluster = Cluster::start(1, 0).await;
     let guards = take(&connect(&cluster.nodes[0].url()).await, "k", SHORT_TTL).await;
     assert_renewed(&guards).await;

@@ -74,7 +74,7 @@ async fn locks_and_results_reach_the_replica_before_the_call_returns() {
 #[case::dead(Server::kill, 1, "0 of 1 replicas")]
 #[case::too_few(Server::thaw, 2, "1 of 2 replicas")]
 #[tokio::test]
-async fn an_unconfirmed_lock_is_released(
+async fn a_lock_is_released_if_too_few_replicas_confirm_it(
     #[case] fault: fn(&Server),
     #[case] needed: u32,
     #[case] text: &str,
@@ -204,7 +204,7 @@ async fn a_waiter_receives_a_lock_only_after_the_replica_has_confirmed_it() {
 /// Concurrent locks share one `WAIT` command. Otherwise, each lock would need its own round trip to
 /// the replica, one after another.
 #[tokio::test]
-async fn concurrent_locks_share_a_confirmation() {
+async fn concurrent_acquisitions_share_one_wait_command() {
     let (primary, replica) = with_a_replica().await;
     let manager = acks(&primary.url(), 1)
         .command_timeout(LONG)

@@ -161,7 +161,7 @@ async fn connection_errors_do_not_leak_passwords() {
 
 /// A server without `HELLO` echoes the command in its error: `HELLO 3 AUTH <user> <password>`.
 #[tokio::test]
-async fn an_echoed_hello_does_not_leak_the_password() {
+async fn the_password_does_not_leak_if_the_server_echoes_the_hello_command_in_an_error() {
     events::capture_logs();
     let old = Server::options().user(&format!("holder on >{PASSWORD} ~* &* +@all"));
     let old = old.directive("rename-command", "HELLO ").start().await;

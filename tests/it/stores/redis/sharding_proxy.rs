@@ -54,7 +54,9 @@ fn orders(count: u32) -> Vec<String> {
 
 #[rstest]
 #[tokio::test]
-async fn every_key_of_a_multi_key_lock_is_held(#[values("resp2", "resp3")] protocol: &str) {
+async fn a_multi_key_lock_holds_all_of_its_keys_across_shards(
+    #[values("resp2", "resp3")] protocol: &str,
+) {
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
     // The last two keys have the same slot, and are on different shards.
@@ -72,7 +74,7 @@ async fn every_key_of_a_multi_key_lock_is_held(#[values("resp2", "resp3")] proto
 
 #[rstest]
 #[tokio::test]
-async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
+async fn locks_on_different_shards_are_all_renewed(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(8);
@@ -109,7 +111,9 @@ async fn waiter_heartbeats_reach_the_right_shards(#[values("resp2", "resp3")] pr
 
 #[rstest]
 #[tokio::test]
-async fn each_order_is_charged_once(#[values("resp2", "resp3")] protocol: &str) {
+async fn at_most_once_calls_run_only_once_behind_a_sharding_proxy(
+    #[values("resp2", "resp3")] protocol: &str,
+) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(32);

@@ -4,7 +4,7 @@
 use super::*;
 
 #[tokio::test]
-async fn the_key_lives_as_long_as_its_longest_lease() {
+async fn the_key_of_a_shared_lock_expires_when_its_longest_lease_does() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let reader = |ttl| hold(Read.lock(&manager, "k").ttl(ttl));
@@ -103,7 +103,7 @@ async fn a_busy_error_mentions_the_holders_lower_permit_limit() {
 
 /// An owner's name may contain any of the characters that separate the fields of a holder's entry.
 #[tokio::test]
-async fn owners_may_contain_separators() {
+async fn owner_names_may_contain_separator_characters() {
     let server = Server::start().await;
     for owner in [
         "r:a/b",

@@ -83,7 +83,7 @@ async fn an_uncontended_lock_takes_two_requests() {
 }
 
 #[tokio::test]
-async fn a_batch_of_mixed_modes_returns_one_response_per_lock() {
+async fn a_batch_with_both_read_and_exclusive_locks_returns_one_response_per_lock() {
     let (server, _link, manager) = proxied().await;
     let store = manager.store();
     let keys: Vec<_> = (0..20).map(|number| format!("k{number}")).collect();
@@ -136,7 +136,7 @@ async fn a_lost_reply_is_still_reported_when_the_retry_cannot_connect() {
 }
 
 #[tokio::test]
-async fn releasing_a_cancelled_acquisition_confirms_that_the_lock_is_free() {
+async fn release_confirms_that_the_lock_is_free_after_an_acquisition_was_cancelled() {
     let (server, link, manager) = proxied().await;
     let store = manager.store();
     for locks in [&[lock("a", OURS)][..], &[lock("b", OURS), lock("c", OURS)]] {
@@ -173,7 +173,7 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
 /// not be sent there first, or the release over the new connection would find the lock already
 /// gone.
 #[tokio::test]
-async fn a_release_reports_no_loss_after_a_connection_stops_replying() {
+async fn release_does_not_report_the_lock_as_lost_after_a_connection_hangs() {
     let (server, link, manager) = proxied().await;
     let (store, other) = (manager.store(), connect(&server.url()).await);
     // This loads the release script into the server.
@@ -187,7 +187,7 @@ async fn a_release_reports_no_loss_after_a_connection_stops_replying() {
 }
 
 #[tokio::test]
-async fn a_waiter_reports_requests_refusals_and_failures() {
+async fn waiting_for_a_lock_emits_an_event_for_each_attempt_busy_reply_and_error() {
     let (server, _link, manager) = proxied().await;
     let store = manager.store();
     granted(&store, lock("k", THEIRS)).await;
@@ -226,7 +226,7 @@ async fn a_waiter_reports_requests_refusals_and_failures() {
 }
 
 #[tokio::test]
-async fn an_unanswered_redlock_vote_does_not_block_the_next_attempt() {
+async fn a_lock_left_on_a_redlock_server_after_a_lost_reply_does_not_block_the_next_attempt() {
     let servers = join_all((0..3).map(|_| Server::start())).await;
     let links = join_all(servers.iter().map(Proxy::start)).await;
     let manager = base_builder()
@@ -284,7 +284,7 @@ async fn a_cancelled_request_in_a_batch_is_not_resent() {
 }
 
 #[tokio::test]
-async fn a_script_that_is_polled_late_still_receives_its_reply() {
+async fn a_request_still_receives_its_reply_if_its_future_is_polled_late() {
     for is_batched in [true, false] {
         // Retry with longer timeouts, because on a slow machine the request may really time out.
         let mut timeout = TIMEOUT;

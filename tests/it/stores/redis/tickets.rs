@@ -20,7 +20,10 @@ fn shape(value: &str) -> String {
 #[case::prefixed("", &redis_key("k"))]
 #[case::bare("?keys=bare&prefix=", "k")]
 #[tokio::test]
-async fn a_suspended_lock_has_the_usual_format(#[case] query: &str, #[case] name: &str) {
+async fn a_suspended_lock_is_stored_in_the_same_format_as_a_held_lock(
+    #[case] query: &str,
+    #[case] name: &str,
+) {
     let server = Server::start().await;
     let url = format!("{}{query}", server.url());
     let (issuer, other) = (connect(&url).await, connect(&url).await);
@@ -113,7 +116,7 @@ async fn suspending_and_resuming_a_lock_wait_for_replica_confirmation() {
 }
 
 #[tokio::test]
-async fn a_failover_preserves_whether_a_ticket_has_been_used() {
+async fn after_a_failover_an_unused_ticket_still_works_and_a_used_ticket_is_still_rejected() {
     let guarded = Guarded::start(1).await;
     let manager = connect(&guarded.url()).await;
     let (open, used) = (

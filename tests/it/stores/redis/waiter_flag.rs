@@ -47,7 +47,7 @@ async fn a_lock_with_a_waiter_is_renewed_and_then_handed_over(
 
 /// A call with several keys requests all of them together, including any that it already holds.
 #[tokio::test]
-async fn reacquiring_a_lock_with_other_keys_keeps_its_waiter_flag() {
+async fn the_waiter_flag_is_kept_when_a_multi_key_request_reacquires_a_held_lock() {
     let server = Server::start().await;
     let store = connect(&server.url()).await.store();
     let token = "0f8fad5b-d9cb-469f-a165-70867728950e";

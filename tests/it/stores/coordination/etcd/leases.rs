@@ -96,7 +96,7 @@ async fn no_key_is_attached_to_a_lease_that_is_about_to_be_revoked() {
 }
 
 #[tokio::test]
-async fn a_shutdown_waits_for_the_sweep() {
+async fn shutdown_waits_for_the_background_cleanup_to_finish() {
     let etcd = Options::single("").start().await;
     let url_at = |address: &str| format!("etcd://{address}");
     shutdown::waits_for_the_sweep(&etcd.addresses[0], url_at, "%leases/revocable0").await;

@@ -56,7 +56,7 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
 /// This test needs its own server, because it stops users from listing their permissions, which
 /// other tests rely on.
 #[tokio::test]
-async fn permissions_are_probed_if_they_cannot_be_listed() {
+async fn missing_permissions_are_detected_even_if_the_user_cannot_list_its_permissions() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("all").await;
     cluster

@@ -39,7 +39,7 @@ async fn creations(server: &ZooKeeper, prefix: &str) -> Vec<i64> {
 }
 
 #[tokio::test]
-async fn calls_share_transactions_but_each_gets_its_own_outcome() {
+async fn calls_batched_into_one_transaction_succeed_or_fail_independently() {
     let (server, proxy, locks) = proxied().await;
     proxy.delay(Way::Replies, Duration::from_millis(50));
     let lock = |key: String| locks.lock(key).ttl(2 * LONG).acquire();

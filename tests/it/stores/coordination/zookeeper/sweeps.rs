@@ -34,7 +34,7 @@ async fn until_one_is_swept(server: &ZooKeeper) {
 }
 
 #[tokio::test]
-async fn a_shutdown_waits_for_the_sweep() {
+async fn shutdown_waits_for_the_background_cleanup_to_finish() {
     let server = Options::single("").start().await;
     litter(&server.client().await, async |_| {}).await;
 
@@ -43,7 +43,7 @@ async fn a_shutdown_waits_for_the_sweep() {
 }
 
 #[tokio::test]
-async fn a_slow_first_connect_only_delays_the_sweep() {
+async fn the_cleanup_still_runs_if_the_first_connection_is_slow() {
     let server = Options::single("").start().await;
     litter(&server.client().await, async |_| {}).await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
@@ -78,7 +78,7 @@ async fn an_unreadable_result_is_skipped() {
 }
 
 #[tokio::test]
-async fn an_unfinished_sweep_does_not_block_the_next_one_for_an_hour() {
+async fn a_new_process_does_not_wait_an_hour_to_redo_an_interrupted_cleanup() {
     let server = Options::single("").start().await;
     let client = server.client().await;
     // Simulate a process that claimed each folder for sweeping and then exited.

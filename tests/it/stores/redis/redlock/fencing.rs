@@ -6,7 +6,7 @@ use super::*;
 
 /// Each acquisition uses a new lock manager, which hasn't seen any token yet.
 #[tokio::test]
-async fn tokens_increase_across_different_majorities() {
+async fn tokens_increase_even_if_each_acquisition_reaches_a_different_majority_of_servers() {
     let (five, mut last) = (Five::start().await, future_token());
     five.servers[2]
         .set("lock:{k}:fence", &last.to_string())

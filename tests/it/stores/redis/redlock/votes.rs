@@ -140,7 +140,7 @@ async fn releases_are_not_retried_on_a_server_that_rejected_the_lock() {
 }
 
 #[tokio::test]
-async fn a_foreign_value_on_a_minority_is_outvoted() {
+async fn locking_works_when_a_minority_of_servers_have_junk_in_the_lock_key() {
     let five = Five::start().await;
     let (one, two) = (over(&five.links).await, over(&five.links).await);
     five.servers[0].set(&redis_key("k"), "junk").await;
@@ -169,7 +169,7 @@ fn told(level: Level, server: &Server) -> usize {
 }
 
 #[tokio::test]
-async fn a_server_that_stops_voting_is_logged_once() {
+async fn a_server_that_keeps_failing_causes_only_one_warning() {
     events::capture_logs();
     let mut servers = Vec::new();
     for number in 0..3 {
@@ -253,7 +253,7 @@ async fn closed_idle_connections_do_not_fail_any_call() {
 /// five servers doesn't survive an early expiry on one of them. A renewal avoids this by copying
 /// the lock to the other servers.
 #[tokio::test]
-async fn a_lock_on_a_bare_majority_survives_an_early_expiry_only_if_renewed() {
+async fn a_lock_on_three_of_five_servers_survives_one_expiring_early_only_after_a_renewal() {
     let five = Five::start().await;
     let (one, other) = (over(&five.links).await, over(&five.links).await);
     let by_three = async |key: &str, ttl| {
