@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_runs_only_write_reports_with_the_write_flag() {
+    fn a_partial_run_does_not_write_reports_unless_the_write_flag_is_passed() {
         assert!(parse("").unwrap().unwrap().writes());
         assert!(!parse("--quick").unwrap().unwrap().writes());
         assert!(!parse("--only held").unwrap().unwrap().writes());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn the_only_flag_can_be_repeated() {
+    fn several_workloads_can_be_selected_by_repeating_the_flag() {
         let options = parse("--only redlock --only held").unwrap().unwrap();
         assert_eq!(
             options.workloads().collect::<Vec<_>>(),

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_formatted_with_about_three_digits() {
+    fn larger_numbers_are_formatted_with_fewer_decimal_places() {
         assert_eq!(
             [0.0, 0.123, 12.34, 1234.5].map(digits),
             ["0", "0.12", "12.3", "1234"]

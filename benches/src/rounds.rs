@@ -93,7 +93,7 @@ mod tests {
     use super::enough;
 
     #[test]
-    fn calls_per_round_are_extrapolated_from_a_trial() {
+    fn the_number_of_calls_per_round_is_estimated_from_a_trial_run() {
         let millis = Duration::from_millis;
         assert_eq!(enough(8, millis(10), millis(100)), None);
         assert_eq!(enough(8, millis(50), millis(100)), Some(16));

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_value_is_the_median_and_both_quartiles() {
+    fn the_median_and_quartiles_of_a_single_value_equal_that_value() {
         assert_eq!(
             Spread::of([3.0]),
             Some(Spread {

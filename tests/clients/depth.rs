@@ -36,7 +36,9 @@ const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 #[rstest]
 #[case("reqwest")]
 #[case("sqlx")]
-fn entry_points_add_little_recursion_depth(#[case] client: &str) {
+fn each_api_needs_only_a_slightly_higher_recursion_limit_than_a_plain_function(
+    #[case] client: &str,
+) {
     let body = format!("bodies/{client}.rs");
     Compiler::new(WORKSPACE, client, &body).assert_few_levels();
 }

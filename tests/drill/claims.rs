@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn the_drill_fails_unless_full_protection_charges_each_order_exactly_once() {
+    fn the_drill_fails_if_an_order_is_not_charged_exactly_once_with_all_protections_on() {
         assert!(broken(&[report("all", &[1, 1, 1])]).is_empty());
         assert_eq!(broken(&[report("all", &[1, 2, 0])]).len(), 2);
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_drill_fails_if_weak_protection_causes_no_double_charge() {
+    fn the_drill_fails_if_an_unsafe_mode_does_not_produce_the_expected_double_charge() {
         assert!(broken(&[report("none", &[1, 3]), report("lock", &[1, 2])]).is_empty());
         assert_eq!(
             broken(&[report("none", &[1, 1]), report("lock", &[1, 1])]).len(),

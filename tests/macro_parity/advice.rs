@@ -73,7 +73,7 @@ fn combining_retry_with_wait_triggers_a_warning() {
 }
 
 #[test]
-fn a_saved_result_with_an_unstable_key_triggers_a_warning() {
+fn building_a_once_key_from_a_hash_set_triggers_a_warning() {
     let batch = "id: u8, ids: HashSet<u8>";
     assert_warns("#[once(keys = &ids)]", batch, "one key that identifies");
     assert_warns("#[once(keys = &ids)]", batch, r#"keys = .., wait = "30s""#);

@@ -29,7 +29,7 @@ struct Report {
 
 /// This test doesn't need llvm-cov, because the compiler lists the coverage regions in its MIR.
 #[test]
-fn the_same_lines_are_instrumented_as_in_the_plain_function() {
+fn the_attribute_does_not_change_which_lines_are_instrumented_for_coverage() {
     let [plain, annotated] = [&without_attributes(SHAPES), SHAPES].map(lines_with_counters);
 
     assert!(

@@ -163,7 +163,7 @@ fn completions_are_offered_for_variables_that_the_attribute_declares() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn hovers_match_the_plain_function() {
+fn hover_text_is_the_same_with_and_without_the_attribute() {
     let mut editor = editor();
     let plain = without_attributes(FUNCTIONS);
     let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
@@ -204,7 +204,7 @@ fn renaming_a_parameter_updates_the_attribute() {
 
 #[test]
 #[ignore = "needs rust-analyzer"]
-fn diagnostics_are_reported_only_for_mistakes() {
+fn the_editor_reports_a_misspelled_argument_and_no_false_errors() {
     let mut editor = editor();
     let mistake = "#[distributed_lock(key = id, wiat = 1)] async fn wrong(id: u64) {}";
 

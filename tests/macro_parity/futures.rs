@@ -276,7 +276,7 @@ fn begun(id: u32) -> impl Future<Output = Result<(u32, u32), LockError>> {
 }
 
 #[test]
-fn source_locations_match_the_code_as_written() {
+fn the_attribute_preserves_file_names_line_numbers_and_caller_locations() {
     block_on(LockManager::in_memory().scope(async {
         let Place(line, file, included) = place().await.unwrap();
         assert_eq!(file, file!());

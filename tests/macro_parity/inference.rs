@@ -188,7 +188,7 @@ macro_rules! same {
 }
 
 #[test]
-fn inference_and_return_values_match_the_plain_functions() {
+fn the_attribute_does_not_change_type_inference_or_return_values() {
     block_on(LockManager::in_memory().scope(async {
         for text in ["0", "12", "x"] {
             same!(question_mark_converts(text));

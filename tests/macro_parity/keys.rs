@@ -87,7 +87,7 @@ fn refuse_same(
 /// Tries every pair of short values made of easily confused characters: the separator, `%`, and the
 /// hex digits that encode the separator. Random tests find such pairs too rarely.
 #[test]
-fn all_pairs_of_short_values_give_different_keys() {
+fn no_two_pairs_of_short_values_produce_the_same_key() {
     for separator in TRICKY {
         let template = Template {
             first: String::new(),

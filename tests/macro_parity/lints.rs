@@ -64,7 +64,7 @@ fn missing_in(these: &BTreeSet<Finding>, others: &BTreeSet<Finding>) -> Vec<Find
 }
 
 #[test]
-fn accepted_functions_compile_without_a_warning() {
+fn all_supported_kinds_of_function_compile_without_warnings() {
     let folder = root().join("tests/macro_parity");
     for edition in ["2021", "2024"] {
         let mut shapes = programs(&folder, "accepted");

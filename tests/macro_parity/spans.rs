@@ -78,7 +78,7 @@ impl<S: Subscriber> Layer<S> for Fields {
 }
 
 #[test]
-fn a_span_records_only_the_variables_that_the_parameter_patterns_bind() {
+fn tracing_spans_record_only_the_bound_variables_of_destructured_parameters() {
     let spans = Arc::default();
     let _default = tracing::subscriber::set_default(
         tracing_subscriber::registry().with(Fields(Arc::clone(&spans))),

@@ -92,7 +92,7 @@ async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
 }
 
 #[tokio::test]
-async fn replica_acks_make_a_leader_step_down_when_its_sentinel_primary_is_isolated() {
+async fn a_leader_steps_down_if_its_sentinel_primary_is_isolated_and_replica_acks_are_on() {
     let Some(service) = Service::start(Setup::SentinelWithAcks).await else {
         return;
     };

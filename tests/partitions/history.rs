@@ -127,7 +127,7 @@ impl History {
 }
 
 #[test]
-fn overlaps_and_double_charges_are_found() {
+fn overlapping_lock_holders_and_double_charges_are_detected() {
     let mut history = History::default();
     history.add(
         0,

@@ -29,7 +29,7 @@ fn on_files() {
 
 #[test]
 #[ignore = "needs a Redis"]
-fn on_redis() {
+fn killing_processes_never_loses_a_result_or_breaks_mutual_exclusion_on_redis() {
     a_kill_at_any_moment_loses_nothing(&redis());
 }
 

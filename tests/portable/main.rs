@@ -57,7 +57,7 @@ async fn redis_passes_the_conformance_tests() {
 }
 
 #[tokio::test]
-async fn concurrent_duplicates_share_one_result_on_the_file_store() {
+async fn concurrent_calls_with_the_same_key_return_the_same_result_on_the_file_store() {
     let (_folder, url) = folder();
     let managers = [connect(&url).await, connect(&url).await];
     let calls = (0..400).map(|number: u64| {

@@ -74,7 +74,7 @@ async fn different_paths_to_the_same_folder_share_the_same_locks() {
 }
 
 #[tokio::test]
-async fn a_read_only_record_and_a_missing_drive_produce_clear_errors() {
+async fn error_messages_explain_that_a_file_is_read_only_or_a_drive_is_unavailable() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_read_only_record_and_a_missing_drive_produce_clear_errors() {
 }
 
 #[tokio::test]
-async fn a_damaged_record_and_a_deleted_folder_produce_clear_errors() {
+async fn error_messages_explain_that_a_file_is_corrupt_or_the_lock_folder_was_deleted() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();

@@ -103,7 +103,7 @@ async fn read_again(product: u64) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_saved_result_calls_run_one_at_a_time() {
+async fn waiting_calls_read_the_cache_one_at_a_time_if_the_refill_uses_a_plain_lock() {
     assert!(stampede(read_again).await > Duration::from_secs(3));
 }
 

@@ -96,7 +96,7 @@ where
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_welcome_email_in_a_burst_is_sent_once() {
+async fn each_welcome_email_is_sent_once_even_if_a_burst_hits_the_rate_limit() {
     let were_refused = burst(|user| async move {
         let first = welcome(user).await;
         welcome(user).await.unwrap();
@@ -106,7 +106,7 @@ async fn each_welcome_email_in_a_burst_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_voucher_in_a_burst_is_sent_once() {
+async fn each_voucher_email_is_sent_once_even_if_a_burst_hits_the_rate_limit() {
     let answers = BTreeSet::from_iter(burst(deliver).await);
     assert_eq!(Vec::from_iter(answers), [vec!["ack"], vec!["retry", "ack"]]);
 }
@@ -121,7 +121,7 @@ async fn a_duplicate_message_is_acknowledged_without_sending_a_second_email() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn duplicate_vouchers_do_not_use_up_the_rate_limit() {
+async fn duplicate_voucher_requests_do_not_count_against_the_rate_limit() {
     let (_, locks) = start().await;
     locks.scope(send_voucher(7)).await.unwrap();
 

@@ -153,7 +153,7 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn jobs_are_listed_only_at_startup() {
+    async fn jobs_without_a_tenant_are_cleaned_up_only_at_startup() {
         let (store, locks) = start().await;
         store.fire("report:8", report(8, PERIOD)).await.unwrap();
         follow(locks.clone());

@@ -6,7 +6,7 @@ mod semaphore {
     sample!("limit-concurrency-1");
 
     #[tokio::test(start_paused = true)]
-    async fn a_third_concurrent_call_is_rejected() {
+    async fn a_call_is_rejected_when_both_permits_are_taken() {
         let (_, locks) = start().await;
         let _first = locks.lock("exports").permits(2).acquire().await.unwrap();
         locks.scope(export(7)).await.unwrap();

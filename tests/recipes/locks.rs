@@ -45,7 +45,7 @@ mod wait_forever {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_call_waits_an_hour_for_the_lock_and_then_runs() {
+    async fn a_waiting_call_still_runs_if_the_lock_is_released_after_an_hour() {
         let (_, locks) = start().await;
         let other = locks.lock("import:7").acquire().await.unwrap();
         let release = async {

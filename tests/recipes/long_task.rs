@@ -137,7 +137,7 @@ async fn a_second_import_of_the_same_shop_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_import_survives_a_disconnect() {
+async fn an_import_keeps_running_after_the_client_disconnects() {
     let (_, locks) = start().await;
     drop_at(until("saving"), send(&locks, "POST", 7)).await;
     seconds(210).await;

@@ -75,7 +75,7 @@ fn the_service_uses_the_payment_code_from_the_recipe() {
 }
 
 #[test]
-fn every_introduction_shows_the_same_invoice_example() {
+fn the_readme_and_the_api_docs_show_the_same_invoice_example() {
     let examples = blocks(include_str!("../../README.md"), "rust");
     let invoice = examples.iter().find(|code| code.contains("distlock::once"));
     let invoice = unindented(invoice.unwrap());

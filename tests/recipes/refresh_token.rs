@@ -98,7 +98,7 @@ async fn no_token_is_saved_in_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refresh_survives_a_disconnect() {
+async fn a_token_refresh_completes_even_if_the_client_disconnects() {
     let (_, locks) = start().await;
     drop_at(until("provider"), request(&locks)).await;
 

@@ -51,7 +51,7 @@ mod searchable_payments {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_payment_is_charged_once_wherever_the_first_attempt_crashes() {
+    async fn an_order_is_charged_once_no_matter_where_the_first_attempt_crashes() {
         start().await;
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {

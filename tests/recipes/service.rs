@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_retry_is_enough_after_a_crash() {
+    async fn the_first_retry_of_a_payment_succeeds_after_a_crash() {
         let (store, locks) = start().await;
         let payment = locks.scope(pay_order(42));
         crash_at(until("charge"), &store, "order:42", payment).await;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_webhook_is_handled_once() {
+    async fn a_webhook_that_is_delivered_twice_is_handled_only_once() {
         let (_, locks) = start().await;
         record_log();
         for _ in 0..2 {

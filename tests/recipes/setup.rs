@@ -4,7 +4,7 @@ mod configuration {
     sample!("using-a-configuration-file-1");
 
     #[tokio::test]
-    async fn the_config_file_sets_the_ttl_and_keeps_the_default_owner() {
+    async fn the_example_config_file_overrides_the_ttl_but_not_the_owner_name() {
         let page = include_str!("../../docs/recipes/setup.md");
         let file = crate::markdown::blocks(page, "json")[0];
         let mut file: serde_json::Value = serde_json::from_str(file).unwrap();

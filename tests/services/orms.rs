@@ -11,19 +11,19 @@ use harness::postgres::Database;
 const LONG: Duration = Duration::from_mins(1);
 
 #[tokio::test]
-async fn diesel() {
+async fn the_diesel_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_diesel::pay(AsyncPgConnection::establish(url).await?, id).await)
         .await;
 }
 
 #[tokio::test]
-async fn sea_orm() {
+async fn the_sea_orm_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_sea_orm::pay(sea_orm::Database::connect(url).await?, id).await)
         .await;
 }
 
 #[tokio::test]
-async fn sqlx() {
+async fn the_sqlx_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_sqlx::pay(sqlx::PgPool::connect(url).await?, id).await).await;
 }
 

@@ -314,7 +314,7 @@ fn the_alert_rules_pass_their_tests() {
 /// A managed Prometheus service adds a label such as `namespace` to each alert and each recorded
 /// series, and the rules must still work.
 #[test]
-fn the_alert_rules_pass_their_tests_with_an_added_label() {
+fn the_alert_rules_still_work_when_prometheus_adds_a_namespace_label() {
     let folder = tempfile::tempdir().unwrap();
     let read = |name| std::fs::read_to_string(observability("prometheus").join(name)).unwrap();
 

@@ -87,7 +87,7 @@ fn remove_deleted(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 #[test]
-fn a_module_named_target_is_copied() {
+fn a_folder_named_target_is_skipped_only_at_the_repository_root() {
     let (root, name) = (Path::new(ROOT), OsStr::new("target"));
     assert!(is_left_out(root, name));
     assert!(!is_left_out(&root.join("src"), name));

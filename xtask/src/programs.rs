@@ -285,7 +285,7 @@ fn without_successes(output: &str) -> String {
 }
 
 #[test]
-fn only_tests_that_have_run_are_recorded() {
+fn parsing_test_output_skips_ignored_tests_and_child_process_output() {
     let output = [
         "test padded    ... ok",
         "test panics - should panic ... ok",

@@ -26,7 +26,7 @@ scenarios! {
 }
 
 #[tokio::test]
-async fn flawed_use_of_the_lock_key_exceeds_the_providers_key_length_limit() {
+async fn flawed_handler_fails_because_the_lock_key_is_too_long_for_the_payment_provider() {
     let handler = async |lease: Extension<Lease>| {
         let error = provider::charge(1, 100, lease.key()).await.unwrap_err();
         assert!(error.to_string().contains("key_length"), "{error}");

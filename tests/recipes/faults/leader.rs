@@ -100,7 +100,7 @@ async fn lead_until_the_last_change(database: &Database) {
 }
 
 #[tokio::test]
-async fn an_invalid_change_goes_to_the_dead_letter_table() {
+async fn an_invalid_price_change_goes_to_the_dead_letter_table() {
     let (_store, database, _replica) = start(
         "CREATE TABLE dead_letters (id BIGINT);
          INSERT INTO queue VALUES (2, 'tea', -1), (3, 'tea', 20)",
@@ -113,7 +113,7 @@ async fn an_invalid_change_goes_to_the_dead_letter_table() {
 }
 
 #[tokio::test]
-async fn a_database_error_is_retried() {
+async fn the_leader_retries_a_write_after_a_database_error() {
     // Make only the first write fail. The trigger counts writes with a sequence, which a rollback
     // doesn't reset.
     let (_store, database, _replica) = start(

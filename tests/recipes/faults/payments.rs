@@ -168,7 +168,7 @@ async fn an_order_cannot_be_cancelled_while_its_payment_holds_the_lock() {
 }
 
 #[tokio::test]
-async fn a_decline_of_an_earlier_card_is_reported_as_try_again() {
+async fn checkout_returns_try_again_if_an_earlier_attempt_turns_out_to_have_been_declined() {
     with_tables(SETUP, async {
         lose_answer(ORDER, "declined").await;
         let outcome = checkout(1200, "good").await;
@@ -196,7 +196,7 @@ async fn a_stuck_payment_attempt_stays_open_until_it_is_marked_as_refused() {
 }
 
 #[tokio::test]
-async fn a_receipt_takes_precedence_over_a_recorded_refusal() {
+async fn a_successful_payment_keeps_its_receipt_even_if_it_is_marked_as_refused() {
     with_tables(SETUP, async {
         let attempt = lose_answer(ORDER, "good").await;
         shop::mark_refused(&attempt.id).await.unwrap();
@@ -263,7 +263,7 @@ async fn the_job_skips_a_payment_attempt_that_was_refused_in_the_meantime() {
 }
 
 #[tokio::test]
-async fn an_operator_cannot_lock_a_payment_while_the_job_sends_it() {
+async fn a_payment_stays_locked_while_the_scheduled_job_sends_it_to_the_provider() {
     with_tables(SETUP, async {
         shop::begin_attempt(DELAYED, 500, "good").await.unwrap();
         while_sending(async {
@@ -276,7 +276,7 @@ async fn an_operator_cannot_lock_a_payment_while_the_job_sends_it() {
 }
 
 #[tokio::test]
-async fn a_3d_secure_card_blocks_the_order_unless_it_is_declined() {
+async fn a_3d_secure_card_blocks_further_payments_unless_error_on_requires_action_is_set() {
     with_tables(SETUP, async {
         let outcome = checkout(1200, "3-D Secure").await;
         assert!(matches!(outcome, Err(PayError::Declined)), "{outcome:?}");

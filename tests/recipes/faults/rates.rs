@@ -34,7 +34,7 @@ mod recipe {
 
 #[tokio::test]
 #[ignore = "run by `cargo xtask full rates`"]
-async fn a_crash_after_a_call_does_not_block_its_permit_for_the_full_ttl() {
+async fn rate_limit_permits_are_freed_before_the_ttl_if_a_process_crashes_after_its_calls() {
     measure_crashes("Redis", &Server::start().await.url()).await;
     measure_crashes("PostgreSQL", &Postgres::start().await.url()).await;
 }

@@ -86,7 +86,7 @@ async fn new_ticket() -> String {
 }
 
 #[tokio::test]
-async fn a_repeated_confirmation_succeeds_only_for_the_buyer() {
+async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
     with_tables(&[SALES], async {
         let (locks, database, ticket) = (locks(), pool(), new_ticket().await);
         assert!(is_busy(&hold(&locks, &database, SEAT).await.unwrap_err()));

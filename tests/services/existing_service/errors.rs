@@ -115,7 +115,7 @@ async fn run_or_else_with_on_drop_finish_converts_only_lock_errors() {
 }
 
 #[tokio::test]
-async fn the_guides_examples_for_third_party_error_types_run_correctly() {
+async fn the_documented_examples_for_third_party_error_types_work() {
     let locks = LockManager::in_memory();
     assert_eq!(locks.scope(reserve(1)).await.unwrap(), "seat 1 is reserved");
     assert_eq!(locks.scope(welcome(1)).await.unwrap(), "welcome, user 1");

@@ -15,7 +15,7 @@ use crate::{BARE, LONG, connect};
 /// Every code block in the guide must also exist in this package, because it would otherwise never
 /// be compiled or run.
 #[test]
-fn the_guides_code_is_copied_from_this_package() {
+fn every_code_block_in_the_guide_matches_the_example_source_code() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let sources = [
         include_str!("../../../examples/existing_service/src/after.rs"),
@@ -50,7 +50,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn taking_both_locks_during_a_migration_excludes_old_and_new_versions() {
+async fn holding_both_locks_during_a_migration_blocks_old_and_new_versions_of_the_service() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;

@@ -23,7 +23,7 @@ async fn a_request_that_arrives_just_after_sigterm_can_still_acquire_its_lock() 
 }
 
 #[tokio::test]
-async fn sigterm_lets_a_detached_payment_finish() {
+async fn a_payment_running_in_the_background_finishes_after_sigterm() {
     let redis = Server::start().await;
     let replica = Replica::start("after", &redis, BARE).await;
     // Retry, because on a slow machine the handler may time out before the payment has begun.

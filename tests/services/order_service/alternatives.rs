@@ -94,7 +94,7 @@ async fn stock_is_never_oversold() {
 }
 
 #[tokio::test]
-async fn setting_the_stock_requires_the_same_lock_as_reserving() {
+async fn the_stock_level_cannot_be_set_while_the_item_is_locked() {
     let world = World::new(Kind::Servers, "").await;
     let customer = world.serve("--wait 1s").await;
     let locks = world.locks().await;

@@ -8,7 +8,7 @@ use crate::harness::{Kind, Reply, World};
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn invalid_names_are_rejected() {
+async fn invalid_ids_and_skus_are_rejected() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let long = "x".repeat(2_000);

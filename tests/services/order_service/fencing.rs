@@ -27,7 +27,7 @@ async fn the_database_rejects_a_second_transfer_with_the_same_key() {
 }
 
 #[tokio::test]
-async fn stock_and_accounts_reject_a_stale_fencing_token() {
+async fn stock_and_account_updates_with_a_stale_fencing_token_are_rejected() {
     let world = World::new(Kind::Servers, "").await;
     let store = Store::open(&world.database()).await.unwrap();
     let [late, later] = [7, 8].map(|number| FencingToken::new(number).unwrap());

@@ -56,7 +56,7 @@ async fn reconciliation_runs_again_after_losing_its_lock() {
 }
 
 #[tokio::test]
-async fn an_order_paid_during_reconciliation_is_not_reported() {
+async fn an_order_paid_during_reconciliation_is_not_reported_as_missing_a_charge() {
     let world = World::new(Kind::Local, "--delay 10ms --failure-rate 0").await;
     let slow = SlowList::before(&world.provider.url).await;
     let customer = world.serve_with(&slow.url, "").await;

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_keep_their_text_and_anchor() {
+    fn rewriting_a_link_preserves_its_text_and_anchor() {
         let text = "[on\n`#[once]`](../../distlock-macros/src/once.md#secrets)";
         assert_eq!(
             markdown("docs/recipes/a.md", text, |_| true),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn rustdoc_syntax_is_translated() {
+    fn rustdoc_syntax_is_converted_to_plain_markdown() {
         for (text, expected) in [
             ("# Keys", "## Keys"),
             ("```\n# hidden\n```", "```rust\n# hidden\n```"),

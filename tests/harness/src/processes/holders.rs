@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_considered_held_until_the_last_logged_work() {
+    fn a_lock_is_considered_held_until_its_holder_logs_its_last_step() {
         let log = "6 start b x k\n3 step a x k\n1 start a x k\n7 interrupted a x k\n8 end a x k\n9 interrupted c x k\n";
         let holds = holds(log);
         let found: Vec<_> = holds

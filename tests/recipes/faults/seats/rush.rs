@@ -32,12 +32,12 @@ const CONCURRENT_BUYERS: usize = 25;
 const MAX_ROUNDS: usize = 50;
 
 #[tokio::test]
-async fn redis() {
+async fn no_seat_is_sold_twice_despite_crashes_under_load_on_redis() {
     sell_out(Store::durable_redis().await).await;
 }
 
 #[tokio::test]
-async fn postgres() {
+async fn no_seat_is_sold_twice_despite_crashes_under_load_on_postgres() {
     sell_out(Store::postgres().await).await;
 }
 

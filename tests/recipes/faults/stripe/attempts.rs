@@ -83,7 +83,7 @@ async fn an_order_can_be_paid_with_a_valid_card_after_a_bad_card_fails() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn an_unfinished_payment_keeps_its_idempotency_key_when_another_one_starts() {
+async fn starting_a_second_payment_does_not_change_the_idempotency_key_of_an_unfinished_one() {
     in_shop(async |shop| {
         lose_reply(shop, checkout("tok_visa")).await;
         let begin = Instant::now();
@@ -137,7 +137,7 @@ async fn a_retry_with_a_different_amount_fails_and_leaves_the_attempt_open() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_429_is_retried_but_a_500_needs_an_operator() {
+async fn a_payment_can_be_retried_after_a_429_but_must_be_resolved_manually_after_a_500() {
     // For a token of the form `a|b`, the fake uses card `a` in one request and card `b` in the
     // next.
     in_shop(async |_| {
@@ -164,7 +164,7 @@ async fn a_429_is_retried_but_a_500_needs_an_operator() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_refund_with_a_lost_reply_is_made_once() {
+async fn retrying_a_refund_after_a_lost_response_does_not_refund_twice() {
     in_shop(async |shop| {
         let receipt = checkout("tok_visa").await.unwrap();
         let refund = |number| pay(format!("refund:42:{number}"), 500, receipt.clone());

@@ -72,14 +72,14 @@ async fn an_order_that_is_open_in_two_browser_tabs_is_charged_once() {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn flawed_new_intent_after_a_decline_charges_the_order_twice() {
+async fn flawed_checkout_charges_twice_if_it_creates_a_new_payment_intent_after_a_decline() {
     let open_tab = async || shop::create_intent(42, 1200).await.unwrap();
     in_shop(async |_| pay_in_two_tabs("Flawed, with a new intent", open_tab, 2).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_cancelled_intent_blocks_its_order_until_its_row_is_deleted() {
+async fn an_order_cannot_be_paid_until_its_cancelled_payment_intent_is_deleted_from_the_database() {
     let page = include_str!("../../../../docs/recipes/payments.md");
     let mut spans = page.split('`');
     let sql = spans

@@ -30,7 +30,7 @@ mod provider {
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn a_top_up_with_a_lost_reply_is_charged_once() {
+async fn retrying_a_top_up_after_a_lost_response_does_not_charge_twice() {
     let tables = tables!("handle-the-idempotency-key-header");
     Shop::run(Fake::with_keys(), tables, async |shop| {
         shop.database
