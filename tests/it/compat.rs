@@ -36,17 +36,17 @@ async fn manager(backend: impl Backend) -> LockManager {
 }
 
 #[tokio::test]
-async fn memory_backend_conforms() {
+async fn memory_backend_passes_the_backend_contract_checks() {
     conformance::check_backend(Arc::new(MemoryBackend::new())).await;
 }
 
 #[tokio::test]
-async fn test_backend_conforms() {
+async fn test_backend_passes_the_backend_contract_checks() {
     conformance::check_backend(Arc::new(TestBackend::default())).await;
 }
 
 #[tokio::test]
-async fn custom_backend_without_a_queue_conforms() {
+async fn custom_backend_without_a_queue_passes_the_backend_contract_checks() {
     conformance::check_backend(Arc::new(Map {
         fresh_values: true,
         ..Map::default()
@@ -56,7 +56,7 @@ async fn custom_backend_without_a_queue_conforms() {
 
 #[tokio::test]
 #[should_panic(expected = "grant")]
-async fn backend_without_mutual_exclusion_does_not_conform() {
+async fn backend_without_mutual_exclusion_fails_the_backend_contract_checks() {
     conformance::check_backend(Arc::new(Map {
         fresh_values: true,
         overwrites: true,
@@ -66,13 +66,13 @@ async fn backend_without_mutual_exclusion_does_not_conform() {
 }
 
 #[tokio::test]
-async fn backend_of_a_manager_conforms() {
+async fn backend_returned_by_a_manager_passes_the_backend_contract_checks() {
     conformance::check_backend(LockManager::in_memory().backend()).await;
 }
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn wrapped_redis_backend_conforms() {
+async fn wrapped_redis_backend_passes_the_backend_contract_checks() {
     let server = Server::start().await;
     let redis = LockManager::connect(&server.url()).await.unwrap().backend();
     conformance::check_backend(Wrapper::around(redis)).await;

@@ -11,13 +11,13 @@ macro_rules! store_tests {
             records::a_call_with_a_different_fingerprint_is_rejected,
             records::a_call_from_a_different_function_is_rejected,
             records::a_call_with_a_different_list_of_keys_is_rejected,
-            records::forgotten_record_is_replaced,
+            records::a_call_runs_again_after_forget_deletes_its_old_result,
             locks::exclusive_lock_excludes_every_mode,
             locks::old_read_locks_block_everything_but_other_readers,
             locks::permits_held_by_the_old_version_count_toward_the_limit,
-            locks::old_holders_are_listed,
+            locks::locks_held_by_the_old_version_are_listed,
             locks::revoked_locks_still_block_other_callers,
-            locks::fencing_tokens_keep_rising,
+            locks::fencing_tokens_keep_increasing_after_an_upgrade,
         );
     };
     ($load:expr; $($module:ident::$test:ident,)*) => {

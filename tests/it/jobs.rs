@@ -152,7 +152,7 @@ async fn max_hold_expires_the_lease_of_a_hung_blocking_closure() {
 }
 
 #[tokio::test]
-async fn a_job_warns_about_setups_that_could_skip_or_add_runs() {
+async fn a_job_warns_about_a_duplicate_key_an_ambiguous_cron_or_being_started_under_a_lock() {
     events::capture_logs();
     let (locks, other) = (LockManager::in_memory(), LockManager::in_memory());
     let job = |locks: &LockManager, key: &str, expression| {
@@ -213,7 +213,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn a_job_accepts_pattern_parameters_and_can_move_its_clone_of_self() {
+async fn a_scheduled_method_can_destructure_its_parameters_and_take_ownership_of_self() {
     let (runs, mut ran) = unbounded_channel();
     let shop = Arc::new(Shop {
         locks: LockManager::in_memory(),
@@ -352,7 +352,7 @@ async fn trigger_polling_can_be_slowed_down_or_turned_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forty_operators_can_trigger_jobs_concurrently_over_a_slow_link() {
+async fn forty_clients_can_trigger_jobs_concurrently_on_a_slow_store() {
     follow_tokio_clock(UNIX_EPOCH + Duration::from_secs(1_798_761_601));
     let store = TestStore::new();
     let builder = || LockManager::builder().store(store.clone());

@@ -90,7 +90,7 @@ async fn a_listener_is_notified_when_a_lock_is_acquired_and_released() {
 }
 
 #[tokio::test]
-async fn a_listener_is_notified_of_refused_attempts_and_of_giving_up() {
+async fn a_listener_is_notified_of_each_refused_attempt_and_when_the_caller_gives_up() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").permits(1).acquire().await.unwrap();
     assert!(
@@ -181,7 +181,7 @@ impl Drop for Bad {
 }
 
 #[tokio::test]
-async fn a_listener_keeps_receiving_events_even_if_its_panic_payload_panics() {
+async fn a_listener_keeps_receiving_events_even_if_dropping_its_panic_payload_panics() {
     let (told, heard) = channel();
     let listener = move |event: &LockEvent| {
         drop(told.send(event.clone()));
@@ -236,7 +236,7 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
 /// A multi-key call that waits first acquires its keys one at a time. Those intermediate
 /// acquisitions aren't reported to the listener.
 #[tokio::test]
-async fn a_listener_receives_only_the_final_tokens_of_a_waiting_multi_key_call() {
+async fn a_listener_is_not_notified_of_intermediate_acquisitions_by_a_multi_key_call() {
     let (locks, heard) = heard().await;
     let guard = locks
         .lock_all(["a", "b"])

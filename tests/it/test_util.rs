@@ -28,7 +28,7 @@ async fn pay(id: u32, paid: &mut bool) -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn an_injected_refusal_is_an_ordinary_busy_error() {
+async fn a_simulated_lock_conflict_returns_an_ordinary_busy_error() {
     let (locks, store) = manager().await;
     let mut paid = false;
     store.refuse(1);
@@ -51,7 +51,7 @@ async fn an_injected_failure_can_be_retried() {
 }
 
 #[tokio::test]
-async fn an_injected_loss_stops_the_body_immediately() {
+async fn a_simulated_lock_loss_cancels_the_function_immediately() {
     let (locks, store) = manager().await;
     for mode in [Mode::Exclusive, Mode::Read] {
         let loses = store.clone();
@@ -76,7 +76,7 @@ async fn an_injected_loss_stops_the_body_immediately() {
 }
 
 #[tokio::test]
-async fn an_injected_loss_affects_every_holder_of_a_shared_lock() {
+async fn a_simulated_lock_loss_affects_every_holder_of_a_shared_lock() {
     let (locks, store) = manager().await;
     let share = || locks.lock("k").permits(3).acquire();
     let (one, other, third) = (
@@ -94,7 +94,7 @@ async fn an_injected_loss_affects_every_holder_of_a_shared_lock() {
 }
 
 #[tokio::test]
-async fn an_injected_loss_affects_the_current_holder_after_a_hand_over() {
+async fn a_simulated_lock_loss_affects_a_waiter_that_has_just_acquired_the_lock() {
     let (locks, store) = manager().await;
     let first = locks
         .lock("k")
@@ -137,7 +137,7 @@ async fn a_delay_longer_than_the_command_timeout_is_a_store_error() {
 }
 
 #[tokio::test]
-async fn a_dropped_reply_leaves_nothing_locked() {
+async fn the_lock_is_not_leaked_if_the_reply_to_an_acquire_request_is_dropped() {
     let (locks, store) = manager().await;
     store.drop_replies(1);
     let error = locks
@@ -161,7 +161,7 @@ async fn an_injected_delay_slows_down_each_request() {
 }
 
 #[tokio::test]
-async fn held_keys_lists_the_locks_that_the_code_runs_under() {
+async fn held_keys_returns_the_keys_locked_by_the_enclosing_calls() {
     let (locks, _) = manager().await;
     assert_eq!(held_keys(), [""; 0]);
     let inner = async {
@@ -189,7 +189,7 @@ async fn held_keys_lists_the_locks_that_the_code_runs_under() {
 
 /// `exclusively_held_keys` also omits read locks.
 #[tokio::test]
-async fn the_lists_of_held_keys_omit_lost_locks() {
+async fn held_keys_does_not_include_locks_that_were_lost() {
     let (locks, store) = manager().await;
     let nested = async {
         locks

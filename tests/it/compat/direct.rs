@@ -127,7 +127,7 @@ async fn release_notifies_the_first_waiter() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn a_managers_locks_can_be_released_by_value_through_its_backend() {
+async fn a_lock_acquired_through_a_manager_can_be_released_directly_through_its_backend() {
     let server = Server::start().await;
     let locks = LockManager::builder()
         .url(server.url())

@@ -94,7 +94,9 @@ async fn record_token(
 
 #[rstest]
 #[tokio::test]
-async fn fencing_tokens_grow(#[values(Map::default(), MemoryBackend::new())] inner: impl Backend) {
+async fn fencing_tokens_increase_with_each_acquisition(
+    #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
+) {
     let (backend, tokens) = (Wrapper::around(inner), Mutex::default());
     let managers = [manager(backend.clone()).await, manager(backend).await];
     let calls = managers
@@ -114,7 +116,7 @@ async fn fencing_tokens_grow(#[values(Map::default(), MemoryBackend::new())] inn
 }
 
 #[tokio::test]
-async fn nested_call_mints_a_fencing_token() {
+async fn a_nested_call_gets_a_higher_fencing_token_than_earlier_calls() {
     let (locks, tokens) = (
         manager(Wrapper::around(MemoryBackend::new())).await,
         Mutex::default(),
@@ -185,7 +187,7 @@ async fn managers_that_share_a_backend_exclude_each_other() {
 }
 
 #[tokio::test]
-async fn a_nested_call_emits_the_passed_event() {
+async fn a_reentrant_call_notifies_listeners_with_a_passed_event() {
     let (sender, kinds) = std::sync::mpsc::channel();
     let builder = LockManager::builder()
         .url("memory://")

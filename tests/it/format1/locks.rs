@@ -48,7 +48,7 @@ pub(super) async fn permits_held_by_the_old_version_count_toward_the_limit(
     assert_held(locks.lock("held:permits").mode(Mode::Read).acquire().await);
 }
 
-pub(super) async fn old_holders_are_listed(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn locks_held_by_the_old_version_are_listed(Fixture { locks, .. }: &Fixture) {
     let mut found = locks.list("held:").into_vec().await.unwrap();
     found.sort_by(|a, b| a.key.cmp(&b.key));
     let shapes: Vec<_> = found
@@ -86,7 +86,7 @@ pub(super) async fn revoked_locks_still_block_other_callers(fixture: &Fixture) {
     permits_held_by_the_old_version_count_toward_the_limit(fixture).await;
 }
 
-pub(super) async fn fencing_tokens_keep_rising(
+pub(super) async fn fencing_tokens_keep_increasing_after_an_upgrade(
     Fixture {
         locks, last_fence, ..
     }: &Fixture,

@@ -34,7 +34,7 @@ mod migrated {
 }
 
 #[tokio::test]
-async fn an_old_holder_cannot_renew_a_revoked_lock() {
+async fn a_holder_running_an_earlier_version_cannot_renew_a_revoked_lock() {
     let (Fixture { locks, .. }, database) = load().await;
     for key in ["held:exclusive", "held:readers", "held:permits"] {
         let token = locks.status(key).await.unwrap().holders[0]

@@ -133,7 +133,9 @@ pub(super) async fn a_call_with_a_different_list_of_keys_is_rejected(
     assert_refused(run(locks.lock_all(["job:plain", "job:a"]).idempotent(DAY)).await);
 }
 
-pub(super) async fn forgotten_record_is_replaced(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn a_call_runs_again_after_forget_deletes_its_old_result(
+    Fixture { locks, .. }: &Fixture,
+) {
     let runs = Runs::default();
     assert!(
         locks.forget("order:1").await.unwrap(),

@@ -10,7 +10,7 @@ const DUMP: &str = include_str!("../../fixtures/format-1/redis.tsv");
 store_tests!(load());
 
 #[tokio::test]
-async fn an_old_holder_cannot_renew_a_revoked_lock() {
+async fn a_holder_running_an_earlier_version_cannot_renew_a_revoked_lock() {
     let (Fixture { locks, .. }, server) = load().await;
     let value = server.get("lock:{held:exclusive}").await.unwrap();
     let script = include_str!("../../fixtures/format-1/renew.lua");

@@ -6,7 +6,7 @@ use harness::eventually::eventually;
 use super::Process;
 
 #[tokio::test]
-async fn the_handler_runs_again_only_after_a_definite_rejection() {
+async fn a_retry_reruns_the_handler_only_if_the_status_code_proves_that_no_work_was_done() {
     let process = Process::start("http: serve", "memory://").await;
     for (status, runs) in [(422, "2"), (429, "2"), (402, "1"), (408, "1"), (502, "1")] {
         let (line, key) = (

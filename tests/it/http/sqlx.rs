@@ -188,7 +188,7 @@ async fn work_and_result_commit_atomically(#[values("POST /layer", "POST /caller
 }
 
 #[tokio::test]
-async fn the_sqlx_macros_return_the_right_lock_errors() {
+async fn the_sqlx_macros_distinguish_a_lost_lock_from_other_errors() {
     let database = Database::create().await;
     let locks = builder(database.url())
         .schema("Bil\"ling")

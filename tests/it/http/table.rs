@@ -11,13 +11,13 @@ use crate::fixture::Fixture;
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn the_documented_behavior_holds_on_redis() {
+async fn idempotent_http_requests_behave_as_documented_on_redis() {
     all_rows(&Fixture::redis().await).await;
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn the_documented_behavior_holds_on_postgres() {
+async fn idempotent_http_requests_behave_as_documented_on_postgres() {
     all_rows(&Fixture::postgres().await).await;
 }
 

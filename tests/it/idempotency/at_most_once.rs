@@ -305,7 +305,7 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
 /// The function's error is timed to coincide with a renewal that rewrites the at-most-once marker.
 /// This is the first renewal after the 20 s point.
 #[tokio::test(start_paused = true)]
-async fn a_definite_error_during_a_renewal_frees_the_key_immediately() {
+async fn the_lock_is_released_immediately_if_a_definite_error_races_with_a_renewal() {
     let (store, locks, _) = start().await;
     store.delay(SECOND / 10);
     for tenths in 195..240 {
@@ -510,7 +510,7 @@ async fn listeners_are_notified_of_each_in_doubt_outcome() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_fire_method_runs_a_job_at_its_next_scheduled_time() {
+async fn firing_a_job_in_a_test_runs_it_at_its_next_scheduled_time() {
     #[scheduled(key = "report", cron = "0 2 * * *", tz = "UTC")]
     async fn report(runs: Arc<Mutex<u32>>) {
         *runs.lock().unwrap() += 1;

@@ -44,7 +44,7 @@ fn is_other_request<T>(result: &Result<T, LockError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_result_is_kept_for_a_day_and_only_replayed_for_the_same_amount() {
+async fn a_result_is_kept_for_a_day_and_only_replayed_for_the_same_arguments() {
     let (_, locks, charges) = start().await;
     let pay = |cents| locks.scope(pay(charges.clone(), 1, cents));
     let (first, second) = tokio::join!(pay(100), pay(100));

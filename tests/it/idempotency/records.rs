@@ -53,7 +53,7 @@ async fn a_newer_record_format_returns_an_error_instead_of_rerunning() {
 }
 
 #[tokio::test]
-async fn repeated_keys_do_not_grow_the_record() {
+async fn the_saved_record_stays_small_when_a_call_lists_the_same_key_many_times() {
     let call = |locks: &LockManager, repeats: usize, result: u32| {
         let keys = std::iter::repeat_n("k", repeats).chain(["other"]);
         let request = locks.lock_all(keys).idempotent(FOREVER).name("pack");

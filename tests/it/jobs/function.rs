@@ -173,7 +173,7 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released(
 }
 
 #[tokio::test]
-async fn a_run_succeeds_if_it_returns_right_after_losing_its_per_run_lock() {
+async fn a_job_run_is_recorded_as_successful_if_it_returns_right_after_losing_its_lock() {
     let store = &TestStore::new();
     let locks = &manager(store).await;
 

@@ -22,7 +22,7 @@ async fn stop_job_finds_a_job_that_was_just_spawned() {
 }
 
 #[tokio::test]
-async fn an_aborted_or_endless_task_does_not_block_stop_job() {
+async fn stop_job_does_not_hang_on_a_spawned_task_that_was_aborted_or_never_finishes() {
     let locks = LockManager::in_memory();
     locks.spawn_job(report(1)).abort();
     locks.spawn_job(std::future::pending::<()>());

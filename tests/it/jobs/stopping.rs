@@ -102,7 +102,7 @@ async fn a_run_in_progress_finishes_after_the_job_restarts_with_a_new_schedule()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_can_stop_and_forget_itself() {
+async fn a_job_can_call_stop_job_and_forget_on_its_own_key() {
     #[scheduled(key = "stopping:itself", every = "1m", manager = locks)]
     async fn job(locks: LockManager, runs: Arc<Mutex<Vec<u64>>>) -> Result<(), LockError> {
         assert!(locks.stop_job("stopping:itself").await);
@@ -149,7 +149,7 @@ async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
 /// four calls. It also varies the stage that the job is in, the pause between the calls, and the
 /// latency of the store.
 #[test]
-fn stopping_and_forgetting_in_any_order_leaves_no_records() {
+fn calling_stop_job_and_forget_in_any_order_leaves_no_job_state_in_the_store() {
     let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
     for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
         for begin in [100, 30_000, 59_500, 65_000, 79_500] {

@@ -52,7 +52,7 @@ async fn replacing_retry_with_wait_lets_every_caller_succeed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_zero_wait_disables_the_default_retry_but_not_an_explicit_one() {
+async fn a_zero_wait_disables_default_retries_but_not_retries_set_on_the_call() {
     follow_tokio_clock(SystemTime::now());
     let builder = LockManager::builder().store(TestStore::new()).retry(5);
     let locks = builder.build().await.unwrap();
@@ -177,7 +177,7 @@ async fn the_error_for_a_lost_lock_mentions_that_the_work_may_have_been_done() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_for_a_reentrant_call_must_be_set_on_its_caller() {
+async fn max_hold_on_a_reentrant_call_logs_a_warning_unless_its_caller_also_sets_max_hold() {
     slow!(unlimited, max_hold = "1s");
     slow!(limited, max_hold = "1s");
     let (_, locks) = start().await;
@@ -203,7 +203,7 @@ async fn max_hold_for_a_reentrant_call_must_be_set_on_its_caller() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stacking_once_on_a_semaphore_limits_concurrency_without_repeating_work() {
+async fn combining_the_once_attribute_with_a_semaphore_limits_concurrency_without_repeating_work() {
     static CHARGES: AtomicU32 = AtomicU32::new(0);
 
     #[once(key = "order:<id>")]
@@ -224,7 +224,7 @@ async fn stacking_once_on_a_semaphore_limits_concurrency_without_repeating_work(
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_key_macro_in_an_attribute_encodes_like_a_template() {
+async fn the_key_macro_escapes_values_the_same_way_as_a_key_template() {
     #[distributed_lock(key = key!("stock:<shop>:<sku>")?)]
     async fn one(shop: u32, sku: &str) -> Result<(), LockError> {
         Ok(())

@@ -85,7 +85,7 @@ async fn a_key_expression_that_fails_to_render_does_not_panic() {
 }
 
 #[tokio::test]
-async fn a_multi_key_lease_reports_the_first_key_given() {
+async fn the_lease_of_a_multi_key_lock_returns_the_first_key_in_the_order_given() {
     // The lease must report the first key as given, and not the first in sorted order. Users derive
     // their payment provider's idempotency key from it, and here the key that sorts first
     // identifies an account instead of the transfer.

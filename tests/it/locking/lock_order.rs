@@ -80,7 +80,7 @@ async fn nesting_in_opposite_orders_warns_once_and_names_both_functions() {
 }
 
 #[tokio::test]
-async fn cycles_of_any_length_are_found() {
+async fn lock_order_cycles_of_any_length_log_a_deadlock_warning() {
     let three = [
         order(1, stock(1, done())),
         stock(1, user(1, done())),

@@ -21,7 +21,7 @@ async fn under<T>(key: &str, work: impl Future<Output = T>) -> Result<T, LockErr
 }
 
 #[tokio::test]
-async fn a_lost_outer_lock_is_not_reacquired() {
+async fn a_call_finishing_in_the_background_cannot_reacquire_an_outer_lock_that_was_lost() {
     let (store, body, (sender, receiver)) = (TestStore::new(), Body::default(), oneshot::channel());
     let locks = LockManager::builder()
         .store(store.clone())
@@ -45,7 +45,7 @@ async fn a_lost_outer_lock_is_not_reacquired() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_keeps_its_span_its_manager_and_its_outer_locks() {
+async fn a_call_finishing_in_the_background_keeps_its_span_manager_and_outer_locks() {
     use tracing_subscriber::filter::filter_fn;
     use tracing_subscriber::layer::SubscriberExt;
     crate::calls::keep_callsites_enabled();
@@ -82,7 +82,7 @@ async fn a_dropped_call_keeps_its_span_its_manager_and_its_outer_locks() {
 }
 
 #[tokio::test]
-async fn a_lost_lock_stops_a_dropped_call() {
+async fn a_call_finishing_in_the_background_is_cancelled_if_its_lock_is_lost() {
     #[distributed_lock(key = "upper", global)]
     #[distributed_lock(key = "lower", global, on_drop = finish)]
     async fn stacked(body: Body) -> Result<(), LockError> {
@@ -129,7 +129,7 @@ fn a_dropped_call_finishes_even_without_a_runtime() {
 }
 
 #[tokio::test]
-async fn only_a_cancelled_idempotent_function_logs_the_dropped_event() {
+async fn dropping_a_call_logs_the_dropped_event_only_if_it_cancels_an_idempotent_function() {
     capture_logs();
     let locks = LockManager::in_memory();
     for (key, on_drop, receipt) in [
@@ -197,7 +197,7 @@ impl Shop {
 }
 
 #[tokio::test]
-async fn every_kind_of_method_finishes_after_its_call_is_dropped() {
+async fn every_kind_of_method_finishes_in_the_background_after_its_future_is_dropped() {
     type Call = Pin<Box<dyn Future<Output = Result<u32, LockError>> + Send>>;
     let shapes: [fn(Arc<Shop>) -> Call; 3] = [
         |shop| shop.in_trait(1),

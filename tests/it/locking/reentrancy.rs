@@ -15,7 +15,7 @@ async fn under<T>(
 }
 
 #[tokio::test]
-async fn losing_a_nested_calls_extra_key_does_not_stop_the_outer_call() {
+async fn the_outer_call_keeps_running_if_a_lock_held_only_by_a_nested_call_is_lost() {
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())

@@ -414,7 +414,7 @@ async fn span_around(id: u8, probe: Probe) -> Result<String, Failure> {
 }
 
 #[tokio::test]
-async fn functions_with_spans_are_locked_while_their_body_runs() {
+async fn functions_with_tracing_spans_hold_the_lock_while_their_body_runs() {
     let probe = Probe::start().await;
     probe.locks("span:1", |probe| span_inside(1, probe)).await;
     probe.locks("span:1", |probe| span_around(1, probe)).await;

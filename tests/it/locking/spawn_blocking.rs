@@ -13,7 +13,7 @@ fn block(lease: &Lease, body: Body) -> impl Future<Output = Result<(), LockError
 }
 
 #[tokio::test]
-async fn no_closure_starts_after_the_lock_is_released() {
+async fn spawn_blocking_fails_after_the_lock_is_released() {
     let guard = LockManager::in_memory().lock("k").acquire().await.unwrap();
     let lease = guard.lease().clone();
     guard.release().await.unwrap();
@@ -37,7 +37,7 @@ async fn a_panic_reaches_the_caller_and_frees_the_lock() {
 }
 
 #[tokio::test]
-async fn an_outage_does_not_delay_returning_the_result() {
+async fn a_call_returns_its_result_during_a_store_outage_while_a_blocking_closure_still_runs() {
     #[distributed_lock(key = "k", global, ttl = "10m", idempotent = "1h", lease = lease)]
     async fn start(store: &TestStore, body: Body) -> Result<u32, LockError> {
         drop(block(&lease, body));

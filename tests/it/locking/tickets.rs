@@ -99,7 +99,7 @@ async fn a_lock_is_not_suspended_while_a_blocking_closure_runs() {
 /// A nested `resume` must not reenter the lock, because it would then succeed with a ticket that
 /// has already been used.
 #[tokio::test]
-async fn a_task_cannot_resume_a_key_that_it_holds() {
+async fn resuming_a_lock_that_the_task_already_holds_fails_with_a_deadlock_error() {
     let store = Fixture::memory().await;
     let ticket = suspend(store.other.lock("k"), FOREVER).await.unwrap();
     let resume = || store.locks.lock("k").resume(&ticket);

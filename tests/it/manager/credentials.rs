@@ -81,7 +81,7 @@ async fn rotate_on(url: String, servers: &[Server]) {
 }
 
 #[tokio::test]
-async fn passwords_rotate_on_each_redis_topology() {
+async fn passwords_can_be_rotated_on_each_redis_topology() {
     let servers = [Server::start().await];
     rotate_on(servers[0].url(), &servers).await;
     let guarded = Guarded::start(0).await;
@@ -92,7 +92,7 @@ async fn passwords_rotate_on_each_redis_topology() {
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
-async fn passwords_rotate_on_postgres() {
+async fn passwords_can_be_rotated_on_postgres() {
     let server = harness::postgres::Postgres::options()
         .password("unused")
         .start()
@@ -111,7 +111,7 @@ async fn passwords_rotate_on_postgres() {
 
 #[cfg(feature = "mysql")]
 #[tokio::test]
-async fn passwords_rotate_on_mysql() {
+async fn passwords_can_be_rotated_on_mysql() {
     let server = harness::mysql::Mysql::start("").await;
     rotate(server.url(), async |password| {
         server

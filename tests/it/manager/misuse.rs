@@ -62,7 +62,7 @@ async fn send_letter(id: &str) -> bool {
 }
 
 #[tokio::test]
-async fn a_function_that_can_never_run_logs_the_reason_once() {
+async fn calls_that_fail_because_the_manager_is_missing_or_shut_down_log_the_reason_once() {
     let (log, _listening) = Log::begin();
     assert!(
         !send_mail("1").await && !send_mail("2").await,
@@ -91,7 +91,7 @@ async fn a_function_that_can_never_run_logs_the_reason_once() {
 }
 
 #[tokio::test]
-async fn an_argument_that_makes_an_invalid_key_warns_on_every_call() {
+async fn every_call_whose_argument_produces_an_invalid_key_logs_a_warning() {
     let (log, _listening) = Log::begin();
     let locks = LockManager::in_memory();
     assert!(!locks.scope(send_letter("")).await && !locks.scope(send_letter(" ")).await);
@@ -341,7 +341,7 @@ async fn from_env_warns_that_it_ignores_the_cli_prefix_variable() {
 }
 
 #[tokio::test]
-async fn an_ignored_setting_is_logged() {
+async fn setting_a_prefix_on_a_custom_store_warns_that_it_has_no_effect() {
     crate::events::capture_logs();
     LockManager::builder()
         .store(distlock::MemoryStore::new())

@@ -79,7 +79,7 @@ async fn a_scoped_manager_takes_precedence_over_the_callers_manager() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_still_passes_its_manager_to_nested_calls() {
+async fn a_call_finishing_in_the_background_still_passes_its_manager_to_nested_calls() {
     let app = App::new(LockManager::in_memory());
     let mut call = Box::pin(app.clone().pay(1));
     assert!(futures_util::poll!(&mut call).is_pending());
@@ -117,7 +117,7 @@ async fn crash_panics_if_the_call_uses_another_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_job_can_be_run_by_the_fire_method_and_by_the_scheduler() {
+async fn the_same_job_can_be_fired_manually_in_a_test_and_run_by_the_scheduler() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let app = App::on(&store);

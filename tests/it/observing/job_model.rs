@@ -262,7 +262,7 @@ fn check(events: &[Event]) {
 }
 
 #[test]
-fn each_sequence_of_three_events_agrees_with_the_model() {
+fn job_health_matches_the_model_for_every_sequence_of_three_events() {
     for first in EVENTS {
         for second in EVENTS {
             for third in EVENTS {
@@ -275,7 +275,7 @@ fn each_sequence_of_three_events_agrees_with_the_model() {
 /// This test uses longer sequences so that it covers several pauses. That matters because the job's
 /// state stores only the latest pause.
 #[test]
-fn each_sequence_of_pauses_and_missed_runs_agrees_with_the_model() {
+fn job_health_matches_the_model_for_every_sequence_of_pauses_and_missed_runs() {
     for bits in 0..1 << 7 {
         let event = |bit: u8| [Event::Missed, Event::PauseOrResume][bits >> bit & 1];
         let events: Vec<_> = (0..7).map(event).chain([Event::Trigger(Failure)]).collect();
@@ -284,7 +284,7 @@ fn each_sequence_of_pauses_and_missed_runs_agrees_with_the_model() {
 }
 
 #[test]
-fn long_random_sequences_agree_with_the_model() {
+fn job_health_matches_the_model_for_long_random_sequences_of_events() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..60 {
         // This is enough events to push the earliest runs out of the history.

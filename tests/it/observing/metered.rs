@@ -168,7 +168,7 @@ async fn metered_within() -> Result<(), LockError> {
 }
 
 #[tokio::test]
-async fn a_multi_key_call_counts_as_one_acquisition_and_one_hold_per_key() {
+async fn a_multi_key_call_records_one_acquisition_in_total_but_a_hold_time_for_each_key() {
     Said::begin();
     let locks = LockManager::in_memory();
     let guard = locks.lock("gauged:c").acquire().await.unwrap();
@@ -279,7 +279,7 @@ async fn each_scheduled_run_is_counted_once_as_failed_succeeded_or_skipped() {
 }
 
 #[tokio::test]
-async fn each_metric_of_a_call_and_a_job_has_a_description() {
+async fn every_metric_recorded_for_calls_and_jobs_has_a_description() {
     let recorder = DebuggingRecorder::new();
     let _local = metrics::set_default_local_recorder(&recorder);
     let locks = LockManager::builder()

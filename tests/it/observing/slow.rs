@@ -84,7 +84,7 @@ async fn a_long_wait_is_logged_periodically_and_when_it_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_number_of_log_lines_is_bounded() {
+async fn logging_of_slow_waiters_and_slow_holders_is_rate_limited() {
     let locks = start();
     let crowd = (0..2_000).map(|call| export("c", SECOND * 6 * u32::from(call == 0)));
     locks.scope(join_all(crowd)).await;
@@ -107,7 +107,7 @@ async fn neither_a_quick_call_nor_a_long_running_leader_is_logged_as_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_that_waits_to_lead_on_two_keys_is_not_logged_as_slow() {
+async fn waiting_to_become_leader_on_two_keys_is_not_logged_as_slow() {
     let locks = start();
     let campaign = || {
         locks

@@ -127,7 +127,7 @@ async fn both_metrics_versions_record_every_series_that_the_dashboard_and_alerts
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_recorder_counts_a_call_once() {
+async fn a_call_is_counted_once_with_either_version_of_the_metrics_crate() {
     for all in record().await {
         let is_of_call = |series: &&Series| series.labels[0].1.ends_with("::called_once");
         let values = all.iter().filter(is_of_call);

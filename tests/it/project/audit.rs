@@ -11,7 +11,7 @@ static PAGE: LazyLock<String> = LazyLock::new(|| read_file("ARCHITECTURE.md"));
 static FAULTS: LazyLock<String> = LazyLock::new(|| read_file("xtask/src/faults.txt"));
 
 #[test]
-fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
+fn every_documented_invariant_refers_to_code_tests_and_injected_bugs_that_exist() {
     let sources = files(&["distlock-runtime/src", "tests"], "rs");
     let invariants: Vec<_> = section("Invariants").split("\n- ").skip(1).collect();
     assert!(!invariants.is_empty(), "the page lists no invariants");
@@ -46,7 +46,7 @@ fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
 }
 
 #[test]
-fn the_reading_lists_have_accurate_sizes() {
+fn the_line_counts_in_the_audit_section_of_the_architecture_doc_are_up_to_date() {
     let rows = section("What to read for an audit")
         .lines()
         .filter(|line| line.starts_with("| ") && !line.starts_with("| Part |"));

@@ -26,7 +26,7 @@ fn no_file_is_part_of_an_import_cycle() {
 }
 
 #[test]
-fn a_cycle_of_three_files_is_found() {
+fn the_import_check_detects_a_cycle_of_three_files() {
     let sources = [
         ("a", "use crate::b::{Type, inner};"),
         ("b::inner", "use super::other::Type;"),

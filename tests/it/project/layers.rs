@@ -176,7 +176,7 @@ mod tests {
     use super::{imports, layer_of, lines, may_import};
 
     #[test]
-    fn imports_may_only_point_downwards() {
+    fn the_layer_check_parses_imports_and_rejects_imports_from_higher_layers() {
         assert_eq!(
             imports("use crate::{LostReason, task};"),
             ["LostReason", "task"]

@@ -76,7 +76,7 @@ async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock()
 }
 
 #[tokio::test]
-async fn one_in_doubt_key_does_not_leave_the_other_key_in_doubt() {
+async fn a_call_rejected_for_an_in_doubt_key_does_not_mark_its_other_key_as_in_doubt() {
     #[distributed_lock(key = "<upper>", idempotent = "1h", skip(lower), at_most_once)]
     #[distributed_lock(key = "<lower>", idempotent = "1h", skip(upper), at_most_once)]
     async fn pay(upper: &str, lower: &str) -> Result<u32, LockError> {
@@ -119,7 +119,7 @@ async fn recovering_a_result_clears_the_at_most_once_markers_of_both_keys() {
 }
 
 #[tokio::test]
-async fn recovery_is_rejected_if_the_inner_attributes_fingerprint_differs() {
+async fn a_retry_cannot_recover_if_its_fingerprint_does_not_match_on_the_inner_lock() {
     #[distributed_lock(key = "order", global, idempotent = "1h", skip(cents), recover = find(), settle = "1m")]
     #[distributed_lock(key = "account", global, idempotent = "1h", fingerprint = cents, at_most_once)]
     async fn pay(cents: u32) -> Result<u32, LockError> {
@@ -143,7 +143,7 @@ async fn recovery_is_rejected_if_the_inner_attributes_fingerprint_differs() {
 }
 
 #[tokio::test]
-async fn the_or_else_value_for_an_in_doubt_key_is_not_saved() {
+async fn the_fallback_value_from_or_else_is_not_saved_when_a_key_is_in_doubt() {
     #[distributed_lock(key = "order", global, idempotent = "1h", at_most_once, or_else = |_| Ok(0))]
     #[distributed_lock(key = "account", global, idempotent = "1h")]
     async fn pay(outcome: Result<u32, LockError>) -> Result<u32, LockError> {

@@ -72,7 +72,7 @@ impl Store for Decoding {
 }
 
 #[tokio::test]
-async fn forget_works_through_a_wrapper_that_changes_results() {
+async fn forget_deletes_a_result_even_if_a_store_wrapper_transforms_saved_results() {
     let builder = LockManager::builder().store(Decoding::default());
     let locks = builder.build().await.unwrap();
     for receipt in [1, 2] {
@@ -149,7 +149,7 @@ async fn pay(locks: &LockManager, returned: Result<u32, PayError>) -> Result<u32
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_settle_time_starts_at_the_first_retry_on_a_store_without_status() {
+async fn the_settle_time_starts_at_the_first_retry_if_the_store_cannot_report_lock_status() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::builder()
         .store(Minimal::default())

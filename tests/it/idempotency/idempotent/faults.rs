@@ -110,7 +110,7 @@ impl<'de> Deserialize<'de> for Bad {
 }
 
 #[tokio::test]
-async fn an_unsavable_result_is_returned_once_and_the_work_is_not_repeated() {
+async fn a_result_that_cannot_be_saved_is_still_returned_and_retries_fail_without_rerunning() {
     let locks = LockManager::in_memory();
     for (bad, why) in [
         ("fails", "it has no form"),

@@ -89,7 +89,7 @@ async fn fields_of_self_are_compared_if_they_are_listed_in_the_fingerprint() {
 }
 
 #[tokio::test]
-async fn a_destructured_json_body_is_compared_and_a_skipped_pool_is_not() {
+async fn a_retry_must_match_a_destructured_json_body_but_not_a_skipped_parameter() {
     struct Json<T>(T);
     struct Pool;
     #[once(key = "order:<id>", skip(_pool))]
@@ -137,7 +137,7 @@ async fn setting_a_name_lets_calls_with_different_type_arguments_share_a_result(
 }
 
 #[tokio::test]
-async fn an_in_doubt_webhook_runs_again_after_switching_to_idempotent() {
+async fn an_in_doubt_call_can_run_again_after_switching_from_once_to_idempotent() {
     #[once(key = "webhook:<id>", name = "webhook")]
     async fn before(id: u64, kind: u8, cents: u64) -> Result<u32, LockError> {
         if id == 1 {

@@ -134,7 +134,7 @@ async fn a_dropped_request_finishes_if_recover_has_started() {
 
 /// Neither waiting for a lock nor replaying a result counts as starting the work.
 #[tokio::test(start_paused = true)]
-async fn a_request_can_be_cancelled_until_it_starts_locked_work() {
+async fn a_disconnect_cancels_a_request_that_has_not_started_running_a_locked_function() {
     let (_, locks, _) = start().await;
     let shop = Arc::<Shop>::default();
 
@@ -154,7 +154,7 @@ async fn a_request_can_be_cancelled_until_it_starts_locked_work() {
 #[case::outside(true, &["check", "charge", "book", "mail"])]
 #[case::inside(false, &["check"])]
 #[tokio::test(start_paused = true)]
-async fn a_charge_survives_a_timeout_layer_only_if_it_wraps_finish_layer(
+async fn a_timed_out_request_finishes_only_if_the_timeout_layer_is_outside_finish_layer(
     #[case] is_outside: bool,
     #[case] steps: &[&str],
 ) {
@@ -361,7 +361,7 @@ async fn a_borrowing_function_does_not_warn_if_cancellation_is_prevented_or_allo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_timeout_inside_finish_on_drop_is_reported_as_the_cause_of_a_dropped_call() {
+async fn the_warning_for_a_dropped_call_explains_if_it_was_cancelled_inside_finish_on_drop() {
     capture_logs();
     let (_, locks, _) = start().await;
     let shop: &Shop = Box::leak(Box::default());

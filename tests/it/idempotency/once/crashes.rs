@@ -131,7 +131,7 @@ async fn a_correct_function_passes_at_every_crash_point(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scenario_fails_if_it_never_simulates_a_crash_on_the_given_store() {
+async fn a_crash_test_fails_if_it_never_simulates_a_crash_on_the_given_store() {
     let message = failure(async |_| ()).await;
     assert!(message.contains("never called `crash`"), "{message}");
 
@@ -147,7 +147,7 @@ async fn a_scenario_fails_if_it_never_simulates_a_crash_on_the_given_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_mentions_start_paused_only_if_the_clock_jumped() {
+async fn a_failed_crash_test_suggests_removing_start_paused_only_if_the_clock_jumped() {
     #[once(key = "order", max_hold = "1m", on_drop = cancel)]
     async fn wait_for_socket() -> Result<(), LockError> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;

@@ -77,7 +77,7 @@ async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
 }
 
 #[tokio::test]
-async fn a_renamed_parameter_in_the_key_is_still_compared() {
+async fn a_parameter_used_in_the_key_is_still_compared_after_it_is_renamed() {
     #[once(key = "order:<order>", name = "pay")]
     async fn before(order: Order) -> Result<u32, LockError> {
         Ok(1)
@@ -287,7 +287,7 @@ async fn warnings_about_rejected_requests_are_rate_limited() {
 
 /// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
-async fn skipping_the_card_token_lets_a_retry_with_a_new_token_recover() {
+async fn a_retry_with_a_new_card_token_succeeds_if_the_token_parameter_is_skipped() {
     #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
     async fn pay(id: u64, cents: u64, token: &str) -> Result<String, LockError> {
         if token == "first" {

@@ -103,7 +103,7 @@ mod numbers {
     shop!(u64);
 
     #[tokio::test(start_paused = true)]
-    async fn the_job_recovers_calls_to_trait_methods_and_generic_functions() {
+    async fn the_recovery_job_resolves_in_doubt_calls_to_trait_methods_and_generic_functions() {
         let shop = Shop::new().await;
         shop.pay(1).await.unwrap_err();
         shop.pay_by(2, 0_i32).await.unwrap_err();
@@ -139,7 +139,7 @@ mod texts {
     /// The test simulates a job with a bug: it looks up the charge by the whole key instead of the
     /// order ID.
     #[tokio::test(start_paused = true)]
-    async fn a_recovery_job_with_a_wrong_lookup_is_reported_and_never_charges_twice() {
+    async fn a_recovery_job_that_misses_a_charge_causes_a_warning_but_no_double_charge() {
         events::capture_logs();
         let shop = Shop::new().await;
         shop.pay("4712".to_owned()).await.unwrap_err();

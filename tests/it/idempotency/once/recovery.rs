@@ -97,7 +97,7 @@ async fn max_hold_still_limits_a_rerun() {
 /// extended, so the call fails with a retryable error and the next call does the work.
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
-async fn a_rerun_is_left_to_the_next_call_if_the_outer_max_hold_is_nearly_used_up(
+async fn a_retry_fails_without_rerunning_if_recovery_uses_up_most_of_the_outer_max_hold(
     #[values("order:1", "customer:1")] outer_key: &str,
 ) {
     let (_, locks, charges) = start().await;

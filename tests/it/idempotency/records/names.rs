@@ -67,7 +67,7 @@ async fn calls_with_the_same_name_option_share_a_result_regardless_of_their_func
 }
 
 #[tokio::test]
-async fn a_name_can_be_added_in_a_rolling_deployment() {
+async fn old_and_new_code_share_results_while_the_name_option_is_being_rolled_out() {
     assert!(replays(r#""function":"HERE::moved""#, moved()).await);
     assert!(
         replays(
@@ -87,7 +87,7 @@ async fn a_name_can_be_added_in_a_rolling_deployment() {
 }
 
 #[tokio::test]
-async fn the_old_function_path_can_be_used_as_the_name() {
+async fn setting_name_to_the_old_function_path_keeps_saved_results_replayable() {
     assert!(replays(r#""function":"orders::pay""#, named("orders::pay", 0_u8)).await);
     assert!(
         replays(

@@ -135,7 +135,7 @@ async fn a_result_fails_the_round_trip_check_if_its_enum_variant_changes() {
 }
 
 #[tokio::test]
-async fn a_nonce_in_the_serialized_form_is_not_reported_as_a_change() {
+async fn a_result_is_replayed_even_if_it_serializes_with_a_random_nonce() {
     #[derive(Clone, Debug, PartialEq, Deserialize)]
     struct Sealed {
         cents: u8,
