@@ -54,7 +54,7 @@ async fn migrate(url: &str) {
 }
 
 #[tokio::test]
-async fn redis_keeps_its_data_when_persistence_is_turned_on() {
+async fn enabling_redis_persistence_as_advised_does_not_lose_existing_data() {
     let folder = Folder::new();
     std::fs::create_dir_all(folder.root()).unwrap();
     let file = folder.root().join("redis.conf");
@@ -243,7 +243,7 @@ async fn other_checks_still_run_if_the_standby_status_cannot_be_read() {
 }
 
 #[tokio::test]
-async fn rebuilding_a_diverged_standby_clears_the_finding() {
+async fn doctor_reports_a_diverged_standby_until_it_is_rebuilt() {
     let options = Postgres::options().setting("wal_keep_size", "256MB");
     let former = options.start().await;
     migrate(&former.url()).await;
@@ -351,7 +351,7 @@ async fn etcd_still_accepts_writes_after_adding_a_member_as_advised() {
 }
 
 #[tokio::test]
-async fn following_the_advice_to_secure_and_move_the_directory_keeps_saved_results() {
+async fn saved_results_are_kept_when_the_directory_is_secured_and_moved_as_advised() {
     let folder = Folder::on_disk();
     let [old, new] = ["old", "new"].map(|name| folder.root().with_file_name(name));
     let url = format!("file://{}", old.display());

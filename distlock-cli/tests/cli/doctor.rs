@@ -37,15 +37,13 @@ async fn finds(url: &str, options: &str, expected: &[&str]) {
     );
 }
 
-/// Checks that `doctor` reports the in-memory store as an error.
 #[tokio::test]
-async fn memory() {
+async fn doctor_reports_the_memory_store_as_an_error() {
     finds("memory://", "", &["error store"]).await;
 }
 
-/// Checks that `doctor` reports each unsafe setting and missing permission on Redis.
 #[tokio::test]
-async fn redis() {
+async fn doctor_reports_unsafe_settings_and_missing_permissions_on_redis() {
     let server = Server::options()
         .directive("appendonly", "yes")
         .directive("repl-diskless-sync-delay", "0")
@@ -126,9 +124,8 @@ async fn redis() {
     finds(&url, "", &["error connection"]).await;
 }
 
-/// Checks that `doctor` warns about a server that responds slowly.
 #[tokio::test]
-async fn latency() {
+async fn doctor_warns_about_high_latency() {
     let server = Server::options()
         .directive("appendonly", "yes")
         .linked()
@@ -152,9 +149,8 @@ async fn latency() {
     .await;
 }
 
-/// Checks that `doctor` reports missing tables and unsafe settings on PostgreSQL.
 #[tokio::test]
-async fn postgres() {
+async fn doctor_reports_missing_tables_and_unsafe_settings_on_postgres() {
     let server = Postgres::options()
         .setting("fsync", "on")
         .setting("autovacuum", "on")
@@ -291,9 +287,8 @@ async fn tls_without_host_name_verification_triggers_a_warning() {
     }
 }
 
-/// Checks that `doctor` warns about a single etcd member and an uncompacted history.
 #[tokio::test]
-async fn etcd() {
+async fn doctor_warns_about_a_single_member_cluster_and_missing_compaction_on_etcd() {
     let server = etcd::Options::single("").start().await;
     finds(&server.url(), "", &["warning replicas"]).await;
     for _ in 0..200 {

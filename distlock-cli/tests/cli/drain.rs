@@ -14,7 +14,7 @@ use super::*;
 const SCHEDULE: &str = "schedule job --drain --every 1s --attempts 3";
 
 #[tokio::test]
-async fn the_exit_code_decides_the_outcome_of_a_drained_run() {
+async fn a_run_that_finishes_while_draining_succeeds_or_fails_based_on_its_exit_code() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for code in [0, 3] {

@@ -10,7 +10,7 @@ async fn notes(server: &Server, line: &str, code: i32) -> String {
 }
 
 #[tokio::test]
-async fn a_small_idempotent_duration_without_a_unit_triggers_a_warning() {
+async fn idempotent_flag_warns_if_its_value_is_a_small_number_without_a_unit() {
     let server = Server::start().await;
     for (time, warns) in [
         ("24", true),
@@ -70,7 +70,7 @@ async fn only_the_run_subcommand_suggests_the_wait_option() {
 }
 
 #[tokio::test]
-async fn messages_about_a_job_record_name_the_job() {
+async fn using_the_internal_status_key_of_a_job_prints_a_hint_with_the_job_name() {
     let server = Server::start().await;
     let replica = operating::yearly_job(&server, "pay", Ok(())).await;
     replica.shutdown(SOON).await;

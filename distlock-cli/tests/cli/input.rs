@@ -24,7 +24,7 @@ async fn whitespace_and_quotes_around_the_prefix_variable_are_ignored() {
 }
 
 #[tokio::test]
-async fn variables_are_trimmed_and_empty_ones_are_treated_as_unset() {
+async fn environment_variables_are_trimmed_and_treated_as_unset_if_empty() {
     let help = output(&mut distlock("", "--help")).await.stdout;
     let variables: Vec<_> = help
         .split("[env: ")
@@ -63,7 +63,7 @@ async fn variables_are_trimmed_and_empty_ones_are_treated_as_unset() {
 }
 
 #[tokio::test]
-async fn an_invalid_variable_is_reported_unless_an_option_overrides_it() {
+async fn an_invalid_environment_variable_is_reported_unless_a_flag_overrides_it() {
     for (variable, value, option, reason) in [
         ("DISTLOCK_TIMEOUT", "10M", "--timeout 1", "`m` for minutes"),
         (
@@ -232,7 +232,7 @@ async fn a_suspicious_path_or_prefix_triggers_a_warning_but_still_works() {
 
 /// The URL that the error suggests must still find the results that were saved earlier.
 #[tokio::test]
-async fn a_url_with_the_wrong_query_separator_is_rejected_with_a_safe_fix() {
+async fn the_error_for_a_wrong_query_separator_suggests_a_fix_that_keeps_saved_results() {
     let folder = Folder::new();
     let path = format!("file://{}/locks", folder.0.display());
     let pay = "run k --quiet --idempotent 1h echo paid";
@@ -254,7 +254,7 @@ async fn a_url_with_the_wrong_query_separator_is_rejected_with_a_safe_fix() {
 }
 
 #[tokio::test]
-async fn a_misplaced_password_is_not_shown() {
+async fn a_password_in_the_wrong_part_of_the_url_is_not_printed() {
     let url = "mysql://app@127.0.0.1:1/shop;password=zq";
     for line in ["list", "doctor", "doctor --json", "run k true"] {
         let Ended { stdout, stderr, .. } = output(&mut distlock(url, line)).await;
@@ -267,7 +267,7 @@ async fn a_misplaced_password_is_not_shown() {
 }
 
 #[tokio::test]
-async fn a_misspelled_variable_is_not_reported_if_an_option_provides_the_setting() {
+async fn a_misspelled_environment_variable_is_not_reported_if_the_matching_flag_is_given() {
     let folder = Folder::new();
     let url = format!("file://{}/locks", folder.0.display());
     for (variable, options) in [
@@ -283,7 +283,7 @@ async fn a_misspelled_variable_is_not_reported_if_an_option_provides_the_setting
 }
 
 #[tokio::test]
-async fn a_misspelled_variable_triggers_a_warning() {
+async fn a_misspelled_environment_variable_triggers_a_warning() {
     let mut command = distlock(MEMORY, "run k true");
     let stderr = output(command.env("DISTLOCK_PREFIX", "shop:")).await.stderr;
     assert_eq!(

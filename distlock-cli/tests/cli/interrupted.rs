@@ -29,7 +29,7 @@ pub(super) const IDEMPOTENT: &str = "--ttl 1h --idempotent 1h";
 const SCHEDULE: &str = "schedule job --every 1s --ttl 1h sh -c";
 
 #[tokio::test]
-async fn interrupted_work_is_repeated() {
+async fn an_interrupted_command_runs_again_next_time_even_if_it_exited_with_0() {
     let server = Server::start().await;
     for (signal, name) in INTERRUPTIONS {
         for target in ["distlock", "supervisor", "group"] {
@@ -109,7 +109,7 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
 
 /// The key must stay in doubt, even though `--definite` lists the script's exit code.
 #[tokio::test]
-async fn an_interrupted_run_is_never_treated_as_a_definite_failure() {
+async fn an_interrupted_run_stays_in_doubt_even_if_the_definite_flag_lists_its_exit_code() {
     let server = Server::start().await;
     let options = format!("k {IDEMPOTENT} --at-most-once --definite 1");
     let failing = "trap : TERM; sh -c 'echo; exec sleep 600' || exit 1";
@@ -241,7 +241,7 @@ async fn sigusr1_does_not_interrupt_the_run() {
 }
 
 #[tokio::test]
-async fn a_handled_sighup_stops_neither_the_command_nor_its_daemon() {
+async fn sighup_does_not_stop_the_command_or_its_daemon_if_the_command_handles_it() {
     let server = Server::start().await;
     let text = "trap 'echo reloaded' HUP; trap 'exit 0' USR1; \
                 setsid sh -c 'echo $$; exec sleep 600 >/dev/null 2>&1' & \
@@ -282,7 +282,7 @@ async fn sighup_under_nohup_does_not_interrupt_the_run() {
 }
 
 #[tokio::test]
-async fn work_that_finished_before_the_signal_is_saved() {
+async fn the_result_is_saved_if_sigterm_arrives_after_the_command_has_finished() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (mut child, _) = script(&proxy.url(), &format!("k {IDEMPOTENT}"), "echo; cat").await;

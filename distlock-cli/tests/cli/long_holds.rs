@@ -89,7 +89,7 @@ async fn status_does_not_treat_a_long_running_leader_as_a_problem() {
 }
 
 #[tokio::test]
-async fn the_held_over_option_counts_all_old_locks_but_lists_only_the_oldest() {
+async fn held_over_flag_counts_all_locks_over_the_limit_but_lists_only_the_oldest() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     let old: Vec<_> = (1..=7).map(|hours| format!("old:{hours}")).collect();
@@ -119,7 +119,7 @@ async fn the_held_over_option_counts_all_old_locks_but_lists_only_the_oldest() {
 }
 
 #[tokio::test]
-async fn the_held_over_option_reports_stuck_locks_but_not_suspended_ones() {
+async fn held_over_flag_reports_stuck_locks_but_not_suspended_ones() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for seat in 0..5 {
@@ -148,7 +148,7 @@ async fn the_held_over_option_reports_stuck_locks_but_not_suspended_ones() {
 }
 
 #[tokio::test]
-async fn the_held_over_option_mentions_locks_whose_age_is_unknown() {
+async fn held_over_flag_mentions_locks_whose_age_is_unknown() {
     let server = Server::start().await;
     let value = "0f8fad5b-d9cb-469f-a165-70867728950e/web-1/";
     let () = redis(&server).set_ex("lock:{k}", value, 3_600).unwrap();
@@ -159,7 +159,7 @@ async fn the_held_over_option_mentions_locks_whose_age_is_unknown() {
 }
 
 #[tokio::test]
-async fn the_held_over_option_is_rejected_with_an_invalid_duration_or_a_key() {
+async fn held_over_flag_requires_a_valid_duration_and_cannot_be_combined_with_a_key() {
     for line in ["status --held-over soon", "status k --held-over 1m"] {
         let Ended { code, stderr, .. } = output(&mut distlock(MEMORY, line)).await;
         assert_eq!(code, Some(2), "{line}");

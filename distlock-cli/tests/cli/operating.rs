@@ -75,7 +75,7 @@ async fn trigger_with_wait_reports_the_outcome_in_its_exit_code() {
 }
 
 #[tokio::test]
-async fn a_trigger_is_withdrawn_if_no_process_is_running_the_job() {
+async fn trigger_fails_and_leaves_nothing_queued_if_no_scheduler_is_running_the_job() {
     let server = Server::start().await;
     yearly_job(&server, "job", Ok(()))
         .await
@@ -295,7 +295,7 @@ async fn an_unreadable_job_does_not_hide_the_others() {
 }
 
 #[tokio::test]
-async fn status_fits_one_screen_and_shows_the_oldest_lock_and_failed_job() {
+async fn status_fits_on_one_screen_and_still_shows_the_oldest_lock_and_the_failed_job() {
     let server = Server::start().await;
     let locks = failed_job(&server, "z-fails").await;
     let long = "x".repeat(500);
@@ -382,7 +382,7 @@ async fn trigger_can_repeat_a_run_that_was_scheduled_in_the_past() {
 }
 
 #[tokio::test]
-async fn trigger_reports_that_polling_is_turned_off() {
+async fn trigger_fails_with_an_explanation_if_the_job_has_trigger_polling_disabled() {
     let server = Server::start().await;
     let line = "schedule report --every 365d --trigger-poll off true";
     let _replica = distlock(&server.url(), line).spawn().unwrap();

@@ -45,7 +45,7 @@ async fn the_command_is_not_run_after_a_usage_error() {
 }
 
 #[tokio::test]
-async fn quiet_mode_and_the_conflict_exit_code_only_affect_skipped_commands() {
+async fn quiet_and_conflict_exit_code_flags_only_apply_when_the_command_is_skipped() {
     let server = Server::start().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [
@@ -215,7 +215,7 @@ async fn kill_after_sets_the_delay_between_sigterm_and_sigkill() {
 }
 
 #[tokio::test]
-async fn revoke_can_wait_for_the_holder() {
+async fn revoke_with_the_wait_flag_returns_only_after_the_holder_has_stopped() {
     let server = Server::start().await;
     let (_child, grandchild) = script(&server.url(), "k --ttl 10s --kill-after 1s", STUBBORN).await;
     assert_eq!(

@@ -67,7 +67,7 @@ async fn a_job_key_pasted_from_the_output_can_be_used_to_pause_and_resume_the_jo
 }
 
 #[tokio::test]
-async fn keys_in_advice_are_shell_quoted() {
+async fn keys_in_messages_and_hints_are_shell_quoted() {
     const WORD: &str = r"'if it should run, resume it;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
@@ -93,7 +93,7 @@ async fn keys_in_advice_are_shell_quoted() {
 }
 
 #[tokio::test]
-async fn pasting_a_key_that_status_truncated_causes_a_shell_syntax_error() {
+async fn a_truncated_key_in_the_status_output_causes_a_syntax_error_if_pasted_into_a_shell() {
     const FITTING: &str = "order:0f8fad5b-d9cb-469f-a165-70867728950e";
     let server = Server::start().await;
     let locks = connect(&server).await;

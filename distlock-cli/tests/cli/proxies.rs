@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use super::*;
 
 #[tokio::test]
-async fn twemproxy_is_rejected_with_an_error_that_names_it() {
+async fn connecting_through_twemproxy_fails_with_an_error_that_mentions_twemproxy() {
     let (server, folder, port) = (Server::start().await, Folder::new(), free_port());
     let file = folder.0.join("twemproxy.yml");
     let config = format!(

@@ -74,7 +74,7 @@ async fn an_unknown_or_empty_token_revokes_nothing() {
 }
 
 #[tokio::test]
-async fn a_token_can_be_copied_from_json_with_its_quotes() {
+async fn revoke_accepts_a_quoted_token_copied_from_the_json_output() {
     let server = Server::start().await;
     let _held = connect(&server).await.lock("k").acquire().await.unwrap();
     let token = &json_of(&server, "show k").await["holders"][0]["token"];

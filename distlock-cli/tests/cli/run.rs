@@ -204,7 +204,7 @@ async fn background_processes_are_stopped_even_if_listing_them_fails_at_first() 
 }
 
 #[tokio::test]
-async fn a_daemon_outlives_the_command_without_holding_the_lock() {
+async fn distlock_does_not_wait_for_or_kill_a_daemon_when_the_command_exits_normally() {
     for daemon in ["setsid sleep 600", "set -m; sleep 600"] {
         let mut command = distlock(MEMORY, "run k bash -c");
         let Ended { code, stdout, .. } =
@@ -221,7 +221,7 @@ async fn a_daemon_outlives_the_command_without_holding_the_lock() {
 /// Imitates `timeout`, which signals its own process group and then exits with 124. The background
 /// process has already left that group, so it survives the signal.
 #[tokio::test]
-async fn a_background_process_that_escapes_the_timeout_command_is_stopped() {
+async fn a_detached_background_process_is_stopped_when_the_command_times_out() {
     let text = "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
     let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
     assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
@@ -241,7 +241,7 @@ async fn a_run_fails_if_its_background_process_is_interrupted() {
 /// The script starts its work in a new session, as `su -c` does. SIGTERM terminates the script's
 /// shell, but the work keeps running.
 #[tokio::test]
-async fn the_lock_is_held_until_a_detached_process_that_survives_a_signal_exits() {
+async fn distlock_waits_for_a_detached_process_that_keeps_running_after_sigterm() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
     for (end, is_for_distlock) in [
         ("wait", true),

@@ -86,7 +86,7 @@ async fn an_invalid_schedule_is_rejected() {
 }
 
 #[tokio::test]
-async fn an_outage_at_startup_or_during_a_run_is_not_a_failed_attempt() {
+async fn a_store_outage_at_startup_or_during_a_run_does_not_count_as_a_job_failure() {
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     proxy.refuse().await;
@@ -122,7 +122,7 @@ async fn an_outage_at_startup_or_during_a_run_is_not_a_failed_attempt() {
 }
 
 #[tokio::test]
-async fn a_run_that_reaches_max_hold_is_a_failed_attempt() {
+async fn a_run_that_exceeds_max_hold_is_recorded_as_failed() {
     let server = Server::start().await;
     let mut command = distlock(
         &server.url(),

@@ -24,7 +24,7 @@ async fn signals_reach_the_command() {
 }
 
 #[tokio::test]
-async fn the_command_receives_a_signal_once_however_it_is_sent() {
+async fn the_command_receives_a_signal_exactly_once_no_matter_how_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);

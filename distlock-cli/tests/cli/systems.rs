@@ -108,7 +108,7 @@ async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_s
 }
 
 #[tokio::test]
-async fn distlock_reports_an_ignored_system_time_zone_and_a_missing_user_name() {
+async fn distlock_reports_when_it_ignores_the_system_time_zone_or_cannot_find_a_user_name() {
     if !has_namespaces().await {
         return;
     }

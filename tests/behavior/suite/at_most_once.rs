@@ -18,26 +18,26 @@ tests![
     duplicate_call_returns_the_saved_result(Results),
     error_panic_or_cancellation_leaves_the_key_in_doubt(Results),
     crash_leaves_the_key_in_doubt(Results),
-    definite_error_does_not_leave_the_key_in_doubt(Results),
+    an_error_marked_as_definite_does_not_leave_the_key_in_doubt(Results),
     key_is_not_in_doubt_if_the_function_never_started(Results),
-    recovered_result_is_saved(Results),
+    a_result_found_by_the_recover_callback_is_saved(Results),
     the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(Results),
     the_store_reports_the_age_of_an_in_progress_marker(Results),
     renewing_the_lock_does_not_rewrite_the_in_progress_marker(Results),
     a_successful_call_leaves_no_in_progress_marker_behind(Results),
     a_successful_call_takes_two_to_four_requests(Results),
-    a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(Results),
+    a_cancelled_call_updates_its_in_progress_marker_before_releasing_the_lock(Results),
     a_call_deletes_its_in_progress_marker_before_returning(Results),
     recover_replaces_an_unreadable_result(Results),
     recover_keeps_running_after_its_caller_is_dropped(Results),
     many_concurrent_calls_do_not_lose_their_locks(Results, Servers),
     lock_is_not_lost_on_a_slow_link(Results, Proxies),
-    late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(Results),
+    result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(Results),
     at_most_once_works_on_a_store_that_does_not_implement_replace_result(Results),
-    in_doubt_key_rejects_a_different_fingerprint(Results),
+    retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(Results),
     a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(Results),
     key_is_not_in_doubt_after_a_short_lived_result_expires(Results),
-    nested_attempts_under_the_same_lock_are_tracked_separately(Results)
+    consecutive_at_most_once_calls_under_one_outer_lock_are_tracked_separately(Results)
 ];
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
@@ -210,7 +210,7 @@ async fn crash_leaves_the_key_in_doubt(cx: &Context) {
     first.finish().await.unwrap_err();
 }
 
-async fn definite_error_does_not_leave_the_key_in_doubt(cx: &Context) {
+async fn an_error_marked_as_definite_does_not_leave_the_key_in_doubt(cx: &Context) {
     for locks in [&cx.locks, &cx.other, &cx.locks] {
         assert!(matches!(
             charge(locks.lock("k"), fails(DECLINED)).await,
@@ -246,7 +246,7 @@ async fn key_is_not_in_doubt_if_the_function_never_started(cx: &Context) {
     );
 }
 
-async fn recovered_result_is_saved(cx: &Context) {
+async fn a_result_found_by_the_recover_callback_is_saved(cx: &Context) {
     assert_eq!(
         recover(cx.locks.lock("new"), TTL, Some(1), returns(2))
             .await
@@ -407,7 +407,7 @@ async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
 
 /// A dropped call sends three requests. It checks for a saved result, updates its in-progress
 /// marker to show that the attempt has ended, and only then releases the lock.
-async fn a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(cx: &Context) {
+async fn a_cancelled_call_updates_its_in_progress_marker_before_releasing_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let body = Body::default();
     let mut call = charge(locks.lock("k"), body.returns(1));
@@ -599,7 +599,9 @@ async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
 
 /// The first call's lock expires, and a second caller acquires it without starting the work. The
 /// first call must keep trying to save its result until the lock is free again.
-async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Context) {
+async fn result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(
+    cx: &Context,
+) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k"), work)).await;
     cx.expire("k").await;
@@ -656,7 +658,7 @@ async fn at_most_once_works_on_a_store_that_does_not_implement_replace_result(cx
     assert_ne!(mark(cx).await["state"], "running");
 }
 
-async fn in_doubt_key_rejects_a_different_fingerprint(_: &Context) {
+async fn retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(_: &Context) {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = Duration::ZERO)]
     async fn pay(id: u32, cents: u32) -> Outcome {
         Err(LockError::NotInstalled)
@@ -704,7 +706,7 @@ async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
-async fn nested_attempts_under_the_same_lock_are_tracked_separately(cx: &Context) {
+async fn consecutive_at_most_once_calls_under_one_outer_lock_are_tracked_separately(cx: &Context) {
     under(cx.locks.lock("k"), async {
         charge(cx.locks.lock("k"), fails(DECLINED))
             .await

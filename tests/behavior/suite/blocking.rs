@@ -7,7 +7,7 @@ use super::*;
 
 tests![
     blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime,
-    a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked,
+    a_blocking_call_renews_its_lease_and_fails_if_its_lock_is_revoked,
     dropping_a_guard_or_panicking_releases_the_lock_immediately,
     an_async_call_receives_the_result_that_a_blocking_call_saved(Results),
     blocking_calls_support_reentrancy_and_fencing_tokens,
@@ -71,7 +71,7 @@ async fn blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime(c
     }
 }
 
-async fn a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked(cx: &Context) {
+async fn a_blocking_call_renews_its_lease_and_fails_if_its_lock_is_revoked(cx: &Context) {
     let (locks, (is_renewed, was_renewed)) = (cx.locks.clone(), oneshot::channel());
     let mut is_renewed = Some(is_renewed);
     let caller = on_plain_thread(move || {

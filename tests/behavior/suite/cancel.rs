@@ -14,8 +14,8 @@ tests![
     dropping_a_call_before_the_store_replies_releases_the_lock,
     aborting_many_concurrent_calls_leaks_nothing,
     dropping_a_call_frees_the_lock_even_if_the_next_waiter_is_not_polled,
-    unpolled_waiter_does_not_block_later_waiters(Queue),
-    unpolled_multi_key_call_does_not_keep_its_first_key_locked
+    a_waiter_that_is_no_longer_polled_does_not_block_later_waiters(Queue),
+    a_multi_key_waiter_that_is_no_longer_polled_does_not_keep_its_first_key_locked
 ];
 
 #[distributed_lock(key = key)]
@@ -168,7 +168,7 @@ async fn dropping_a_call_frees_the_lock_even_if_the_next_waiter_is_not_polled(cx
     second.await.unwrap();
 }
 
-async fn unpolled_waiter_does_not_block_later_waiters(cx: &Context) {
+async fn a_waiter_that_is_no_longer_polled_does_not_block_later_waiters(cx: &Context) {
     let (stalled, spy) = cx.spied().await;
     let case = async |key: String, mode: Mode, locks: &LockManager, wait: Duration| {
         let holder = hold(cx.other.lock(&key)).await;
@@ -203,7 +203,9 @@ async fn unpolled_waiter_does_not_block_later_waiters(cx: &Context) {
     join_all(remote.chain(local)).await;
 }
 
-async fn unpolled_multi_key_call_does_not_keep_its_first_key_locked(cx: &Context) {
+async fn a_multi_key_waiter_that_is_no_longer_polled_does_not_keep_its_first_key_locked(
+    cx: &Context,
+) {
     let _holder = hold(cx.other.lock("b")).await;
     // Retry the scenario, because on a slow machine `wait` may run out before the call has acquired
     // its first key.

@@ -11,7 +11,7 @@ use super::*;
 tests![
     a_running_command_holds_a_lock_that_can_be_shown_and_revoked(Url),
     an_idempotent_command_is_skipped_until_its_result_is_forgotten(Url, Results),
-    a_command_can_run_again_after_a_definite_failure(Url, Results),
+    a_command_can_run_again_after_a_failure_that_is_known_to_have_had_no_effect(Url, Results),
     an_in_doubt_key_is_reported_and_blocks_later_runs(Url, Results),
     forget_clears_an_in_doubt_key_only_if_the_given_token_matches(Url, Results),
     resolve_saves_a_result_for_an_in_doubt_key(Url, Results),
@@ -216,7 +216,7 @@ async fn leave_in_doubt(cx: &Context) {
     assert!(failed.contains("its key is in doubt"), "{failed}");
 }
 
-async fn a_command_can_run_again_after_a_definite_failure(cx: &Context) {
+async fn a_command_can_run_again_after_a_failure_that_is_known_to_have_had_no_effect(cx: &Context) {
     output(cx, &run_job("/no/such/program"), 127).await;
     output(cx, &run_job("ls /no/such/file"), 2).await;
     leave_in_doubt(cx).await;

@@ -4,9 +4,11 @@ use super::idempotent::replay;
 use super::*;
 use crate::spy::Spy;
 
-tests![idle_waiters_stop_polling_without_missing_events(
-    Servers, Queue, Shared, Results
-)];
+tests![
+    idle_waiters_stop_polling_but_still_notice_when_the_lock_becomes_free(
+        Servers, Queue, Shared, Results
+    )
+];
 
 /// Waits until no waiter has polled the store for `millis`. If `key` is set, only waiters for that
 /// key are considered.
@@ -21,7 +23,7 @@ async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
     .await;
 }
 
-async fn idle_waiters_stop_polling_without_missing_events(cx: &Context) {
+async fn idle_waiters_stop_polling_but_still_notice_when_the_lock_becomes_free(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let (mut holders, mut waiters) = (Vec::new(), Vec::new());
     let modes = [

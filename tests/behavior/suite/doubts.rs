@@ -9,14 +9,14 @@ use super::*;
 tests![
     only_in_doubt_keys_are_listed(Results),
     long_keys_and_keys_with_special_characters_are_listed(Results),
-    resolve_saves_a_result(Results),
+    resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call(Results),
     forget_holds_the_lock_while_deleting_a_saved_result(Results),
     forget_is_rejected_while_a_call_is_running(Results),
     forget_is_rejected_even_if_the_running_call_has_lost_its_lock(Results),
     forget_doubt_does_not_clear_a_newer_attempt(Results),
     forget_doubt_is_rejected_before_the_settle_time_has_passed(Results),
     a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(Results),
-    in_doubt_key_reports_how_the_attempt_ended(Results),
+    an_in_doubt_key_records_when_and_why_the_call_failed(Results),
     an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(Results),
     a_key_can_stay_in_doubt_for_longer_than_results_are_retained(Results),
     resolve_leaves_no_in_progress_marker_behind(Results)
@@ -76,7 +76,7 @@ async fn long_keys_and_keys_with_special_characters_are_listed(cx: &Context) {
     assert_eq!(listed(cx, "50%off {a} *").await, ["50%off {a} *?"]);
 }
 
-async fn resolve_saves_a_result(cx: &Context) {
+async fn resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call(cx: &Context) {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", at_most_once, fingerprint = cents)]
     async fn pay(id: u32, cents: u32) -> Outcome {
         Err(LockError::NotInstalled)
@@ -228,7 +228,7 @@ async fn a_new_process_can_clear_an_in_doubt_key_after_the_settle_time(cx: &Cont
     }
 }
 
-async fn in_doubt_key_reports_how_the_attempt_ended(cx: &Context) {
+async fn an_in_doubt_key_records_when_and_why_the_call_failed(cx: &Context) {
     let ended = async |key: &str| {
         let has_ended = async || {
             cx.other

@@ -3,14 +3,16 @@
 use super::*;
 
 tests![
-    only_one_of_two_racing_callers_wins_unless_they_share_the_lock(Shared),
-    contending_callers_never_hold_conflicting_modes_together,
+    only_one_of_two_racing_callers_gets_the_lock_unless_both_use_the_same_shared_mode(Shared),
+    concurrent_callers_never_hold_a_lock_in_conflicting_modes_at_the_same_time,
     timeout_error_names_the_holder,
     call_polled_after_its_deadline_returns_busy,
     a_call_gives_up_when_it_runs_out_of_either_retries_or_time
 ];
 
-async fn only_one_of_two_racing_callers_wins_unless_they_share_the_lock(cx: &Context) {
+async fn only_one_of_two_racing_callers_gets_the_lock_unless_both_use_the_same_shared_mode(
+    cx: &Context,
+) {
     for first in Mode::ALL {
         for second in Mode::ALL {
             let key = format!("{first:?}:{second:?}");
@@ -37,7 +39,7 @@ async fn only_one_of_two_racing_callers_wins_unless_they_share_the_lock(cx: &Con
 
 /// All callers are futures in a single task, but they must exclude each other as if they were
 /// separate processes.
-async fn contending_callers_never_hold_conflicting_modes_together(cx: &Context) {
+async fn concurrent_callers_never_hold_a_lock_in_conflicting_modes_at_the_same_time(cx: &Context) {
     let inside = RefCell::new(Vec::new());
     let caller = async |number: usize, mode: Mode| {
         for turn in 0..4 {

@@ -9,10 +9,12 @@ tests![
     readers_do_not_starve_writers(Shared),
     readers_do_not_starve_a_writer_that_needs_two_keys(Shared),
     retrying_writer_does_not_starve_readers(Shared),
-    a_reserved_lock_admits_only_writers_until_the_reservation_expires(Shared),
-    reservation_takes_priority_over_the_queue(Shared, Queue),
+    a_lock_reserved_by_a_retrying_writer_rejects_readers_until_the_reservation_expires(Shared),
+    a_retrying_caller_that_has_reserved_the_lock_goes_ahead_of_queued_waiters(Shared, Queue),
     a_retrying_multi_key_call_does_not_block_the_keys_that_are_free(Shared),
-    a_queued_writer_does_not_block_readers_after_it_releases_the_lock(Shared, Queue, Fencing)
+    readers_are_unblocked_as_soon_as_a_writer_that_had_to_wait_releases_the_lock(
+        Shared, Queue, Fencing
+    )
 ];
 
 const RESERVED: &str = "another caller, which waits for it";
@@ -126,7 +128,9 @@ async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bo
     }
 }
 
-async fn a_reserved_lock_admits_only_writers_until_the_reservation_expires(cx: &Context) {
+async fn a_lock_reserved_by_a_retrying_writer_rejects_readers_until_the_reservation_expires(
+    cx: &Context,
+) {
     let lock = |mode: Mode| mode.of(cx.other.lock("k"));
     // Retry, because on a slow machine the reservation may expire before it is checked.
     until("a reservation of a free lock", async || {
@@ -148,7 +152,7 @@ async fn a_reserved_lock_admits_only_writers_until_the_reservation_expires(cx: &
 
 /// A caller that has reserved the lock must be able to skip the queue, because the queued waiters
 /// are themselves blocked by its reservation.
-async fn reservation_takes_priority_over_the_queue(cx: &Context) {
+async fn a_retrying_caller_that_has_reserved_the_lock_goes_ahead_of_queued_waiters(cx: &Context) {
     for (key, held, retries) in [("a", Read, Permits(5)), ("b", Permits(5), Read)] {
         let newcomer = || held.of(cx.other.lock(key));
         // Retry, because on a slow machine the reservation may expire before it is used.
@@ -169,7 +173,9 @@ async fn reservation_takes_priority_over_the_queue(cx: &Context) {
     }
 }
 
-async fn a_queued_writer_does_not_block_readers_after_it_releases_the_lock(cx: &Context) {
+async fn readers_are_unblocked_as_soon_as_a_writer_that_had_to_wait_releases_the_lock(
+    cx: &Context,
+) {
     for request in [
         cx.locks.lock("k").fencing_token(true),
         cx.locks.lock_all(["k", "l"]),

@@ -7,7 +7,7 @@ use super::*;
 tests![
     tokens_increase_after_release_and_expiry(Fencing),
     tokens_increase_when_callers_contend_for_the_lock(Fencing),
-    tokens_increase_after_a_local_handover(Fencing),
+    tokens_increase_when_the_lock_is_handed_to_a_waiter_in_the_same_process(Fencing),
     a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(Fencing),
     nested_call_reuses_the_outer_token(Fencing),
     a_call_that_waited_receives_a_fresh_token_and_lease(Fencing),
@@ -69,7 +69,7 @@ async fn tokens_increase_when_callers_contend_for_the_lock(cx: &Context) {
     assert_rising(&tokens.take());
 }
 
-async fn tokens_increase_after_a_local_handover(cx: &Context) {
+async fn tokens_increase_when_the_lock_is_handed_to_a_waiter_in_the_same_process(cx: &Context) {
     for keys in [&["k"][..], &["k", "l"]] {
         let first = hold(
             cx.locks

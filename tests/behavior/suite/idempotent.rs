@@ -7,11 +7,11 @@ use super::*;
 
 tests![
     returning_a_saved_result_takes_one_request(Results),
-    failure_is_not_saved(Results),
+    a_failed_call_saves_no_result_and_can_be_retried(Results),
     all_waiters_receive_the_first_calls_result(Results, Queue),
     a_duplicate_call_gets_the_saved_result_without_waiting_behind_other_calls(Results, Queue),
     waiter_receives_a_result_saved_by_a_nested_call(Results),
-    result_expires_under_load(Results),
+    a_saved_result_expires_even_while_duplicate_calls_keep_arriving(Results),
     forget_takes_effect_under_load(Results),
     forget_handles_keys_with_special_characters(Results),
     forget_deletes_malformed_results(Results),
@@ -41,7 +41,7 @@ async fn returning_a_saved_result_takes_one_request(cx: &Context) {
     assert_eq!(cx.entries().await, [("k".to_owned(), Entry::Result)]);
 }
 
-async fn failure_is_not_saved(cx: &Context) {
+async fn a_failed_call_saves_no_result_and_can_be_retried(cx: &Context) {
     let failed = pay(
         cx.locks.lock("k"),
         async { Err(LockError::NotInstalled) }.boxed(),
@@ -118,7 +118,7 @@ async fn replay_until_rerun(cx: &Context) {
     join_all((0..20).map(caller)).await;
 }
 
-async fn result_expires_under_load(cx: &Context) {
+async fn a_saved_result_expires_even_while_duplicate_calls_keep_arriving(cx: &Context) {
     let (begin, keep) = (Instant::now(), Duration::from_secs(1));
     let first = Call::of(|work| {
         cx.locks

@@ -15,12 +15,12 @@ use crate::context::connect_to;
 tests![
     three_replicas_complete_each_scheduled_run_once(Url),
     a_failed_run_is_recorded,
-    idle_jobs_share_one_request_per_second,
+    idle_jobs_send_only_one_request_per_second_in_total,
     a_job_can_be_triggered_and_paused_from_another_process,
     jobs_are_listed,
     removing_a_running_job_lets_the_run_finish_and_leaves_no_status_behind,
     min_hold_keeps_the_lock_held_after_the_function_returns,
-    min_hold_survives_a_shutdown,
+    shutdown_does_not_release_a_lock_before_min_hold_has_passed,
     the_permit_of_a_dead_process_expires_soon_after_min_hold(Shared)
 ];
 
@@ -247,7 +247,7 @@ fn yearly_job(locks: &LockManager, key: &str) -> Arc<AtomicU32> {
     runs
 }
 
-async fn idle_jobs_share_one_request_per_second(cx: &Context) {
+async fn idle_jobs_send_only_one_request_per_second_in_total(cx: &Context) {
     if !has_jobs(cx) {
         return;
     }
@@ -386,7 +386,7 @@ async fn min_hold_keeps_the_lock_held_after_the_function_returns(cx: &Context) {
     assert!(begin.elapsed() >= 2 * SECOND);
 }
 
-async fn min_hold_survives_a_shutdown(cx: &Context) {
+async fn shutdown_does_not_release_a_lock_before_min_hold_has_passed(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let begin = Instant::now();
     under(locks.lock("k").min_hold(4 * SECOND), yield_now()).await;

@@ -7,7 +7,7 @@ use super::*;
 
 tests![
     result_is_saved_even_if_the_runtime_is_blocked(Results),
-    release_by_the_watchdog_is_not_reported_as_a_lost_lock(Results),
+    a_call_does_not_report_its_lock_as_lost_if_the_watchdog_released_it_first(Results),
     result_is_saved_after_the_lock_is_lost(Results),
     late_result_is_discarded_if_another_call_holds_the_lock(Results),
     result_is_saved_over_a_slow_link(Results, Proxies)
@@ -38,7 +38,7 @@ async fn result_is_saved_even_if_the_runtime_is_blocked(cx: &Context) {
 
 /// The call's release is delayed, so the watchdog saves the result and frees the lock instead. The
 /// test then deletes the result, as if it had expired, before the delayed release completes.
-async fn release_by_the_watchdog_is_not_reported_as_a_lost_lock(cx: &Context) {
+async fn a_call_does_not_report_its_lock_as_lost_if_the_watchdog_released_it_first(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let mut call = pay(locks.lock("k").ttl(SHORT_TTL), returns(7));
     spy.inject(Fault::HoldRequestsTo("release"));

@@ -9,8 +9,8 @@ use crate::context::connect_to;
 
 tests![
     there_is_never_more_than_one_leader_even_when_candidates_fail(Url),
-    a_leader_campaigns_again_after_an_outage(Proxies),
-    a_blocking_closure_may_outlive_the_leader_task
+    a_leader_that_loses_its_lock_in_an_outage_is_re_elected_afterwards(Proxies),
+    lead_returns_even_if_a_blocking_closure_spawned_by_the_leader_is_still_running
 ];
 
 async fn there_is_never_more_than_one_leader_even_when_candidates_fail(cx: &Context) {
@@ -137,7 +137,7 @@ pub(crate) async fn candidate(arguments: &[String]) {
     tokio::join!(leading, shutdown).0.unwrap();
 }
 
-async fn a_leader_campaigns_again_after_an_outage(cx: &Context) {
+async fn a_leader_that_loses_its_lock_in_an_outage_is_re_elected_afterwards(cx: &Context) {
     let (locks, lease) = (cx.impatient().await, RefCell::new(None::<Lease>));
     let leading = locks.lock("k").ttl(SHORT_TTL / 4).lead(|term| {
         let is_first = lease.replace(Some(term)).is_none();
@@ -159,7 +159,9 @@ async fn a_leader_campaigns_again_after_an_outage(cx: &Context) {
     assert_eq!(tokio::join!(leading, outage).0.unwrap(), Some(()));
 }
 
-async fn a_blocking_closure_may_outlive_the_leader_task(cx: &Context) {
+async fn lead_returns_even_if_a_blocking_closure_spawned_by_the_leader_is_still_running(
+    cx: &Context,
+) {
     let ((_open, gate), mut terms) = (std::sync::mpsc::channel::<()>(), 0);
     let mut gate = Some(gate);
     let leading = cx.locks.lock("k").ttl(LONG).lead(|lease| {

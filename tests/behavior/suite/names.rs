@@ -11,9 +11,9 @@ use super::*;
 use crate::resolver::Name;
 
 tests![
-    a_process_follows_a_dns_change(Proxies),
-    an_idle_process_follows_a_dns_change_to_another_cluster(Proxies),
-    a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(Proxies),
+    a_process_switches_to_the_new_server_after_a_dns_change(Proxies),
+    an_idle_process_switches_to_the_new_cluster_after_a_dns_change(Proxies),
+    a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(Proxies),
     a_process_finds_the_new_primary_while_dns_flaps(Proxies),
     calls_succeed_when_dns_moves_to_another_address_of_the_same_server(Servers, Results),
     lock_survives_round_robin_dns_and_a_resolver_outage(Proxies),
@@ -68,7 +68,7 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
 
 /// The process must switch to the new servers even though the old ones keep running, and its
 /// connections to them stay open.
-async fn a_process_follows_a_dns_change(cx: &Context) {
+async fn a_process_switches_to_the_new_server_after_a_dns_change(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
     let _authorities = share_trust(&mut urls);
@@ -95,7 +95,7 @@ async fn a_process_follows_a_dns_change(cx: &Context) {
 
 /// This test only applies to Redis Cluster, whose nodes are reached by IP address and aren't
 /// monitored while the process is idle.
-async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
+async fn an_idle_process_switches_to_the_new_cluster_after_a_dns_change(cx: &Context) {
     if !cx.url().starts_with("redis-cluster") {
         return;
     }
@@ -145,7 +145,9 @@ async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
     }
 }
 
-async fn a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(cx: &Context) {
+async fn a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(
+    cx: &Context,
+) {
     let replica = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
     let _authorities = share_trust(&mut urls);

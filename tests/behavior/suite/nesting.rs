@@ -4,7 +4,7 @@ use super::*;
 
 tests![
     nested_call_uses_the_outer_lease,
-    nested_mode_conflicts_are_checked_without_querying_the_store,
+    a_nested_call_in_a_conflicting_lock_mode_is_rejected_without_querying_the_store,
     non_reentrant_function_reports_a_deadlock_when_nested,
     two_readers_that_upgrade_to_a_write_lock_both_fail(Shared),
     a_nested_reader_does_not_queue_behind_a_waiting_writer(Shared, Queue),
@@ -47,7 +47,9 @@ fn verdict<T>(outcome: Result<T, LockError>) -> &'static str {
     }
 }
 
-async fn nested_mode_conflicts_are_checked_without_querying_the_store(cx: &Context) {
+async fn a_nested_call_in_a_conflicting_lock_mode_is_rejected_without_querying_the_store(
+    cx: &Context,
+) {
     let (locks, spy) = cx.spied().await;
     for outer in cx.modes() {
         under(outer.of(locks.lock("k")), async {

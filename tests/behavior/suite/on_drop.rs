@@ -6,11 +6,11 @@ use distlock::OnDrop;
 use super::*;
 
 tests![
-    a_dropped_call_finishes_and_saves_its_result(Results),
+    a_dropped_call_finishes_in_the_background_and_saves_its_result(Results),
     a_call_that_is_dropped_while_waiting_for_its_lock_is_cancelled,
-    a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(Results),
-    outer_call_does_not_wait_for_a_dropped_nested_call(Results),
-    shutdown_waits_for_a_dropped_call_to_finish(Results),
+    outer_locks_stay_held_while_a_nested_call_finishes_in_the_background(Results),
+    outer_call_does_not_wait_for_a_nested_call_that_is_finishing_in_the_background(Results),
+    shutdown_waits_for_a_call_that_is_finishing_in_the_background(Results),
     a_running_blocking_closure_keeps_its_locks_even_after_the_call_has_been_dropped,
     blocking_closure_can_acquire_locks_during_a_shutdown,
     result_is_saved_while_a_blocking_closure_is_still_running(Results)
@@ -21,7 +21,7 @@ async fn charge(key: &'static str, work: Work<'static>) -> Outcome {
     work.await
 }
 
-async fn a_dropped_call_finishes_and_saves_its_result(cx: &Context) {
+async fn a_dropped_call_finishes_in_the_background_and_saves_its_result(cx: &Context) {
     let body = Body::default();
     poll_until(charge("k", body.returns(1)), body.started()).await;
     assert!(cx.holders("k").await == 1 && body.is_running());
@@ -48,7 +48,7 @@ async fn a_call_that_is_dropped_while_waiting_for_its_lock_is_cancelled(cx: &Con
     );
 }
 
-async fn a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(cx: &Context) {
+async fn outer_locks_stay_held_while_a_nested_call_finishes_in_the_background(cx: &Context) {
     let body = Body::default();
     let nested = under(cx.locks.lock("k"), charge("k", body.returns(1)).map(drop));
     poll_until(under(cx.locks.lock("account"), nested), body.started()).await;
@@ -57,7 +57,9 @@ async fn a_dropped_nested_call_keeps_the_outer_locks_until_it_finishes(cx: &Cont
     assert_eq!(cx.other.scope(charge("k", returns(2))).await.unwrap(), 1);
 }
 
-async fn outer_call_does_not_wait_for_a_dropped_nested_call(cx: &Context) {
+async fn outer_call_does_not_wait_for_a_nested_call_that_is_finishing_in_the_background(
+    cx: &Context,
+) {
     let body = Body::default();
     under(
         cx.locks.lock("k"),
@@ -69,7 +71,7 @@ async fn outer_call_does_not_wait_for_a_dropped_nested_call(cx: &Context) {
     assert_eq!(charge("k", returns(2)).await.unwrap(), 1);
 }
 
-async fn shutdown_waits_for_a_dropped_call_to_finish(cx: &Context) {
+async fn shutdown_waits_for_a_call_that_is_finishing_in_the_background(cx: &Context) {
     let body = Body::default();
     // After it has been dropped, this call acquires a second lock, which must still be allowed.
     poll_until(

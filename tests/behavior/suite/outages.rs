@@ -21,8 +21,8 @@ tests![
     result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results),
     a_process_that_pauses_for_too_long_loses_its_lock_but_saves_its_result(Results),
     release_and_shutdown_wait_until_the_result_is_saved(Results),
-    result_survives_a_lost_reply(Results),
-    result_survives_cancellation_during_the_save(Results)
+    result_is_saved_even_if_the_reply_from_the_store_is_lost(Results),
+    result_is_saved_even_if_the_call_is_cancelled_while_saving_it(Results)
 ];
 
 async fn acquire_and_release_return_store_errors_during_an_outage(cx: &Context) {
@@ -266,7 +266,7 @@ async fn release_and_shutdown_wait_until_the_result_is_saved(cx: &Context) {
     cx.until_holders("expiring", 0).await;
 }
 
-async fn result_survives_a_lost_reply(cx: &Context) {
+async fn result_is_saved_even_if_the_reply_from_the_store_is_lost(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let call = Call::idempotent(locks.lock("k")).await;
     spy.inject(Fault::DropNextAnswer);
@@ -274,7 +274,7 @@ async fn result_survives_a_lost_reply(cx: &Context) {
     assert_eq!(replay(locks.lock("k")).await.unwrap(), 7);
 }
 
-async fn result_survives_cancellation_during_the_save(cx: &Context) {
+async fn result_is_saved_even_if_the_call_is_cancelled_while_saving_it(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let cancel = async |key, fault| {
         let (done, is_done) = oneshot::channel();

@@ -8,16 +8,16 @@ use super::*;
 
 tests![
     waiters_in_different_modes_are_served_in_arrival_order(Queue, Shared),
-    stalled_waiter_keeps_its_position(Queue, Shared),
+    a_briefly_stalled_waiter_keeps_its_place_in_the_queue(Queue, Shared),
     local_waiters_are_served_in_arrival_order,
-    lock_is_not_handed_over_locally_after_a_long_hold,
+    a_lock_held_for_a_long_time_is_not_handed_directly_to_a_waiter_in_the_same_process,
     local_waiters_in_different_modes_are_served_in_arrival_order(Queue, Shared),
-    local_readers_acquire_the_lock_together(Queue, Shared),
-    release_admits_as_many_waiters_as_there_are_permits(Queue, Shared),
+    local_readers_waiting_in_the_queue_all_acquire_the_lock_at_the_same_time(Queue, Shared),
+    releasing_an_exclusive_lock_lets_semaphore_waiters_acquire_all_of_the_permits(Queue, Shared),
     a_queued_reader_acquires_the_lock_when_the_writer_ahead_gives_up(Queue, Shared),
     waiter_leaves_the_queue_on_timeout(Queue),
     waiters_leave_the_queue_on_shutdown(Queue),
-    local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out(Queue)
+    local_waiter_keeps_its_place_in_the_queue_when_the_waiter_ahead_of_it_times_out(Queue)
 ];
 
 /// Asserts that the waiters acquire the lock in order, in groups of the given sizes.
@@ -86,7 +86,7 @@ async fn waiters_in_different_modes_are_served_in_arrival_order(cx: &Context) {
     assert_served(waiters, &[1, 1, 2, 1, 2, 1, 1]).await;
 }
 
-async fn stalled_waiter_keeps_its_position(cx: &Context) {
+async fn a_briefly_stalled_waiter_keeps_its_place_in_the_queue(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     // Use a read lock, because PostgreSQL doesn't remove unresponsive waiters while the lock is
     // held exclusively.
@@ -116,7 +116,9 @@ async fn local_waiters_are_served_in_arrival_order(cx: &Context) {
     assert_served(waiters, &[1; 40]).await;
 }
 
-async fn lock_is_not_handed_over_locally_after_a_long_hold(cx: &Context) {
+async fn a_lock_held_for_a_long_time_is_not_handed_directly_to_a_waiter_in_the_same_process(
+    cx: &Context,
+) {
     let (first, next) = (
         hold(cx.locks.lock("k").wait(LONG)).await,
         waiter(cx.locks.lock("k")).await,
@@ -137,7 +139,7 @@ async fn local_waiters_in_different_modes_are_served_in_arrival_order(cx: &Conte
     assert_served(waiters, &[1; 6]).await;
 }
 
-async fn local_readers_acquire_the_lock_together(cx: &Context) {
+async fn local_readers_waiting_in_the_queue_all_acquire_the_lock_at_the_same_time(cx: &Context) {
     let (holder, readers) = (
         hold(cx.other.lock("k")).await,
         enqueue_locally(cx, &[Read; 5]).await,
@@ -161,7 +163,9 @@ async fn local_readers_acquire_the_lock_together(cx: &Context) {
     assert_served(vec![writer, late], &[1, 1]).await;
 }
 
-async fn release_admits_as_many_waiters_as_there_are_permits(cx: &Context) {
+async fn releasing_an_exclusive_lock_lets_semaphore_waiters_acquire_all_of_the_permits(
+    cx: &Context,
+) {
     let (holder, together, running) = (
         hold(cx.other.lock("k")).await,
         Barrier::new(3),
@@ -224,7 +228,9 @@ async fn waiters_leave_the_queue_on_shutdown(cx: &Context) {
     assert_eq!(cx.count("k", Entry::Waiter).await, 0);
 }
 
-async fn local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out(cx: &Context) {
+async fn local_waiter_keeps_its_place_in_the_queue_when_the_waiter_ahead_of_it_times_out(
+    cx: &Context,
+) {
     let holder = hold(cx.other.lock("k")).await;
     let first = tokio::spawn(refused(cx.locks.lock("k").wait(SHORT_TTL / 2)));
     cx.until_waiters("k", 1).await;

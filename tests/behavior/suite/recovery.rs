@@ -9,15 +9,15 @@ use super::at_most_once::{
 use super::*;
 
 tests![
-    a_result_found_by_the_lookup_is_returned_to_later_calls(Results),
-    a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(Results),
+    a_result_found_by_a_recovery_lookup_is_returned_to_later_calls(Results),
+    the_key_stays_in_doubt_if_a_recovery_lookup_finds_nothing_before_the_settle_time(Results),
     the_settle_time_defaults_to_one_day(Results),
-    a_lookup_that_misses_the_result_does_not_cause_the_work_to_run_twice(Results),
-    resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(Results),
-    a_retry_repeats_the_lookup_once_before_running_the_work_again(Results),
+    work_does_not_run_twice_if_only_the_second_recovery_lookup_finds_the_result(Results),
+    resolve_can_still_save_a_result_after_a_recovery_lookup_has_found_nothing(Results),
+    a_retry_repeats_the_recovery_lookup_once_before_running_the_work_again(Results),
     recover_skips_a_key_whose_state_has_changed(Results),
-    a_failed_lookup_leaves_the_key_in_doubt(Results),
-    retries_are_rejected_while_a_lookup_is_running(Results),
+    a_failed_recovery_lookup_leaves_the_key_in_doubt(Results),
+    retries_are_rejected_while_a_recovery_lookup_is_running(Results),
     recover_leaves_a_running_attempt_alone_even_if_it_has_lost_its_lock(Results),
     a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(Results)
 ];
@@ -41,7 +41,7 @@ async fn is_in_doubt(cx: &Context) -> bool {
     cx.other.doubt("k").await.unwrap().is_some()
 }
 
-async fn a_result_found_by_the_lookup_is_returned_to_later_calls(cx: &Context) {
+async fn a_result_found_by_a_recovery_lookup_is_returned_to_later_calls(cx: &Context) {
     let doubt = doubt_with(cx, TTL).await;
 
     let lookup = async {
@@ -56,7 +56,9 @@ async fn a_result_found_by_the_lookup_is_returned_to_later_calls(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-async fn a_lookup_that_finds_nothing_is_trusted_only_after_the_settle_time(cx: &Context) {
+async fn the_key_stays_in_doubt_if_a_recovery_lookup_finds_nothing_before_the_settle_time(
+    cx: &Context,
+) {
     let settle = Duration::from_secs(1);
     let began = Instant::now();
     let doubt = doubt_with(cx, settle).await;
@@ -93,7 +95,7 @@ async fn the_settle_time_defaults_to_one_day(cx: &Context) {
     assert!(is_in_doubt(cx).await);
 }
 
-async fn a_lookup_that_misses_the_result_does_not_cause_the_work_to_run_twice(cx: &Context) {
+async fn work_does_not_run_twice_if_only_the_second_recovery_lookup_finds_the_result(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 
@@ -113,7 +115,7 @@ async fn a_lookup_that_misses_the_result_does_not_cause_the_work_to_run_twice(cx
     assert_mark_ends_with_result(cx, "after the retry").await;
 }
 
-async fn resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(cx: &Context) {
+async fn resolve_can_still_save_a_result_after_a_recovery_lookup_has_found_nothing(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 
@@ -123,7 +125,7 @@ async fn resolve_can_save_a_result_after_a_lookup_wrongly_found_nothing(cx: &Con
 
 /// The retry must run even though its parameters differ from those of the first call, and its own
 /// `settle` time hasn't passed.
-async fn a_retry_repeats_the_lookup_once_before_running_the_work_again(cx: &Context) {
+async fn a_retry_repeats_the_recovery_lookup_once_before_running_the_work_again(cx: &Context) {
     let request = |cents: u64| {
         let request = cx.locks.lock("k").idempotent(TTL);
         request.fingerprint(&cents).at_most_once()
@@ -161,7 +163,7 @@ async fn recover_skips_a_key_whose_state_has_changed(cx: &Context) {
     is_left_alone(&second).await;
 }
 
-async fn a_failed_lookup_leaves_the_key_in_doubt(cx: &Context) {
+async fn a_failed_recovery_lookup_leaves_the_key_in_doubt(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
 
     let lookup = async { Err(LockError::AlreadyInstalled) };
@@ -174,7 +176,7 @@ async fn a_failed_lookup_leaves_the_key_in_doubt(cx: &Context) {
     assert_eq!(finds(&cx.other, &doubt, None).await, Recovery::NotDone);
 }
 
-async fn retries_are_rejected_while_a_lookup_is_running(cx: &Context) {
+async fn retries_are_rejected_while_a_recovery_lookup_is_running(cx: &Context) {
     let doubt = doubt_with(cx, Duration::ZERO).await;
 
     let lookup = async {

@@ -5,15 +5,15 @@ use super::fencing::token_of;
 use super::*;
 
 tests![
-    extra_keys_are_held_only_while_the_nested_call_runs,
+    additional_keys_locked_by_a_nested_call_are_released_when_it_returns,
     the_outer_lock_stays_held_if_a_nested_call_cannot_acquire_another_key,
-    nested_call_can_combine_keys_from_two_outer_calls(Fencing),
+    a_nested_call_can_lock_two_keys_that_are_held_by_different_outer_calls(Fencing),
     fencing_tokens_increase_across_nested_calls(Fencing),
     a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock(Fencing),
     nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key(Results)
 ];
 
-async fn extra_keys_are_held_only_while_the_nested_call_runs(cx: &Context) {
+async fn additional_keys_locked_by_a_nested_call_are_released_when_it_returns(cx: &Context) {
     let holders = || join_all(["a", "b", "c"].map(|key| cx.holders(key)));
     under(cx.locks.lock("b"), async {
         under(cx.locks.lock_all(["a", "b", "c"]), async {
@@ -38,7 +38,7 @@ async fn the_outer_lock_stays_held_if_a_nested_call_cannot_acquire_another_key(c
     .await;
 }
 
-async fn nested_call_can_combine_keys_from_two_outer_calls(cx: &Context) {
+async fn a_nested_call_can_lock_two_keys_that_are_held_by_different_outer_calls(cx: &Context) {
     let mut token = 0;
     under(
         cx.locks.lock("a"),

@@ -4,12 +4,12 @@ use super::*;
 
 tests![
     revoked_holders_stop_before_the_next_holder_starts,
-    revoke_alone_does_not_free_the_lock,
+    a_revoked_lock_stays_held_until_its_holder_releases_it,
     revoking_by_token_affects_only_the_matching_holder,
     an_unknown_token_revokes_nothing,
     revoked_lock_stays_held_until_its_lease_expires,
     result_is_saved_even_if_the_lock_was_revoked(Results),
-    revocation_still_applies_after_a_local_handover,
+    a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process,
     holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly
 ];
 
@@ -39,7 +39,7 @@ async fn revoked_holders_stop_before_the_next_holder_starts(cx: &Context) {
 }
 
 /// The ttl is so long that no renewal happens, so the holder never learns of the revocation.
-async fn revoke_alone_does_not_free_the_lock(cx: &Context) {
+async fn a_revoked_lock_stays_held_until_its_holder_releases_it(cx: &Context) {
     for mode in cx.modes() {
         assert_eq!(cx.other.revoke("k").await.unwrap(), []);
         let guard = hold(mode.of(cx.locks.lock_all(["j", "k"])).wait(LONG)).await;
@@ -142,7 +142,9 @@ async fn result_is_saved_even_if_the_lock_was_revoked(cx: &Context) {
     }
 }
 
-async fn revocation_still_applies_after_a_local_handover(cx: &Context) {
+async fn a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process(
+    cx: &Context,
+) {
     // Retry the scenario, because a local handover only happens within 250 ms, and a slow machine
     // may miss that window.
     until("a hand-over", async || {

@@ -15,7 +15,7 @@ tests![
     a_manager_still_works_after_the_runtime_that_built_it_shuts_down,
     locks_belong_to_tasks_rather_than_threads,
     a_waiter_on_a_blocked_runtime_does_not_block_later_waiters(Queue),
-    many_runtimes_share_few_connections(Proxies)
+    the_number_of_connections_stays_within_limits_when_many_runtimes_share_a_manager(Proxies)
 ];
 
 /// Runs `work` on a new runtime, and shuts the runtime down afterwards.
@@ -130,7 +130,9 @@ async fn a_waiter_on_a_blocked_runtime_does_not_block_later_waiters(cx: &Context
 }
 
 /// Each worker has its own runtime, as in actix-web.
-async fn many_runtimes_share_few_connections(cx: &Context) {
+async fn the_number_of_connections_stays_within_limits_when_many_runtimes_share_a_manager(
+    cx: &Context,
+) {
     cx.other.shutdown(LONG).await;
     let is_redis = cx.url().starts_with("red");
     for workers in [1, 16, 64] {

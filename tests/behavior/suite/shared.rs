@@ -4,8 +4,8 @@ use super::*;
 
 tests![
     a_semaphore_admits_only_as_many_holders_as_it_has_permits(Shared),
-    the_lowest_permit_limit_among_the_current_holders_applies(Shared),
-    local_callers_send_their_requests_concurrently(Shared),
+    a_semaphore_uses_the_lowest_limit_if_its_holders_specify_different_limits(Shared),
+    local_callers_send_their_requests_for_a_shared_lock_concurrently(Shared),
     annotated_functions_support_read_locks_and_permits(Shared)
 ];
 
@@ -20,7 +20,7 @@ async fn a_semaphore_admits_only_as_many_holders_as_it_has_permits(cx: &Context)
     }
 }
 
-async fn the_lowest_permit_limit_among_the_current_holders_applies(cx: &Context) {
+async fn a_semaphore_uses_the_lowest_limit_if_its_holders_specify_different_limits(cx: &Context) {
     let permit = |permits| cx.locks.lock("k").permits(permits);
     let mut large = Vec::new();
     for small in [hold(permit(2)).await, hold(permit(2)).await] {
@@ -32,7 +32,7 @@ async fn the_lowest_permit_limit_among_the_current_holders_applies(cx: &Context)
     refused(permit(3)).await;
 }
 
-async fn local_callers_send_their_requests_concurrently(cx: &Context) {
+async fn local_callers_send_their_requests_for_a_shared_lock_concurrently(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     spy.inject(Fault::HoldAnswers);
     let mut calls = Vec::new();

@@ -9,7 +9,7 @@ use super::*;
 tests![
     renewal_recovers_from_a_dead_connection(Proxies),
     renewals_recover_from_a_pool_of_dead_connections(Proxies),
-    save_recovers_from_dead_connections(Proxies, Results),
+    result_is_saved_even_if_all_pooled_connections_are_dead(Proxies, Results),
     release_recovers_from_dead_connections(Proxies)
 ];
 
@@ -46,7 +46,7 @@ async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     join_all(guards.iter().map(|guard| assert_is_renewed(guard.lease()))).await;
 }
 
-async fn save_recovers_from_dead_connections(cx: &Context) {
+async fn result_is_saved_even_if_all_pooled_connections_are_dead(cx: &Context) {
     let locks = cx.impatient().await;
     fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::idempotent(locks.lock("k").wait(LONG)).await;

@@ -6,8 +6,8 @@ use tokio::task::JoinSet;
 use super::*;
 
 tests![
-    three_candidates_take_over_from_each_other_in_turn,
-    standby_acquires_a_released_permit(Shared),
+    three_candidates_become_leader_one_after_another,
+    a_standby_becomes_a_leader_when_a_semaphore_permit_is_released(Shared),
     a_standby_polls_about_once_a_second(Proxies),
 ];
 
@@ -15,7 +15,7 @@ tests![
 const SETTLING: Duration = Duration::from_millis(1_500);
 
 /// The ttl is longer than the test, so each standby can only take over by noticing a release.
-async fn three_candidates_take_over_from_each_other_in_turn(cx: &Context) {
+async fn three_candidates_become_leader_one_after_another(cx: &Context) {
     let terms = &RefCell::new(Vec::new());
     let candidate = async |_| {
         let locks = cx.manager().await;
@@ -31,7 +31,7 @@ async fn three_candidates_take_over_from_each_other_in_turn(cx: &Context) {
     assert_eq!(terms.take(), ["begin", "end"].repeat(3));
 }
 
-async fn standby_acquires_a_released_permit(cx: &Context) {
+async fn a_standby_becomes_a_leader_when_a_semaphore_permit_is_released(cx: &Context) {
     let _kept = hold(cx.other.lock("k").permits(2)).await;
     let released = hold(cx.other.lock("k").permits(2)).await;
 

@@ -8,12 +8,12 @@ use super::*;
 tests![
     tickets_either_work_or_are_rejected_as_unsupported,
     only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds(Tickets),
-    wrong_tickets_are_refused_without_waiting(Tickets),
-    used_and_expired_tickets_are_refused(Tickets),
+    unknown_and_malformed_tickets_are_rejected_immediately(Tickets),
+    used_and_expired_tickets_are_rejected(Tickets),
     an_expired_ticket_is_rejected_no_matter_who_holds_the_lock(Tickets),
     suspending_a_lost_lock_fails(Tickets),
     revoke_frees_a_suspended_lock(Tickets),
-    a_suspension_can_be_extended(Tickets),
+    a_lock_can_be_resumed_and_then_suspended_again_for_longer(Tickets),
     a_resumed_lock_is_renewed(Tickets),
     the_fencing_token_increases_when_a_lock_is_resumed(Tickets, Fencing),
     waiters_stay_queued_while_a_lock_is_suspended_and_resumed(Tickets, Queue),
@@ -87,7 +87,7 @@ async fn only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds(cx: &Con
     }
 }
 
-async fn wrong_tickets_are_refused_without_waiting(cx: &Context) {
+async fn unknown_and_malformed_tickets_are_rejected_immediately(cx: &Context) {
     let guard = hold(cx.locks.lock("k")).await;
     let old_token = guard.lease().token().to_owned();
     let ticket = suspend_guard(guard).await;
@@ -110,7 +110,7 @@ async fn wrong_tickets_are_refused_without_waiting(cx: &Context) {
     redeem(cx.other.lock("j"), for_another_key).await.unwrap();
 }
 
-async fn used_and_expired_tickets_are_refused(cx: &Context) {
+async fn used_and_expired_tickets_are_rejected(cx: &Context) {
     let used = suspend(cx.locks.lock("k")).await;
     let guard = hold(cx.other.lock("k").resume(&used)).await;
     assert_eq!(refusal(cx, &used).await, 410);
@@ -169,7 +169,7 @@ async fn revoke_frees_a_suspended_lock(cx: &Context) {
     }
 }
 
-async fn a_suspension_can_be_extended(cx: &Context) {
+async fn a_lock_can_be_resumed_and_then_suspended_again_for_longer(cx: &Context) {
     let first = suspend(cx.locks.lock("k")).await;
     let guard = hold(cx.other.lock("k").resume(&first)).await;
     let second = guard.suspend(10 * TTL).boxed().await.unwrap();
