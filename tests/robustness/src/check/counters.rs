@@ -1,7 +1,7 @@
 //! Checks that the lock alone prevents lost updates.
 //!
 //! An exclusive holder reads a counter, sleeps, and writes the value plus one, without a fencing
-//! token. The counters are on a Redis server that is never hit by faults.
+//! token. The counters are on a Redis server that is excluded from fault injection.
 //!
 //! The check reads the journal's `count`, `counted` and `lost` lines.
 //!
@@ -17,14 +17,16 @@
 //! - **The store lost data**, which may have let two holders overlap. The data loss must have ended
 //!   at most [`AFTER_LOSS`] before the earlier increment began. It doesn't matter what caused the
 //!   loss, or which keys it affected.
-//! - **An unconfirmed increment** of the same counter may have set the counter back, if its
-//!   function was cancelled or killed and its write arrived late. That increment must have begun at
-//!   most [`MAX_IN_FLIGHT`] before the earlier of the two confirmed ones. It counts even if it
-//!   never sent its write.
+//! - **An unconfirmed increment** of the same counter may have reset it to an older value. This
+//!   happens if a function is cancelled or killed and its write arrives late. The unconfirmed
+//!   increment must have begun at most [`MAX_IN_FLIGHT`] before the earlier of the two confirmed
+//!   ones. The check tolerates the lost update even if that increment never actually sent its
+//!   write.
 //!
 //! # Blind spots
 //!
-//! The check only detects two holders if their increments interleave and both are confirmed.
+//! The check only detects overlapping holders if their increments interleave and both are
+//! confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,8 +36,8 @@ use crate::history::{Event, What};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long a holder may keep incrementing after the store has lost its lock. This is a generous
-/// bound for one lease, even if the lock is handed over within the holder's process.
+/// How long a holder may keep incrementing after the store has lost its lock. This is comfortably
+/// longer than one lease, even if the lock is handed over to another call in the same process.
 const AFTER_LOSS: Duration = Duration::from_secs(2);
 /// The longest time from the start of an unconfirmed increment until its write reaches the server.
 /// Pausing the client's process delays the write, and a pause lasts at most two ttls.
@@ -173,7 +175,8 @@ mod tests {
         assert_eq!(excuses.total(), 1);
     }
 
-    /// The write of a cancelled or killed function may arrive late, and set the counter back.
+    /// The write of a cancelled or killed function may arrive late, and reset the counter to an
+    /// older value.
     #[test]
     fn a_late_unconfirmed_write_can_explain_a_lost_update() {
         assert!(!is_wrong(&format!("{TWICE}5 c count n:k\n"), &[]));

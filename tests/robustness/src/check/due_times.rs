@@ -12,16 +12,16 @@
 //!
 //! # Tolerated cases
 //!
-//! A missing run is tolerated in the two cases below. The cause must fall within the *gap* around
-//! the missing run. That gap begins when the previous run starts, and ends when the job's history
-//! is first read after the next run has started.
+//! A missing run is tolerated in the two cases below. The cause must have occurred during the *gap*
+//! around the missing run. The gap begins when the previous run starts. It ends when the test first
+//! reads the job's history after the next run has started.
 //!
 //! - **The store may have lost the job's state**, which makes the job wait for its next scheduled
-//!   time. A failover or a restart from a snapshot only counts if the previous run began within the
-//!   replication lag.
-//! - **A client's clock was wrong**, so the job's history reports an hour of runs as skipped. Such
-//!   a history entry only explains the gap in which it appeared, because it would otherwise hide
-//!   every other missing run.
+//!   time. A failover or a restart from a snapshot only counts if the previous run began too
+//!   recently to have been replicated or included in the snapshot.
+//! - **A client's clock was wrong**, so the job's history reports an hour of runs as skipped. That
+//!   history entry only applies to the gap in which it appeared. Otherwise, its hour-long range
+//!   would hide every other missing run in the test.
 //!
 //! # Blind spots
 //!
@@ -43,8 +43,9 @@ use crate::timestamp::Timestamp;
 /// in seconds since 1970.
 #[derive(Default)]
 struct DueTimes {
-    /// Maps each scheduled time to the moment when its first run began. If a skip follows the job's
-    /// last run, the map also includes that skip, so that the check covers the time up to it.
+    /// Maps each scheduled time to the moment when its first run began. If any runs were skipped
+    /// after the job's last run, the map also includes the last of them, so that the check extends
+    /// that far.
     began: BTreeMap<u64, Timestamp>,
     /// The scheduled times of the runs that the job's history shows as started. Some may have no
     /// `began` line in the journal, because a client can be killed before it writes that line.
@@ -93,7 +94,8 @@ pub(super) fn check(
 impl DueTimes {
     fn of(events: &[Event]) -> DueTimes {
         let mut times = DueTimes::default();
-        // A journal timestamp, and the second that the real wall clock showed at that moment.
+        // A reference point for converting journal timestamps to real time: one timestamp, and the
+        // Unix time in seconds at that moment.
         let mut clock = None;
         let mut skipped = BTreeMap::new();
         for Event { at, what, .. } in events {
@@ -224,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_explains_only_the_runs_missed_at_that_time() {
+    fn missing_runs_are_blamed_on_a_wrong_clock_only_if_it_was_wrong_at_the_time() {
         let is_wrong = |at: u64| is_wrong(&format!("{at} - entry skipped 8600 3601\n"));
         assert_eq!([5, 30, 60, 70].map(is_wrong), [true, false, false, true]);
     }

@@ -5,30 +5,32 @@
 //!
 //! # Rule
 //!
-//! No key has two `effect` lines in the journal, except in the cases below. If a key has more than
-//! two, one of these cases must apply to each pair.
+//! Each key has at most one `effect` line in the journal, except in the cases below. If a key has
+//! more than two such lines, every pair of them must be covered by one of these cases.
 //!
 //! # Tolerated cases
 //!
 //! Before an at-most-once call runs its function, it writes an in-progress marker to the store,
-//! which should stop later attempts. The cases below are the accepted reasons why that marker
-//! didn't stop a second attempt. A data loss only counts if it overlaps the time from the start of
-//! the first call to the start of the second attempt's function.
+//! which should stop later attempts. The cases below describe when a second attempt is allowed to
+//! run anyway. A data loss only counts if it happened between the start of the first call and the
+//! start of the second attempt's function.
 //!
 //! - **The store may have lost the marker or the result** (`Loss::forgets_result`). A successful
 //!   call deletes its marker, so a lost result leaves no trace of the call. A failover or a restart
-//!   from a snapshot only counts if the marker was written within the replication lag. If such a
-//!   fault loses only the result, it also undoes the marker's deletion, so the key must end up in
-//!   doubt.
-//! - With `recover`: **the first effect happened within a failover's lag.** The first attempt may
-//!   then have kept its lock on the old primary, while `settle` passed on the new one.
-//! - With `recover`: **a clock jump made the marker look older than `settle`**, so that `recover`
-//!   searched too early. The jump must have begun before the first effect was visible.
-//! - With `recover`: **the first client was paused right before its effect**, until its lease had
-//!   expired and `settle` had passed. The second attempt's function must have started after that
-//!   time.
+//!   from a snapshot only counts if the marker was written too recently to have been replicated or
+//!   included in the snapshot. If such a fault loses only the result, it also brings back the
+//!   deleted marker, so the key must end up in doubt instead of being charged again.
+//! - With `recover`: **the first effect happened during the replication lag before a failover.**
+//!   The first attempt may then still have held its lock on the old primary while the `settle`
+//!   period elapsed on the new primary.
+//! - With `recover`: **a clock jump made the marker look older than `settle`**, so `recover` looked
+//!   for the first effect too early. The jump must have begun before the first effect was visible.
+//! - With `recover`: **the first client was paused right before its effect**, and stayed paused
+//!   until its lease had expired and the `settle` period had elapsed. The second attempt's function
+//!   must have started after the end of that period.
 //!
-//! The report limits the share of keys for which a repeated effect is tolerated.
+//! Even in these cases, a run only passes if the fraction of keys with a repeated effect stays
+//! within a limit.
 //!
 //! # Blind spots
 //!
@@ -51,15 +53,15 @@ pub(crate) struct Effects {
     pub(crate) keys: usize,
     /// The keys whose side effect was repeated for an accepted reason, grouped by that reason.
     pub(crate) excused: BTreeMap<String, BTreeSet<String>>,
-    /// Two counts of keys: those whose side effect the clients repeated for an accepted reason, and
-    /// those for which the clients caused any side effect.
+    /// The number of keys whose side effect the clients repeated for an accepted reason, followed
+    /// by the total number of keys that the clients charged.
     ///
-    /// This excludes the calls that complete all charges at the end of a test run. Those calls
-    /// repeat every charge that uses `recover` and that the store has lost, which is half of all
-    /// keys after one late `FLUSHALL`.
+    /// Both numbers exclude the cleanup calls that complete all charges at the end of a test run.
+    /// Those calls repeat every charge that uses `recover` if the store has lost its record, so a
+    /// single `FLUSHALL` late in the run would make them repeat half of all charges.
     pub(crate) repeated: (usize, usize),
-    /// The number of keys for which a failover would have justified a repeated side effect, whether
-    /// or not one occurred. Only the clients' side effects are counted.
+    /// The number of keys that were charged so close to a failover that they were exempt from the
+    /// check, even if the charge wasn't repeated. Excludes the cleanup calls at the end of a run.
     pub(crate) within_lag: usize,
 }
 
@@ -81,8 +83,8 @@ struct Effect<'a> {
     since: Timestamp,
     marked: Timestamp,
     at: Timestamp,
-    /// The time from which `recover` is guaranteed to find this side effect. That is [`LAG`] after
-    /// the effect or, if the client was paused, the end of the pause.
+    /// When this side effect is guaranteed to be visible to `recover`. This is normally [`LAG`]
+    /// after the effect. If the client was paused, it is the end of the pause.
     visible: Timestamp,
     /// The lease's deadline plus `settle`, if the client was paused beyond that time.
     overdue: Option<Timestamp>,
@@ -161,8 +163,8 @@ fn effects(events: &[Event]) -> BTreeMap<&str, Vec<Effect<'_>>> {
     all
 }
 
-/// Returns the reason, if any, why attempt `other` could run despite the in-progress marker of
-/// attempt `one`. Times in the returned message are in milliseconds since `begin`.
+/// Returns the reason, if any, why attempt `other` was allowed to run despite the in-progress
+/// marker of attempt `one`. Times in the returned message are in milliseconds since `begin`.
 fn excuse(
     key: &str,
     one: &Effect<'_>,
@@ -271,14 +273,15 @@ mod tests {
     /// The snapshot was taken after the call wrote its in-progress marker. Renewals don't rewrite
     /// that marker, so the snapshot contains everything that the next holder needs.
     #[test]
-    fn a_restart_from_a_recent_snapshot_does_not_explain_a_duplicate_side_effect() {
+    fn a_duplicate_side_effect_after_a_restart_from_a_recent_snapshot_is_a_violation() {
         assert_eq!(is_wrong(&loss(SAVED, 200)), [true, true]);
     }
 
-    /// A duplicate is only tolerated if the first attempt happened within the replication lag. That
-    /// attempt's in-progress marker is confirmed at 90 ms, and the failover is over at 1.5 s.
+    /// A duplicate is only tolerated if the first attempt hadn't been fully replicated when the
+    /// primary failed. That attempt's in-progress marker is confirmed at 90 ms, its side effect
+    /// happens at 100 ms, and the failover completes at 1.5 s.
     #[test]
-    fn a_failover_explains_a_duplicate_side_effect_only_within_the_replication_lag() {
+    fn a_failover_may_duplicate_a_side_effect_only_if_the_first_attempt_was_not_replicated() {
         let after = |replicated: u64, why: &str| {
             let (from, to) = (replicated * MILLI, 1_500 * MILLI);
             is_wrong(&format!("{from} - lost {from} {to} {to} * {why}\n"))
@@ -305,7 +308,7 @@ mod tests {
         assert_eq!(found.repeated, (1, 2));
     }
 
-    /// This only applies to calls that use `recover`.
+    /// The duplicate is only tolerated for calls that use `recover`.
     #[test]
     fn a_client_paused_past_the_settle_time_may_cause_a_duplicate_side_effect() {
         let paused = |who: &str, settled: u64| {

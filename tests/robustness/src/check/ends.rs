@@ -11,16 +11,16 @@
 //!
 //! # Tolerated case
 //!
-//! A call may fail earlier if the store lost the lock and reported that to the client. The error's
-//! reason must be `Gone`, and the store must have lost data during the call. If the lock was
-//! requested before the call started, a data loss since that request also counts. It doesn't matter
-//! what caused the loss, or which keys it affected.
+//! A call may fail before its deadline if the store lost the lock and told the client so. The
+//! error's reason must be `Gone`, and the store must have lost data during the call. If the call
+//! took over a lock that was requested earlier, any data loss since that request also counts. It
+//! doesn't matter what caused the loss, or which keys it affected.
 //!
 //! # Blind spots
 //!
 //! The check accepts any call whose function never recorded a lease deadline in a `believes` line.
-//! It also misses a lease that expires because its renewals were never sent, and it doesn't verify
-//! that `max_hold` had really passed.
+//! It also won't notice if a lease expires because the client never sent its renewals, and it
+//! doesn't verify that a call that fails with `HeldTooLong` has really exceeded `max_hold`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +39,8 @@ const SLACK: Duration = Duration::from_millis(50);
 struct Call<'a> {
     /// The call, as `<function> <number>`.
     what: &'a str,
-    /// The key from the call's latest `grant` line, which is used for the violation's timeline.
+    /// The key from the call's latest `grant` line. If there is a violation, the report shows the
+    /// timeline of this key.
     key: &'a str,
     /// When the call started, or when its lock was requested if that was earlier. An earlier call
     /// may have requested the lock and handed it over.

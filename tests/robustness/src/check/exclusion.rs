@@ -1,5 +1,5 @@
-//! Checks mutual exclusion: a key has one exclusive holder, or only readers, or at most as many
-//! holders as it has permits.
+//! Checks mutual exclusion: at any time, a key is held by a single exclusive holder, by readers
+//! only, or by no more holders than it has permits.
 //!
 //! The check reads the log of holders, and the journal's `call`, `grant`, `believes`, `acquired`,
 //! `lost` and `broken` lines.
@@ -8,8 +8,8 @@
 //!
 //! A *hold* lasts from the start of a locked function to the last step of work that it logs. When a
 //! hold starts, it must be compatible with all holds of its key that are still in progress. A
-//! suspended lock counts as an exclusive hold without renewals, for as long as
-//! `tickets::suspensions` says that it must last.
+//! suspended lock is treated as an exclusive hold that is never renewed. `tickets::suspensions`
+//! calculates how long that hold lasts.
 //!
 //! # Tolerated case
 //!
@@ -17,21 +17,23 @@
 //! noticed yet. We call such a holder *stale*. A holder is stale if a single data loss that affects
 //! its key meets all these conditions:
 //!
-//! 1. The holder requested its lock before the loss was over, and the loss began before the other
-//!    holder arrived.
-//! 2. The lock can't be shown to have survived the loss ([`survives`]).
+//! 1. The holder requested its lock before the data loss ended, and the loss began before the other
+//!    holder got the lock.
+//! 2. There is no proof that the lock survived the loss ([`survives`]).
 //! 3. The holder stopped working by [`Loss::ends`]. That is normally the time of its next renewal.
-//!    It is one ttl after the loss if the lock has no renewals, or if another fault may delay them.
+//!    If the lock isn't renewed, or another fault may delay the renewal, the holder has until one
+//!    ttl after the loss.
 //!
-//! The stale holder is usually the one that started first. It can also start second, if the store's
-//! reply to its lock request was delayed, or if its process handed over or re-entered a lock that
-//! was already lost.
+//! The stale holder is usually the one that started first. However, it can be the second one if the
+//! store's reply to its lock request was delayed. The same can happen if it re-entered a lock that
+//! was already lost, or received such a lock from another call in its process.
 //!
 //! # Blind spots
 //!
 //! The check is based only on when the locked functions were running. It misses a lock that was
 //! granted twice if the two functions didn't overlap, and it ignores work that was interrupted by a
-//! process pause. The `leases` check compares holders with the store's contents.
+//! process pause. The `leases` check complements this one by comparing holders with the store's
+//! contents.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,14 +58,16 @@ struct Holder<'a> {
 /// How long after [`Holder::since`] a confirmed grant stays valid, even if a failover loses all
 /// renewals.
 ///
-/// The grant lasts one ttl (800 ms), but `since` may be the time of a later renewal. If the grant's
-/// reply took a third of the ttl, and the lock was handed over 250 ms after that, about 280 ms
-/// remain. This constant stays below that figure.
+/// A grant lasts one ttl (800 ms), but `since` may be the time of a later renewal rather than of
+/// the original request. Suppose that the store took a third of the ttl to reply, and that the lock
+/// was handed over to another call 250 ms later. That leaves about 280 ms, and this constant is set
+/// safely below that.
 const MIN_GRANT_VALIDITY: Duration = Duration::from_millis(200);
 
-/// How long after a locked function starts its Redlock lock may still exist on only a bare majority
-/// of the servers. The first renewal sets the lock on the remaining servers. This value allows one
-/// ttl for that renewal to be sent, plus the command timeout for its reply.
+/// How long a Redlock lock may take to reach all servers, measured from the start of the locked
+/// function. The lock may initially exist on only a bare majority, until the first renewal sets it
+/// on the rest. This value allows one ttl for that renewal to be sent, plus the command timeout for
+/// its reply.
 const REDLOCK_PROPAGATION: Duration = Duration::from_millis(1_200);
 
 /// Like [`check`], but also treats each suspended lock as held.
@@ -128,9 +132,9 @@ fn check(
     (violations, excused)
 }
 
-/// Returns when the store last granted the key to the holder's client before the holder started, or
-/// `holder.since` if the journal has no such grant. The holder may have started much later, if it
-/// re-entered the lock or received it from another call in its process.
+/// Returns the time of the last grant of this key to the holder's client before the holder started.
+/// That grant may be much older than the holder, if the holder re-entered the lock or received it
+/// from another call in its process. Falls back to `holder.since` if the journal has no such grant.
 fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
     let hold = holder.hold;
     let earlier = &events[..events.partition_point(|event| event.at <= hold.from)];
@@ -143,7 +147,7 @@ fn granted(holder: &Holder<'_>, events: &[Event]) -> Timestamp {
         .map_or(holder.since, |event| event.at)
 }
 
-/// Returns whether `holder` and all of `before` may hold one key at the same time.
+/// Returns whether `holder` and all of `before` may hold the same key at the same time.
 fn go_together(before: &[Holder<'_>], holder: Holder<'_>) -> bool {
     let kinds: Vec<Kind> = before
         .iter()
@@ -165,16 +169,16 @@ fn is_stale(holder: &Holder<'_>, next: Timestamp, failed: &Failed) -> bool {
     })
 }
 
-/// Returns whether the holder's lock must still have been valid at `next`, despite `loss`. This is
-/// true in three cases:
+/// Returns whether the holder's lock is known to have survived `loss` and to be still valid at
+/// `next`. This is true in three cases:
 ///
 /// - The new primary had confirmed the grant, and `next` is within [`MIN_GRANT_VALIDITY`] of the
 ///   request.
-/// - A snapshot or a replica contains all writes from before the loss, and `next` is before a
-///   deadline that the holder had seen by then. The server still stores the lock with at least that
-///   expiry.
-/// - One Redlock server's clock stepped more than [`REDLOCK_PROPAGATION`] after the hold began. The
-///   other servers then still form a majority.
+/// - The restored snapshot or promoted replica contains all writes from before the loss, and `next`
+///   is earlier than a lease deadline that the holder saw before the loss. The server keeps the
+///   lock at least until that deadline.
+/// - One Redlock server's clock jumped more than [`REDLOCK_PROPAGATION`] after the hold began. By
+///   then the lock has reached all the other servers, which still form a majority.
 fn survives(holder: &Holder<'_>, next: Timestamp, loss: &Loss) -> bool {
     let is_saved = || {
         let before = |(at, until): &(Timestamp, Timestamp)| (*at <= loss.from).then_some(*until);
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_jump_on_one_redlock_server_endangers_only_newly_acquired_locks() {
+    fn a_clock_jump_on_one_redlock_server_affects_only_recently_acquired_locks() {
         let log = |begin| {
             [
                 (begin, "start a x k"),
@@ -348,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_holder_must_stop_within_its_lease() {
+    fn a_holder_that_lost_its_lock_must_stop_before_its_lease_expires() {
         let log = [
             (100, "start a x k"),
             (300, "start b x k"),
@@ -391,7 +395,8 @@ mod tests {
         };
         assert_eq!(found(90, losses_of("", &[(200, 210)])), (0, 1));
         assert_eq!(found(90, Vec::new()), (1, 0));
-        // The nested call's lock was requested after the loss, so that holder isn't stale.
+        // The nested call's lock was requested after the loss, so the nested call isn't a stale
+        // holder.
         assert_eq!(found(212, losses_of("", &[(200, 210)])), (1, 0));
     }
 
@@ -429,11 +434,11 @@ mod tests {
         assert_eq!(checked(&log(250), &[(200, 210)]), (0, 1));
     }
 
-    /// Both holders request their locks before the store loses data. `b` keeps running for too long
-    /// to have lost its lock, so `a` must be the one that lost it. The overlap is therefore only
-    /// tolerated if the store granted the lock to `b` after the data loss.
+    /// Both holders request their locks before the store loses data. `b` runs for longer than a
+    /// stale holder could, so the lost lock must be `a`'s. The overlap is therefore only tolerated
+    /// if the store granted the lock to `b` after the data loss.
     #[test]
-    fn the_surviving_holder_must_have_acquired_its_lock_after_the_data_loss() {
+    fn an_overlap_is_tolerated_only_if_the_valid_lock_was_granted_after_the_data_loss() {
         let violations = |grants: &[(u64, &str)]| {
             let log = [
                 (220, "start b x k"),
@@ -502,7 +507,7 @@ mod tests {
     /// fault delays that renewal. The renewal is due after a third of the ttl (267 ms), and its
     /// reply arrives within the command timeout (400 ms).
     #[test]
-    fn a_stale_holder_must_stop_by_its_next_renewal() {
+    fn a_holder_that_lost_its_lock_must_stop_by_its_next_renewal() {
         let log = [
             (100, "start a x k"),
             (300, "start b x k"),

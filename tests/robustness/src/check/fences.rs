@@ -6,27 +6,28 @@
 //! # Rule
 //!
 //! An exclusive holder's fencing token must be higher than the tokens of all holders of the key
-//! that had finished before it started. Two holders of one worker may have equal tokens, because a
-//! nested call reuses the token of its outer call.
+//! that had finished before it started. Two holders that belong to the same worker may have equal
+//! tokens, because a nested call reuses the token of its outer call.
 //!
 //! # Tolerated cases
 //!
-//! - **The later holder is stale.** It requested its lock before the store's data loss was over,
-//!   and the earlier holder started after that loss began. For example, its process handed over a
-//!   lock without knowing that the store had lost it. The low token is then correct, because it
-//!   lets a database reject the stale holder. The stale holder must start within one ttl plus 50 ms
-//!   of the data loss.
+//! - **The later holder is stale.** It requested its lock before a data loss in the store had
+//!   ended, and the earlier holder started after that loss began. This can happen when a process
+//!   passes a lock from one call to the next without knowing that the store has lost the lock. The
+//!   lower token is correct in this case, because it lets a database reject the stale holder's
+//!   writes. The stale holder must start within one ttl plus 50 ms of the data loss.
 //! - **The store lost a token that was ahead of its clock.** The server then derives the next token
-//!   from its clock, which is lower. Three conditions must hold. The clock was ahead before the
-//!   earlier holder ended. The store lost data between the earlier holder's request and the later
-//!   holder's start, and a clock jump doesn't count as such a loss. Finally, the later holder
-//!   started before the clock had caught up (`Ahead::caught_up`).
+//!   from its clock, so the new token is lower. This case requires three conditions. First, the
+//!   clock was ahead at some point before the earlier holder finished. Second, the store lost data
+//!   between the earlier holder's lock request and the later holder's start (a clock jump alone
+//!   doesn't count). Third, the later holder started before the clock had caught up with the old
+//!   tokens (`Ahead::caught_up`).
 //!
 //! # Blind spots
 //!
 //! The check doesn't compare overlapping holders, or holders without a fencing token. It assumes
-//! that any two holders of one worker are nested, so it misses a token that repeats in that
-//! worker's next call.
+//! that any two holders on the same worker are nested calls, so it won't notice if a worker gets
+//! the same token for two separate calls.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +53,8 @@ pub(super) struct Compared {
     pub(super) late: usize,
     /// The number of holders that started after an earlier holder had finished.
     pub(super) pairs: usize,
-    /// How many of the holders in `pairs` were allowed to have a lower token, whether or not their
-    /// token was actually lower.
+    /// How many of the holders counted in `pairs` were exempt from the token-order check, even if
+    /// they would have passed it.
     pub(super) exempt: usize,
 }
 
@@ -111,8 +112,8 @@ fn is_above(before: &FencedHold<'_>, now: &FencedHold<'_>) -> bool {
 /// `before`. The module docs list the two cases.
 fn is_allowed(before: &FencedHold<'_>, now: &FencedHold<'_>, failed: &Failed) -> bool {
     let key = &now.hold.key;
-    // Pass `is_renewed = false` to `ends`, because a holder whose lock was lost may start at any
-    // time until its lease expires.
+    // A holder whose lock was lost may start at any time until its lease expires. Passing
+    // `is_renewed = false` makes `ends` return that expiry instead of the next renewal.
     let mut late = failed.losses_between(key, now.since, before.hold.from);
     if late.any(|loss| now.hold.from <= loss.ends(client(now.hold), false, failed)) {
         return true;
@@ -142,7 +143,7 @@ fn violation(before: &FencedHold<'_>, now: &FencedHold<'_>) -> Violation {
     }
 }
 
-/// Returns the fencing token of each holder that has one, by the holder's name.
+/// Returns a map from holder names to fencing tokens. Holders without a fencing token are left out.
 fn tokens(events: &[Event]) -> BTreeMap<&str, u64> {
     let granted = events.iter().filter_map(|event| match &event.what {
         What::Grant {
@@ -230,7 +231,7 @@ mod tests {
     /// Both holders start after the server's clock has jumped and its data has been flushed. The
     /// second holder starts about a minute after these faults.
     #[test]
-    fn an_old_data_loss_does_not_explain_a_lower_fencing_token() {
+    fn a_decreasing_fencing_token_long_after_a_data_loss_is_a_violation() {
         const SECOND: u64 = 1_000_000_000;
         let losses = [loss("step of the clock", SECOND), loss("flush", 2 * SECOND)];
         let at = |second: u64, millis: u64| second * SECOND + millis * 1_000_000;

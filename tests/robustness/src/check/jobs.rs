@@ -7,25 +7,26 @@
 //!
 //! # Rule
 //!
-//! No `began` line follows a `finished` line with the same key.
+//! Once the journal has a `finished` line for a key, it must not have a later `began` line for that
+//! key.
 //!
 //! # Tolerated cases
 //!
-//! - **The store may have lost the run's lock or its outcome.** The data loss must overlap the
-//!   period that starts one ttl before the finished run began, and ends when the run is repeated.
-//!   If the loss began after the outcome was saved, it only counts if it can destroy a saved result
-//!   (`Loss::forgets_result`).
+//! - **The store may have lost the run's lock or its outcome.** The data loss must have happened
+//!   between one ttl before the original run began and the start of the repeated run. If the loss
+//!   began after the outcome was saved, it must also be a kind of fault that can destroy a saved
+//!   result (`Loss::forgets_result`).
 //! - **A fault stopped the outcome from reaching the store.** There must be no `saved` line between
-//!   the finish and the repeat, and a fault must have hit the finished run's client between the
-//!   starts of the two runs.
+//!   the end of the original run and the start of the repeated run. In addition, a fault must have
+//!   affected the original run's client between the starts of the two runs.
 //! - **The machine stalled for so long that the lease may have expired.** The stalls must add up to
-//!   more than [`LEASE_MARGIN`], counted from one ttl before the finish to the repeat. There must
-//!   be no `saved` line between the finish and the repeat.
+//!   more than [`LEASE_MARGIN`], counting from one ttl before the original run finished until the
+//!   repeated run began. Again, there must be no `saved` line between the two runs.
 //!
 //! # Blind spots
 //!
-//! On a cluster, a repeat is tolerated after any node has lost data, even if that node doesn't
-//! store the job.
+//! On a cluster, a repeated run is tolerated after any node has lost data, even if that node
+//! doesn't store the job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,9 +38,9 @@ use crate::loss::Failed;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// How long a machine stall may delay saving a run's outcome before the lease expires. A lease that
-/// is being renewed always has at least 533 ms left, and saving may take up to 350 ms, like a
-/// release.
+/// The longest machine stall that still leaves time to save a run's outcome before the lease
+/// expires. A lease that is being renewed always has at least 533 ms left, and we allow 350 ms for
+/// saving the outcome, the same as for a release. This margin is the difference.
 const LEASE_MARGIN: Duration = Duration::from_millis(183);
 
 /// A run that has finished.
@@ -47,8 +48,8 @@ struct Finished<'a> {
     who: &'a str,
     began: Timestamp,
     at: Timestamp,
-    /// When the store first confirmed that it had saved an outcome for this scheduled run, after
-    /// the run had finished.
+    /// When the store confirmed that it had saved the outcome. This is the time of the first
+    /// `saved` line for this key after the run finished.
     saved: Option<Timestamp>,
 }
 
@@ -109,9 +110,9 @@ fn excuse(
     // If the store never confirmed saving the run's outcome, any data loss before the repeated run
     // may have destroyed the lock.
     let saved = earlier.saved.unwrap_or(again);
-    // Look back by one ttl, because a holder may take that long to notice a data loss, so a run can
-    // begin under a lock that is already lost. If the lock is lost before the outcome is saved, a
-    // second client can acquire it and repeat the run.
+    // A holder may take up to one ttl to notice a data loss, so a run can begin with a lock that is
+    // already lost. We therefore also look at the ttl before the run began. If the lock is lost
+    // before the outcome is saved, a second client can acquire it and repeat the run.
     let mut losses = failed.losses_between(key, earlier.began.saturating_sub(ttl()), again);
     let client = earlier.who.split('.').next().unwrap_or_default();
     let stalled = failed.stalled(earlier.at.saturating_sub(ttl()), again);

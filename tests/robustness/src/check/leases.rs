@@ -6,21 +6,23 @@
 //!
 //! # Rules
 //!
-//! The rules apply to each snapshot of the store that was requested after a holder began its work,
-//! and answered at least [`ONE_STEP`] before the last step of that work:
+//! The rules apply to each snapshot of the store that was taken while a holder was working. The
+//! snapshot must have been requested after the holder started, and received at least [`ONE_STEP`]
+//! before the holder's last step.
 //!
-//! 1. The snapshot contains the holder's lock: an entry of the key with the holder's token, or else
-//!    any entry of the key that the holder's client owns.
-//! 2. Each lease deadline that the holder had seen before the snapshot was requested is less than
-//!    [`ROUNDING`] after that entry's expiry.
+//! 1. The snapshot contains the holder's lock. We look for an entry for the key with the holder's
+//!    token, and fall back to any entry for the key that the holder's client owns.
+//! 2. That entry doesn't expire before the holder's lease deadline, with a tolerance of
+//!    [`ROUNDING`]. Only deadlines that the holder saw before the snapshot was requested are
+//!    compared.
 //!
 //! # Tolerated case
 //!
 //! A broken rule is tolerated if the store may have lost the key between the lock request and the
 //! snapshot, and the holder may not have noticed yet. The holder must notice by `Loss::ends`, which
-//! is normally the time of its next renewal. It gets a full ttl if the lock isn't renewed, or if
-//! another fault may delay its renewals. Unlike the `exclusion` check, this one accepts a data loss
-//! of any cause.
+//! is normally the time of its next renewal. If the lock isn't renewed, or another fault may delay
+//! the renewal, the holder has a full ttl to notice. Unlike the `exclusion` check, this one accepts
+//! any kind of data loss.
 //!
 //! # Blind spots
 //!
@@ -41,9 +43,9 @@ use crate::timestamp::Timestamp;
 /// The tolerance for expiry times, which the store and the watcher round to milliseconds.
 const ROUNDING: Duration = Duration::from_millis(5);
 
-/// An upper bound on the time from a locked function's lease check until it logs its next unit of
-/// work. If it takes longer, the function is treated as interrupted, and that work doesn't count as
-/// holding the lock.
+/// The maximum time between a locked function checking its lease and logging its next step of work.
+/// A step that takes longer is treated as interrupted, and doesn't count as time spent holding the
+/// lock.
 const ONE_STEP: Duration = Duration::from_millis(10);
 
 /// A snapshot of the store's locks by key, taken between `sent` and `at`.
@@ -62,7 +64,7 @@ struct StoredLock<'a> {
 }
 
 /// Compares each holder with the snapshots of the store that were taken while it held its lock.
-/// Returns the first violation of each holder, and the number of comparisons.
+/// Returns the first violation for each holder, and the number of comparisons.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -76,9 +78,9 @@ pub(super) fn check(
         let Some(leased) = leased.get(&*hold.token) else {
             continue;
         };
-        // Only use the snapshots that must contain the lock. These were requested after the locked
-        // function started, and answered at least `ONE_STEP` before its last logged work, which
-        // proves that the lease was still valid.
+        // Only use the snapshots that must contain the lock. Such a snapshot was requested after
+        // the locked function started, and received at least `ONE_STEP` before the function's last
+        // logged step. That step proves that the lease was still valid at the time of the snapshot.
         let first = snapshots.partition_point(|snapshot| snapshot.sent < hold.from);
         let during = snapshots[first..]
             .iter()
@@ -193,8 +195,8 @@ mod tests {
     use crate::history::{holds, leased, read};
 
     /// Returns whether the check finds a violation when client 7 holds a lock from 10 to 100 ms,
-    /// with a lease deadline at 800 ms. `seen` contains the entries of a snapshot at 40 ms, and any
-    /// losses.
+    /// with a lease deadline at 800 ms. `seen` contains additional journal lines: the locks in a
+    /// snapshot taken at 40 ms, and any data losses.
     fn is_wrong(seen: &str) -> bool {
         let holders = "10000000 start 7.1/1 x k\n100000000 step 7.1/1 x k\n";
         let begin = "10000000 7.1 grant 7.1/1 1\n10000001 7.1 believes t 800000000\n40000000 - looked 30000000\n";
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn running_without_a_lock_is_a_violation_unless_the_store_lost_it() {
+    fn running_without_a_lock_is_a_violation_unless_the_store_lost_data() {
         assert!(is_wrong(""));
         assert!(is_wrong("40000000 - stands k u client-8 900000000\n"));
         assert!(!is_wrong(

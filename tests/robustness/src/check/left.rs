@@ -2,8 +2,8 @@
 //! after its call, however that call ends.
 //!
 //! The check reads the journal's `call`, `done`, `suspended`, `looked`, `listed`, `stands`,
-//! `endless`, `slow`, `lost`, `broken` and `stall` lines. Any line of a client also shows that the
-//! client is running.
+//! `endless`, `slow`, `lost`, `broken` and `stall` lines. It also treats any line that a client
+//! writes as proof that the client is still running.
 //!
 //! # Rules
 //!
@@ -11,30 +11,32 @@
 //!    doesn't as an `endless` line.
 //! 2. Each lock that the watcher sees belongs to a client of this run.
 //! 3. That client has a call that may need the key. The call must be in progress, or have ended at
-//!    most [`RELEASE_GRACE`] before the watcher's request. A lock on the in-progress marker of an
-//!    at-most-once call may also stay for `RELEASE_GRACE` after the watcher first saw it. A
-//!    suspended lock may stay for that long after its suspension expires, but only if the caller
-//!    received its ticket. Time in which the machine has stalled doesn't count.
+//!    most [`RELEASE_GRACE`] before the watcher's request. For a lock on an at-most-once call's
+//!    in-progress marker, this grace period may instead start when the watcher first sees the lock.
+//!    For a suspended lock whose caller received a ticket, it starts when the suspension expires.
+//!    Machine stalls don't count towards the grace period.
 //!
 //! # Tolerated cases
 //!
 //! A violation of rule 3 is tolerated in the following cases. The other rules have no exceptions.
 //!
-//! - **A fault** may have blocked the release, or a data loss may have undone it. The fault must
-//!   overlap the time since the lock first appeared, or the last `RELEASE_GRACE` if that is longer.
-//!   If the lock has more than one ttl left, we look back by [`CLOCK_STEP_LOOKBACK`] instead. There
-//!   is no limit on how long the lock may then stay.
+//! - **A fault** may have blocked the release, or a data loss may have undone it. We look for such
+//!   a fault from the time when the lock first appeared, and always go back at least
+//!   `RELEASE_GRACE`. If the lock's remaining time exceeds one ttl, we go back at least
+//!   [`CLOCK_STEP_LOOKBACK`]. If we find a fault, the lock may stay held indefinitely.
 //! - **The client is silent**: it has written nothing to the journal for [`MAX_SILENCE`], so it may
 //!   not be getting any CPU time. The lock may stay for as long as the client remains silent.
-//! - **The release was slow, and so was the watcher**, both within the last `RELEASE_GRACE`. The
-//!   report allows this for 1 lock in 100.
+//! - **The release was slow on an overloaded machine**: both the release and one of the watcher's
+//!   polls were slow within the last `RELEASE_GRACE`. The run still fails if this affects more than
+//!   1% of the locks.
 //!
 //! # Blind spots
 //!
 //! The check matches locks to calls by client and key rather than by token, so it misses a lock
-//! that was left behind if the same client makes another call for that key. The job's locks always
-//! count as needed. Only snapshots yield `endless` lines, so rule 1 covers only a single Redis
-//! server and PostgreSQL.
+//! that was left behind if the same client makes another call for that key. It always assumes that
+//! the scheduled job's locks are still needed. Rule 1 is only checked on a single Redis server and
+//! on PostgreSQL, because `endless` lines come from snapshots, which the other topologies don't
+//! support.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -52,20 +54,21 @@ use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 use crate::watch::{LIST_PAUSE, PAUSE};
 
-/// How long a lock may remain after its call has ended, on a busy machine. A dropped call doesn't
-/// wait for its release.
+/// How long a lock may stay held after its call ends. A dropped call releases its lock in the
+/// background, which can take a while on a busy machine.
 const RELEASE_GRACE: Duration = Duration::from_millis(350);
-/// A client that hasn't written a line for this long is treated as stalled.
+/// A client that hasn't written to the journal for this long is treated as stalled.
 const MAX_SILENCE: Duration = Duration::from_millis(250);
 /// The machine is considered overloaded if the gap between two of the watcher's replies exceeds
 /// this multiple of its polling interval.
 const OVERLOAD_FACTOR: u32 = 3;
-/// How far back to look for a fault if a lock has more than one ttl left. Such a lock was set
-/// before the server's clock jumped back by up to 10 s, which delays its expiry by the same amount.
+/// How far back to look for a fault if a lock's remaining time exceeds one ttl. That happens when
+/// the server's clock jumps back after the lock was set. The jump can be up to 10 s, and delays the
+/// lock's expiry by the same amount.
 const CLOCK_STEP_LOOKBACK: Duration = Duration::from_secs(12);
 
-/// The reason that the report gives for tolerating a lock that outlived its call because the
-/// release was slow. The report limits how often this may happen.
+/// The report's label for locks that stayed held too long because the release request was slow. The
+/// run fails if there are too many of them.
 const SLOW_RELEASE: &str = "leftover locks with a slow release";
 
 /// The results of the check.
@@ -124,7 +127,7 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     }
 }
 
-/// The state of the search for locks left behind, which processes the journal's events in order.
+/// The state that the check builds up as it goes through the journal looking for leftover locks.
 #[derive(Default)]
 struct Check<'a> {
     clients: BTreeMap<String, Calls<'a>>,
@@ -137,12 +140,12 @@ struct Check<'a> {
     /// Maps the key and token of each lock to two times: when the lock is assumed to have appeared
     /// (`Leftover::first`), and when the watcher first saw it.
     first: BTreeMap<(&'a str, &'a str), (Timestamp, Timestamp)>,
-    /// The latest expiry of each suspended lock, by its token.
+    /// Maps the token of each suspended lock to the latest time at which the suspension can expire.
     suspended: BTreeMap<&'a str, Timestamp>,
     /// When the watcher sent its latest request.
     requested: Timestamp,
-    /// If the watcher's latest reply contains a new lock, that lock is assumed to have existed
-    /// since this time. The value becomes its `Leftover::first`.
+    /// The assumed creation time (`Leftover::first`) of any lock that appears for the first time in
+    /// the watcher's latest reply.
     new_since: Timestamp,
 }
 
@@ -177,8 +180,8 @@ impl<'a> Check<'a> {
         self.clients.entry(owner_of(&event.who)).or_default()
     }
 
-    /// Returns the stored lock that `event` reports if it was left behind, which means that none of
-    /// its client's recent calls needs it.
+    /// If `event` reports a lock in the store that none of its client's recent calls needs, returns
+    /// that leftover lock.
     fn leftover(&mut self, event: &'a Event, failed: &Failed) -> Option<Leftover<'a>> {
         let What::StoredLock {
             key,
@@ -193,8 +196,8 @@ impl<'a> Check<'a> {
         let (first, seen) = *sighting.or_insert((self.new_since, event.at));
         let recently = failed.before(self.requested, scaled(RELEASE_GRACE));
         // Under contention, the coordination stores lock an at-most-once call's in-progress marker
-        // in order to update it. The watchdog may do that long after the call has ended, so we
-        // check the age of such a lock instead of looking for its call.
+        // in order to update it. The watchdog may do that long after the call has ended, so for
+        // such a lock we check how long it has existed instead of looking for a matching call.
         let is_new_mark = key.ends_with(MARK) && recently <= seen;
         let calls = self.clients.get(owner);
         let is_needed = calls.is_some_and(|calls| is_new_mark || calls.needs(key, recently));
@@ -248,9 +251,9 @@ struct Leftover<'a> {
     key: &'a str,
     token: &'a str,
     owner: &'a str,
-    /// When this lock is assumed to have appeared. With snapshots, that is when the watcher
-    /// requested the first one that contained the lock. With listings, it is when the watcher
-    /// requested the last one that didn't.
+    /// When this lock is assumed to have appeared. If the watcher takes snapshots, this is when it
+    /// requested the first snapshot that contained the lock. If it lists the locks instead, this is
+    /// when it requested the last listing without the lock.
     first: Timestamp,
     /// When the watcher sent the request that returned this lock.
     requested: Timestamp,
@@ -261,8 +264,8 @@ struct Leftover<'a> {
 }
 
 impl Leftover<'_> {
-    /// Returns the reason, if any, why it is acceptable that this lock was left behind. The module
-    /// docs list the possible reasons.
+    /// Returns the reason for tolerating this leftover lock, or `None` if it is a violation. The
+    /// module docs list the possible reasons.
     fn excuse(&self, calls: &Calls<'_>, events: &[Event], failed: &Failed) -> Option<&'static str> {
         let Leftover {
             key,
@@ -311,9 +314,9 @@ fn is_released_slowly(events: &[Event], lock: &str, time: &RangeInclusive<Timest
     later.any(|event| matches!(&event.what, What::SlowRelease { token, began } if token == lock && began <= time.end()))
 }
 
-/// Returns whether one of the watcher's replies arrived late during `time`. The watcher runs in
-/// another process and never releases locks, so a release that hangs in the client isn't mistaken
-/// for an overloaded machine.
+/// Returns whether one of the watcher's replies arrived late during `time`. We use the watcher to
+/// detect overload because it runs in another process and never releases locks. That way, a release
+/// that hangs inside the client isn't mistaken for an overloaded machine.
 fn is_overloaded(events: &[Event], time: &RangeInclusive<Timestamp>) -> bool {
     let reply = |event: &Event| match event.what {
         What::Snapshot(_) => Some((event.at, PAUSE)),
@@ -381,8 +384,8 @@ mod tests {
             .is_empty()
     }
 
-    /// A call lasts from 10 to 50 ms, and the watcher sees its lock at 600 ms. Returns whether that
-    /// is a violation.
+    /// Returns whether the check finds a violation if a call runs from 10 to 50 ms and its lock is
+    /// still in the store at 600 ms. `more` contains additional journal lines.
     fn seen_late(more: &str) -> bool {
         let calls =
             "10000000 7.1 call Tried 1\n50000000 7.1 done dropped\n500000000 7.4 call Tried 3\n";
@@ -392,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_remains_long_after_its_call_is_a_violation() {
+    fn a_lock_still_held_long_after_its_call_ended_is_a_violation() {
         assert!(seen_late(""));
         assert!(!is_wrong(
             "10 7.1 call Tried 1\n600000000 - looked 590000000\n600000000 - stands x:1 t client-7 700000000\n"
@@ -426,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_does_not_explain_an_unreleased_lock_that_appears_much_later() {
+    fn an_unreleased_lock_that_first_appears_long_after_a_fault_is_a_violation() {
         let fault = "45000000 - broken server 40000000 45000000\n";
         assert!(!is_listed_late(
             1_890,
@@ -457,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_fault_of_the_owner_or_the_server_explains_an_unreleased_lock() {
+    fn an_unreleased_lock_is_tolerated_only_if_a_fault_affected_its_owner_or_the_server() {
         assert!(!seen_late("45000000 - broken 7 40000000 45000000\n"));
         assert!(!seen_late("45000000 - broken server 40000000 45000000\n"));
         assert!(seen_late("45000000 - broken 8 40000000 45000000\n"));
@@ -474,7 +477,7 @@ mod tests {
         assert!(seen_late(&stall(500, 5_000)), "most of it came later");
     }
 
-    /// Like `seen_late`, with a snapshot every `pause` ms.
+    /// Like `seen_late`, but the watcher also takes a snapshot every `pause` ms.
     fn seen_late_with_snapshots(pause: usize, more: &str) -> bool {
         let replies: Vec<_> = (1..590)
             .step_by(pause)
@@ -483,9 +486,10 @@ mod tests {
         seen_late(&format!("{}{more}", replies.concat()))
     }
 
-    /// The release must also have been in flight shortly before the lock was seen.
+    /// A slow release only counts if it was for the same lock, and was in flight shortly before the
+    /// watcher saw that lock.
     #[test]
-    fn a_slow_release_explains_only_its_own_lock_remaining_in_the_store() {
+    fn a_leftover_lock_is_tolerated_if_its_own_release_request_was_slow() {
         let seen_late = |more| seen_late_with_snapshots(50, more);
         assert!(!seen_late("460000000 7 slow t 60000000\n"));
         assert!(!seen_late("700000000 7 slow t 300000000\n"));
@@ -530,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn the_grace_period_of_a_lock_on_an_in_progress_marker_starts_when_it_is_first_seen() {
+    fn an_in_progress_marker_may_stay_locked_briefly_after_the_lock_is_first_seen() {
         let is_left = |replies| is_wrong(&charge_seen_at("charge:1%distlock.mark", replies));
         assert!(!is_left(&[2_000, 2_300]) && is_left(&[2_000, 2_400]));
     }

@@ -1,4 +1,4 @@
-//! Checks the journal and the log of holders against the guarantees in `docs/guarantees.md`.
+//! Checks a test run's journal and lock holder log against the guarantees in `docs/guarantees.md`.
 //!
 //! Start with `history.rs`, which defines the terms and the journal's format, and then read
 //! `loss.rs`, which describes the faults. Each module here documents the rule that it checks, the
@@ -10,14 +10,14 @@
 //! - `counters`: increments that are protected only by the lock never lose an update.
 //! - `leases`: the store holds the lock of each running function, at least until the lease's
 //!   deadline.
-//! - `left`: each entry in the store expires, and no lock outlives the calls that need it.
-//! - `ends`: no call reports a lost lock before its lease's deadline.
+//! - `left`: each entry in the store expires, and locks are released soon after their calls end.
+//! - `ends`: no call reports its lock as lost before its lease has expired.
 //! - `results`: once a result is saved, the function doesn't run again, and all callers get it.
-//! - `effects`: an at-most-once call never has its side effect twice.
-//! - `tickets`: a ticket starts work at most once.
+//! - `effects`: an at-most-once call never performs its side effect twice.
+//! - `tickets`: a suspended lock's ticket can be used to resume the lock at most once.
 //! - `jobs`: a scheduled run isn't repeated once it has finished.
-//! - `takeovers`: a run finishes or is recorded as skipped before another one begins, and scheduled
-//!   runs begin in order.
+//! - `takeovers`: a job run finishes or is recorded as skipped before the next one begins, and
+//!   scheduled runs begin in order.
 //! - `due_times`: each scheduled run happens, or is reported as skipped.
 //!
 //! `run.rs` checks the final state: all locks are free, and nothing is left behind.
@@ -28,16 +28,17 @@
 //! function writes a `late` line to the journal if it runs more than 5 ms after that deadline, and
 //! each such line is a violation.
 //!
-//! A lease can't stop a process that is paused between checking the lease and acting on it. For
-//! that reason, work that happens more than 5 ms after the start of the future's current poll is
-//! treated as *interrupted*. It causes no `late` line, and doesn't count as holding the lock.
+//! A process can be paused after it has checked its lease but before it does the work, and a lease
+//! can't protect against that. Work that happens more than 5 ms into a single poll of the future is
+//! therefore treated as *interrupted*. Interrupted work doesn't produce a `late` line, and the
+//! function isn't considered to hold the lock during that work.
 //!
 //! # Tolerated cases
 //!
 //! The guarantees allow a rule to be broken in some cases, mostly after a server has lost data. The
 //! code calls such a case an *excuse*, and [`Excuses`] counts them for the report.
 //!
-//! All durations in these comments assume time scale 1, where the ttl is 800 ms.
+//! The durations in these comments assume the default time scale of 1, at which the ttl is 800 ms.
 
 mod exclusion;
 mod fences;
@@ -86,7 +87,7 @@ pub(crate) struct Violation {
     /// The description for the report.
     pub(crate) what: String,
     pub(crate) key: String,
-    /// The time on which the report centers the violation's timeline.
+    /// When the violation occurred. The report shows a timeline of the events around this time.
     pub(crate) at: Timestamp,
 }
 
@@ -102,7 +103,8 @@ pub(crate) struct Checked {
     pub(crate) compared: usize,
     /// How many locks the watcher saw in the store.
     pub(crate) seen: usize,
-    /// How many locks outlived their calls, but were tolerated because their release was slow.
+    /// How many locks stayed held too long after their calls ended, but were tolerated because the
+    /// release request was slow.
     pub(crate) slow: usize,
     /// How many calls ended with `LockError::Lost`.
     pub(crate) lost: usize,
@@ -132,20 +134,20 @@ impl Excuses {
     }
 }
 
-/// The part of a run in which a violation would have been tolerated because the store may have lost
-/// data, whether or not a violation occurred.
+/// How much of a run was exempt from the checks because of possible data loss in the store. Counted
+/// even if no violation occurred.
 pub(crate) struct Exempt {
-    /// The share of the time in which two holders of one lock would have been tolerated. See
+    /// The fraction of the run's duration that was exempt from the mutual exclusion check. See
     /// [`Failed::share_of_time`].
     pub(crate) time: f64,
-    /// The number of consecutive holder pairs whose fencing tokens were allowed to decrease, and
-    /// the total number of pairs.
+    /// Two counts of pairs of consecutive holders: those that were exempt from the token-order
+    /// check, and the total.
     pub(crate) pairs: (usize, usize),
 }
 
 impl Exempt {
-    /// Returns whether more than `share` of the time, or of the pairs of fencing tokens, was exempt
-    /// from the checks.
+    /// Returns whether the exempt fraction of either the run's duration or the holder pairs exceeds
+    /// `share`.
     pub(crate) fn is_above(&self, share: f64) -> bool {
         let (exempt, pairs) = self.pairs;
         #[allow(clippy::cast_precision_loss, reason = "some thousands")]
@@ -227,9 +229,9 @@ pub(crate) fn check(journal: &str, holders: &str) -> Checked {
 
 /// Returns whether a run passes the checks once the machine's stalls are taken into account.
 ///
-/// A stall extends three time limits by its own duration: those for releasing a lock, saving an
-/// outcome and noticing a lost lock. It never explains two holders of a lock that the store hasn't
-/// lost.
+/// The time limits for releasing a lock, saving an outcome and noticing a lost lock are extended by
+/// the length of each stall. A stall never makes it acceptable for two holders to overlap unless
+/// the store has also lost the lock.
 pub(crate) fn passes_with_stalls(journal: &str, holders: &str, stalls: &str) -> bool {
     check(&[journal, stalls].concat(), holders).passes()
 }
@@ -241,7 +243,7 @@ impl Checked {
     }
 
     pub(crate) fn has_too_many_slow_releases(&self) -> bool {
-        /// At most one in this many locks may outlive its call because of a slow release.
+        /// The run fails if more than one in this many locks is left behind by a slow release.
         const LOCKS_PER_SLOW_RELEASE: usize = 100;
 
         self.slow * LOCKS_PER_SLOW_RELEASE > self.seen
@@ -280,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stall_can_explain_a_late_release_but_never_two_overlapping_holders() {
+    fn a_machine_stall_makes_a_late_release_acceptable_but_not_overlapping_holders() {
         let stall = |from: u64| format!("{from} - stall {from} {}\n", from + 250_000_000);
         let late = "1 7.1 call Tried 1\n2 7.1 done ok\n600000000 7.1 call Tried 3\n600000000 - looked 590000000\n\
             600000000 - stands x:1 t client-7 0\n";

@@ -1,28 +1,27 @@
 //! Checks that fencing tokens protect data: reads and fenced writes are linearizable, and no write
 //! with a stale token is accepted.
 //!
-//! A *register* is a value on a Redis server that is never hit by faults. Lock holders write it
-//! with `FencingToken::REDIS_SET`, and workers also read it without a lock. Each key gets a new
-//! register each second (`<key>@<second>`), which keeps the histories short enough to search. All
-//! registers of a key share the record of the last accepted fencing token.
+//! A *register* is a value on a Redis server that is excluded from fault injection. Lock holders
+//! write it with `FencingToken::REDIS_SET`, and workers also read it without a lock. Each key gets
+//! a new register each second (`<key>@<second>`), which keeps the histories short enough to search.
+//! All registers of a key share the record of the last accepted fencing token.
 //!
 //! The check reads the journal's `write`, `wrote`, `read` and `was` lines.
 //!
 //! # Rules
 //!
-//! 1. The operations on a register have a total order in which each takes effect between its
-//!    request and its reply, and returns the same reply as the [`Register`] model. An operation
-//!    without a reply may take effect at any time after its request, or never.
-//! 2. An accepted write's token must be at least as high as the token of every write to the key
-//!    that was known to be accepted before this write was sent. This rule spans all registers of
-//!    the key.
+//! 1. The operations on a register can be put in a sequence in which each one takes effect between
+//!    its request and its reply, and returns the same reply as the [`Register`] model. An operation
+//!    that got no reply may take effect at any time after its request, or not at all.
+//! 2. Once a write to a key has been confirmed, any later write with a lower token must be
+//!    rejected. This rule applies across all of the key's registers.
 //!
 //! # Tolerated cases
 //!
 //! A violation is never tolerated, whatever faults were injected. However, the model only tracks
-//! the tokens of one register, so a rejected write is always considered correct if a higher token
-//! was sent to another register of the key before the reply ([`Reply::Superseded`]). The report
-//! doesn't count these rejections.
+//! one register at a time, so it can't verify every rejection. If a higher token was sent to
+//! another register of the same key before a write was rejected, the check assumes that the
+//! rejection was correct ([`Reply::Superseded`]). The report doesn't count these rejections.
 //!
 //! # Blind spots
 //!
@@ -60,7 +59,8 @@ enum Reply {
     Was(u64),
 }
 
-/// A write or a read. The times of its request and its reply are indexes into the sorted events.
+/// A write or a read. Its request and reply are identified by their positions in the sorted event
+/// list rather than by timestamps.
 struct Operation {
     sent: usize,
     asked: Request,
@@ -218,12 +218,13 @@ struct Pending<'a> {
 struct Tokens<'a> {
     /// The highest accepted token, by key.
     accepted: BTreeMap<&'a str, u64>,
-    /// The highest token that was sent, and so may have been accepted, by key and register.
+    /// The highest token sent to each register, grouped by key. Any of these may have been
+    /// accepted.
     sent: BTreeMap<&'a str, BTreeMap<&'a str, u64>>,
 }
 
 impl<'a> Tokens<'a> {
-    /// Records the token of a write that is sent.
+    /// Records the fencing token of an outgoing write.
     fn asked(&mut self, register: &'a str, fence: u64) {
         let sent = self
             .sent
@@ -256,7 +257,7 @@ impl<'a> Tokens<'a> {
         (pending.fence < pending.accepted).then_some(violation)
     }
 
-    /// Converts a `wrote` or `was` line to the reply that the model is compared with.
+    /// Converts a `wrote` or `was` line to a `Reply`, for comparison with the model.
     fn answer(&self, event: &Event, pending: &Pending<'a>) -> Reply {
         match event.what {
             What::Was(value) => Reply::Was(value),

@@ -2,8 +2,8 @@
 //! result is saved, and all callers get the saved one.
 //!
 //! The check reads the log of holders, and the journal's `call`, `grant`, `believes`, `saved`,
-//! `settled`, `got` and `lost` lines. An order's result is the token under which it was computed,
-//! so each result identifies its run.
+//! `settled`, `got` and `lost` lines. The test function returns its lock's token as its result, so
+//! each result identifies the run that produced it.
 //!
 //! # Rule
 //!
@@ -13,21 +13,23 @@
 //!
 //! # Tolerated cases
 //!
-//! - **The other run was overtaken**: it had lost its lock before the result was saved. It may
-//!   still begin, or return its result within its own process, but must not save it. A run is
-//!   overtaken if the store lost data between the run's lock request and the save, or if the run's
-//!   lease expired before the save. If the lease expired, the result may only be returned to other
-//!   calls in the same process that began before the run's `settled` line.
-//! - **The store may have lost the result** (`Loss::forgets_result`). The loss must overlap the
-//!   time from the earlier of the two runs' requests to the event in question. Once a run with a
-//!   later request has saved its result, the rule applies to that result. A failover counts only if
-//!   the result was saved within the replica's lag.
+//! - **The other run was overtaken**, meaning that it lost its lock before the result was saved.
+//!   This happens if the store loses data between the run's lock request and the save, or if the
+//!   run's lease expires before the save. An overtaken run may still begin, and may return its own
+//!   result within its process, but must not save that result. After a lease expiry, the result may
+//!   only go to other calls in that process that began before the run's `settled` line.
+//! - **The store may have lost the result** (`Loss::forgets_result`). The loss must have happened
+//!   between the earlier of the two runs' lock requests and the event that breaks the rule. Once a
+//!   run that requested its lock later saves a result, that result replaces the lost one for the
+//!   rest of the check. A failover only counts if the result was saved too recently to have been
+//!   replicated.
 //!
 //! # Blind spots
 //!
-//! The check misses a save whose reply was lost, until another process receives that result. Runs
-//! that share a token through a hand-over count as one run. Charges and the job have no `got`
-//! lines, so the check doesn't see what they return.
+//! If the store saves a result but its reply is lost, the check doesn't know about the save until
+//! another process receives that result. When a lock is handed over within a process, the runs
+//! share a token and are treated as a single run. Charges and the job have no `got` lines, so the
+//! check doesn't see what they return.
 
 use std::collections::BTreeMap;
 
@@ -45,9 +47,9 @@ struct RunEvent<'a> {
     what: &'static str,
     /// Whether this event proves that the run's result was saved.
     is_saved: bool,
-    /// Whether the run's process may still have been trying to save this result when it was
-    /// returned. That is the case if it was returned to a call that didn't run the function itself,
-    /// and that began before the run's `settled` line.
+    /// Whether this result was returned while its process may still have been trying to save it.
+    /// This is true if the call that received the result didn't run the function itself, and began
+    /// before the run's `settled` line.
     is_pending: bool,
 }
 
@@ -62,7 +64,7 @@ struct Run<'a> {
     until: Timestamp,
 }
 
-/// Returns the number of keys with a saved result, and the first violation of each key.
+/// Returns the number of keys with a saved result, and the first violation for each key.
 pub(super) fn check(
     holds: &[Hold],
     events: &[Event],
@@ -215,9 +217,9 @@ fn wrong(
     None
 }
 
-/// Returns whether the run that `act` belongs to had lost its lock before `saved`, because the
-/// store lost data or the lease expired. That run can't have saved its result, so only its own
-/// process may return the result.
+/// Returns whether the run that produced `act` had already lost its lock when the `saved` event
+/// happened, through data loss or lease expiry. Such a run can't have saved its result, so only its
+/// own process may return that result.
 fn is_overtaken(
     key: &str,
     act: &RunEvent<'_>,
@@ -243,8 +245,9 @@ mod tests {
     use super::*;
     use crate::history::{holds, leased, read};
 
-    /// Worker 1.5 runs the function starting at 900 ms, and its result is saved at 950 ms. Returns
-    /// whether the additional lines cause a violation.
+    /// Returns whether the check finds a violation when `journal` and `holders` are added to a
+    /// fixed history. In that history, worker 1.5 starts running the function at 900 ms, and its
+    /// result is saved at 950 ms.
     fn is_wrong(journal: &str, holders: &str) -> bool {
         let run = "900000000 1.5 grant 1.5/a -\n900000001 1.5 believes a 1690000000\n950000000 1 saved k a\n";
         let events = read(&format!("{run}{journal}"));
@@ -285,8 +288,8 @@ mod tests {
         assert!(!is_wrong("1.5") && !is_wrong("1.6") && is_wrong("2.6"));
     }
 
-    /// Returns the journal and the holder log for a second run, which worker 2.5 requests and
-    /// begins at `at`.
+    /// Returns the journal and the holder log for a second run, in which worker 2.5 requests the
+    /// lock and starts the function at time `at`.
     fn again(at: u64) -> (String, String) {
         let until = at + 790_000_000;
         let journal = format!("{at} 2.5 grant 2.5/b -\n{at} 2.5 believes b {until}\n");
@@ -312,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_saved_nothing_may_be_followed_by_another() {
+    fn the_function_may_run_again_if_no_result_was_saved() {
         let (journal, holders) = again(890_000_000);
         assert!(!is_wrong(
             &format!("{journal}900000000 2.5 got k b\n"),
@@ -335,7 +338,7 @@ mod tests {
     /// The store was down for longer than the ttl, so the lease has expired. The process that ran
     /// the function is still trying to save the result.
     #[test]
-    fn after_a_lease_expires_its_result_may_be_shared_only_within_the_process() {
+    fn a_result_from_a_call_whose_lease_expired_may_be_shared_only_within_its_process() {
         let after = |until: u64, caller: &str| {
             let run = format!("100000000 2.5 grant 2.5/b -\n100000000 2.5 believes b {until}\n");
             is_wrong(

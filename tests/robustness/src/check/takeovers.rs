@@ -5,18 +5,18 @@
 //!
 //! # Rules
 //!
-//! 1. A run that has begun finishes, or is recorded as skipped, before another run begins.
-//! 2. No run begins after a run that was scheduled for a later time. That scheduled time is the
-//!    run's *due time*.
+//! 1. Once a run has begun, it must finish or be recorded as skipped before another run begins.
+//! 2. Runs must begin in the order of their *due times*, the times for which they were scheduled.
 //!
 //! # Tolerated cases
 //!
 //! - **The store may have lost the job's state or its lock** between the two runs. A failover or a
-//!   restart from a snapshot counts only if the earlier run began within the replication lag.
-//! - For rule 2: **one of the runs was scheduled by a client with a wrong clock.** The job must not
-//!   stay stuck after such a run. The faults move a client's clock by an hour, and the job is due
-//!   every few seconds, so this case applies only if the two due times are more than
-//!   [`WRONG_CLOCK_SECS`] apart.
+//!   restart from a snapshot only counts if the earlier run began too recently to have been
+//!   replicated or included in the snapshot.
+//! - For rule 2: **one of the runs was scheduled by a client with a wrong clock.** The job has to
+//!   resume its normal schedule afterwards, which means going back to an earlier due time. Injected
+//!   faults shift a client's clock by an hour, while runs are normally only seconds apart, so this
+//!   case only applies if the two due times differ by more than [`WRONG_CLOCK_SECS`].
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ use crate::history::{Event, What};
 use crate::loss::Failed;
 use crate::timestamp::Timestamp;
 
-/// The number of digits in the key of a scheduled run, whose time is in seconds. The key of a
-/// manually triggered run uses milliseconds, so it has more digits.
+/// The number of digits in the timestamp in a scheduled run's key. Scheduled runs use seconds,
+/// while manually triggered runs use milliseconds and so have longer timestamps.
 const DUE_DIGITS: usize = 10;
 
 /// If two consecutive runs were scheduled more than this many seconds apart, a client's clock must
@@ -38,7 +38,8 @@ pub(super) const WRONG_CLOCK_SECS: u64 = 3_000;
 type Begun<'a> = (&'a str, Timestamp);
 
 pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) -> Vec<Violation> {
-    // The most recently started run, and the most recently started scheduled run.
+    // `last` is the most recently started run of any kind, while `last_scheduled` ignores manually
+    // triggered runs.
     let mut last: Option<Begun<'_>> = None;
     let mut last_scheduled: Option<Begun<'_>> = None;
     let mut ended = BTreeSet::<&str>::new();
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_explains_out_of_order_runs_only_if_they_are_far_apart() {
+    fn out_of_order_runs_are_blamed_on_a_wrong_clock_only_if_scheduled_far_apart() {
         for (later, violations) in [(4_600, 0), (1_060, 1)] {
             let events = read(&format!(
                 "10 1.j began job:0@{later}\n20 1.j finished job:0@{later}\n50 2.j began job:0@1000\n"

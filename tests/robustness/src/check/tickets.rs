@@ -1,5 +1,5 @@
-//! Checks that the ticket of a suspended lock can be used to resume it at most once. This module
-//! also provides the `exclusion` check with the periods in which locks were suspended.
+//! Checks that a suspended lock's ticket can be used at most once. This module also provides the
+//! `exclusion` check with the periods in which locks were suspended.
 //!
 //! The check reads the journal's `suspended`, `resumes`, `resumed` and `lost` lines. These lines
 //! identify a ticket by the token of its lock.
@@ -11,8 +11,8 @@
 //! # Tolerated case
 //!
 //! A ticket may work a second time if the store may have lost its record of the previous use
-//! (`Loss::forgets_result`). The data loss must overlap the time from the first attempt to use the
-//! ticket until its repeated use. A clock jump doesn't count as such a loss, and neither does a
+//! (`Loss::forgets_result`). The data loss must have happened between the first attempt to use the
+//! ticket and its repeated use. A clock jump doesn't count as such a loss, and neither does a
 //! failover in which `replica_acks` covers all replicas.
 //!
 //! # Blind spots
@@ -65,9 +65,9 @@ pub(super) fn check(events: &[Event], failed: &Failed, excuses: &mut Excuses) ->
     violations
 }
 
-/// Returns the period in which each suspended lock must have stayed held, together with its lease.
-/// The period lasts from the reply to `suspend` until the first attempt to resume the lock, or
-/// until the lock may have expired.
+/// Returns a hold and a lease for each suspended lock. The hold covers the time in which the lock
+/// is guaranteed to be held. It starts when `suspend` returns, and ends at the first attempt to
+/// resume the lock or at the lock's earliest possible expiry, whichever comes first.
 pub(super) fn suspensions(events: &[Event]) -> Vec<(Hold, Leased)> {
     let attempts = first_attempts(events);
     let suspension = |event: &Event| {
@@ -147,9 +147,10 @@ mod tests {
         assert_eq!(broken("", &other(900_000_000)), []);
     }
 
-    /// A lock whose caller never received a ticket isn't treated as suspended at all.
+    /// A lock is only treated as suspended if its caller received a ticket. The `other` lock has no
+    /// ticket, so it is reported earlier.
     #[test]
-    fn a_suspended_lock_must_not_outlive_its_suspension() {
+    fn a_suspended_lock_still_held_after_its_deadline_is_a_violation() {
         let seen = |token: &str, millis: u64| {
             let at = millis * 1_000_000;
             let activity = format!("{at} 0.1 call Tried 3\n");
