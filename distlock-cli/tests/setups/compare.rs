@@ -21,7 +21,7 @@ pub(crate) struct Difference {
     new: Option<Step>,
 }
 
-/// Returns the steps whose outcome in `new` breaks one of the rules at the top of this file.
+/// Returns the commands whose outcome in `new` breaks one of the rules at the top of this file.
 pub(crate) fn differences(release: &str, old: &[Step], new: &[Step]) -> Vec<Difference> {
     let difference = |step: &Step, old: Option<&Step>, new: Option<&Step>| Difference {
         row: step.row.clone(),
@@ -58,7 +58,7 @@ pub(crate) fn differences(release: &str, old: &[Step], new: &[Step]) -> Vec<Diff
 }
 
 impl Difference {
-    /// Returns whether both versions have an outcome for the step.
+    /// Returns whether both versions have a recorded outcome for this command.
     pub(crate) fn is_recorded(&self) -> bool {
         self.old.is_some() && self.new.is_some()
     }
@@ -69,7 +69,8 @@ impl Difference {
     }
 }
 
-/// Formats the differences by row and step. `later` is the name of the later version.
+/// Formats the differences as a report, grouped by setup and command. `later` is the label for the
+/// newer version.
 pub(crate) fn report(differences: &[Difference], later: &str) -> String {
     let mut sorted: Vec<_> = differences.iter().collect();
     sorted.sort_by_key(|it| &it.row);
@@ -103,7 +104,8 @@ fn line(command: &str, step: Option<&Step>) -> String {
 mod tests {
     use super::*;
 
-    /// Compares the old and new steps of a single row, and returns the names of those that differ.
+    /// Compares the old and new outcomes of one setup's commands, and returns the names of the
+    /// commands that are reported as different.
     fn differing(old: &[&str], new: &[&str]) -> Vec<String> {
         let parse = |lines: &[&str]| -> Vec<Step> {
             let step = |line| Step::parse(&format!("row | {line}"));
@@ -121,20 +123,21 @@ mod tests {
     }
 
     #[test]
-    fn once_a_failing_command_is_fixed_later_commands_only_have_to_keep_working() {
+    fn after_a_fixed_command_later_commands_may_change_their_outcome_but_must_not_fail() {
         let old = ["a | fails | 2", "b | works | 1", "c | works | 0"];
         let new = ["a | works | 0", "b | works | 0", "c | fails | 125"];
         assert_eq!(differing(&old, &new), ["c"]);
     }
 
     #[test]
-    fn an_unchanged_failure_does_not_hide_later_differences() {
+    fn a_command_that_fails_in_both_versions_does_not_hide_later_differences() {
         let old = ["a | fails | 2", "b | works | 1"];
         let new = ["a | fails | 2", "b | works | 0"];
         assert_eq!(differing(&old, &new), ["b"]);
     }
 
-    /// A command that used to repeat work and now fails instead isn't reported.
+    /// Also checks that a command isn't reported if it did duplicate work in the old version and
+    /// fails in the new one.
     #[test]
     fn duplicate_work_is_always_reported() {
         let old = ["a | fails | 125", "b | repeats | 0", "c | repeats | 0"];

@@ -14,9 +14,9 @@ pub(crate) struct Exception {
     pub(crate) reason: &'static str,
 }
 
-/// Removes the differences that are listed as exceptions, unless they involve duplicate work or a
-/// missing recording. Returns a message for each stale exception, which is one that lists a command
-/// line whose outcome no longer differs.
+/// Removes the differences that are listed as exceptions. Duplicate work and missing recordings are
+/// never removed. Returns an error message for each exception that is no longer needed because its
+/// command now behaves as it did in the releases.
 pub(crate) fn apply<'a>(
     exceptions: impl IntoIterator<Item = &'a Exception>,
     differences: &mut Vec<Difference>,

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use crate::recordings::Verdict;
 
-/// The programs that the placeholders `JOB` and `HOLD` expand to, and what they print.
+/// The shell commands that replace the `JOB` and `HOLD` placeholders. Both print `RAN` on startup.
 pub(crate) const JOB: &str = "sh -c 'echo RAN; exit ${1:-0}' job";
 pub(crate) const HOLD: &str = "sh -c 'echo RAN; exec cat'";
 const RAN: &str = "RAN\n";
@@ -59,7 +59,7 @@ impl Running {
         kill_process(id.unwrap(), Signal::TERM).unwrap();
     }
 
-    /// Closes the standard input, and waits for the command.
+    /// Closes the command's stdin and waits for it to exit.
     pub(crate) async fn end(mut self) -> Ended {
         drop(self.child.stdin.take());
         let (code, stderr) = match timeout(SOON, self.child.wait_with_output()).await {

@@ -28,18 +28,18 @@ pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) verdict: Verdict,
     pub(crate) outcome: String,
-    /// The command's message. It is only displayed, and isn't recorded or compared.
+    /// The command's diagnostic output. It is shown in reports, but isn't recorded or compared.
     pub(crate) message: String,
 }
 
-/// The variants are ordered from best to worst.
+/// Classifies the outcome of a command. The variants are ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Verdict {
     /// The command did its work or gave a normal response, such as "the lock is busy".
     Works,
     /// The command reported an error, lost its lock, or did nothing.
     Fails,
-    /// The command ran a program twice that should have run only once.
+    /// The wrapped program ran twice when it should have run only once.
     Repeats,
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn table_of(row: &str) -> &str {
     row.split_once(": ").map_or(row, |(table, _)| table)
 }
 
-/// Returns the commits that have a recording.
+/// Returns the commit hashes of the releases whose outcomes have been recorded.
 pub(crate) fn releases() -> Vec<String> {
     read_all().into_keys().collect()
 }
@@ -106,7 +106,7 @@ pub(crate) fn read(release: &str) -> Vec<Step> {
     read_all().remove(release).unwrap_or_default()
 }
 
-/// Replaces the outcomes that are recorded for one release and one table of setups.
+/// Overwrites a release's recorded outcomes for one group of setups.
 pub(crate) fn replace(release: &str, table: &str, new: Vec<Step>) {
     static WRITER: Mutex<()> = Mutex::new(());
     let _writer = WRITER.lock().unwrap();
@@ -140,8 +140,8 @@ fn read_all() -> Recordings {
 }
 
 fn to_text(recordings: &Recordings) -> String {
-    // Group the releases by their outcome for each command line, and keep the command lines of each
-    // setup in order.
+    // For each command line, group together the releases that had the same outcome. Preserve the
+    // order of the commands within each setup.
     let mut merged: Vec<(&Step, BTreeMap<String, Vec<&str>>)> = Vec::new();
     for (release, steps) in recordings {
         for step in steps {
@@ -174,7 +174,8 @@ mod tests {
     use crate::compare::{differences, report};
     use crate::exceptions::EXCEPTIONS;
 
-    /// The setups that worked in commit 33a606b and broke in commit 2e3d392.
+    /// Known regressions. These setups worked in one release (33a606b) and broke in a later one
+    /// (2e3d392).
     const REGRESSIONS: &[&str] = &[
         "file: a folder named MSSQL$PROD",
         "flags: --quiet beside variables of the application",
@@ -188,9 +189,9 @@ mod tests {
         "zookeeper: a root with the rights crw",
     ];
 
-    /// Proves that the comparison can detect real regressions. Use `--nocapture` to print them.
+    /// Checks that the comparison detects real regressions. Run with `--nocapture` to see them.
     #[test]
-    fn the_comparison_detects_the_known_regressions_in_commit_2e3d392() {
+    fn comparing_two_earlier_releases_detects_their_known_regressions() {
         let found = differences("33a606b", &read("33a606b"), &read("2e3d392"));
         println!("{}", report(&found, "2e3d392"));
         for row in REGRESSIONS {
@@ -204,7 +205,8 @@ mod tests {
         assert!(to_text(&read_all()) == fs::read_to_string(FILE).unwrap());
     }
 
-    /// Catches exceptions with a misspelled table name, which no other test would ever look at.
+    /// Catches typos in an exception's table name. Such an exception would otherwise be silently
+    /// ignored, because each test only applies the exceptions for its own table.
     #[test]
     fn each_exception_refers_to_a_recorded_setup_and_gives_a_reason() {
         let steps: Vec<_> = releases().iter().flat_map(|it| read(it)).collect();

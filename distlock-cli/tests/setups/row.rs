@@ -50,13 +50,13 @@ impl<'a> Row<'a> {
         self
     }
 
-    /// Runs a command. The outcome consists of the exit code and how many times its program ran.
+    /// Runs a command, and records its exit code and how many times the wrapped program ran.
     pub(crate) async fn run(&self, line: &str) {
         let ended = self.output(line).await;
         self.push_run(line, &ended);
     }
 
-    /// Runs a command twice, and expects its program to run at most once.
+    /// Runs a command twice, and expects the wrapped program to run at most once.
     pub(crate) async fn run_twice(&self, line: &str) {
         let first = self.output(line).await;
         let second = self.output(line).await;
@@ -80,7 +80,7 @@ impl<'a> Row<'a> {
         self.push(line, verdict, outcome, &ended.stderr);
     }
 
-    /// Runs a command that prints a report. The outcome records whether the report contains `text`.
+    /// Runs a command, and records whether its output contains `text`.
     pub(crate) async fn look_for(&self, line: &str, text: &str) {
         let ended = self.output(line).await;
         let has_text = ended.stdout.contains(text);
@@ -96,7 +96,8 @@ impl<'a> Row<'a> {
         self.push("doctor", verdict, ended.exit(), &ended.stdout);
     }
 
-    /// Runs `schedule` until its program has run, and then stops it as a service manager would.
+    /// Starts a `schedule` command, waits for the job to run, and then stops the command with
+    /// SIGTERM, as a service manager would.
     pub(crate) async fn schedule(&self, line: &str) {
         let running = self.start(line).await;
         running.terminate();
@@ -109,7 +110,7 @@ impl<'a> Row<'a> {
         self.push(line, verdict, outcome, &ended.stderr);
     }
 
-    /// Starts a command, and waits until its program is running or the command has exited.
+    /// Starts a command, and waits until the wrapped program is running or the command has exited.
     pub(crate) async fn start(&self, line: &str) -> Running {
         let mut running = self.spawn(line);
         running.until_program_runs().await;
@@ -123,8 +124,8 @@ impl<'a> Row<'a> {
         self.push_run(&line, &ended);
     }
 
-    /// Records something that the test has read directly from the store, such as the names of its
-    /// records.
+    /// Records data that the test read directly from the store, such as a list of key names, so
+    /// that it can be compared across releases.
     pub(crate) fn observe(&self, name: &str, fact: &[String]) {
         self.push(name, Verdict::Works, format!("{fact:?}"), "");
     }

@@ -1,4 +1,4 @@
-//! Defines the sequences of commands that are shared by the setups of all stores.
+//! Defines common command sequences that the tests for every store can reuse.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use harness::dns::MovingName;
 
 use crate::row::Row;
 
-/// How long to wait after a host name has moved to another server. This is the interval between two
-/// DNS lookups, plus the holder's `ttl`, plus a margin.
+/// How long to wait after pointing a host name at another server. This is the sum of the DNS
+/// refresh interval, the lock's `ttl` and a safety margin.
 const AFTER_A_MOVE: Duration = Duration::from_secs(5 + 9 + 3);
 
 const PAY: &str = "run paid --idempotent 1h JOB";
@@ -32,7 +32,7 @@ impl Row<'_> {
         self.run_twice(PAY).await;
     }
 
-    /// Holds a lock while other commands find it busy, wait for it and list it.
+    /// Holds a lock while other commands try to acquire it, wait for it and list it.
     pub(crate) async fn lock(&self) {
         let holder = self.start("run held HOLD").await;
         self.run("run held JOB").await;
@@ -59,7 +59,8 @@ impl Row<'_> {
         self.run(decline).await;
     }
 
-    /// Reads what [`Self::use_briefly`] saved. Use this for a full store or a read-only user.
+    /// Reads back the data that [`Self::use_briefly`] saved. Use this to test a store that is out
+    /// of space, or a read-only user.
     pub(crate) async fn inspect(&self) {
         self.run("list").await;
         self.run("list --in-doubt").await;
@@ -68,15 +69,16 @@ impl Row<'_> {
         self.run("status").await;
     }
 
-    /// Holds a lock while the URL's host name moves to a read-only replica. The old primary stays
-    /// healthy, and the replica can't grant locks.
+    /// Holds a lock while the host name in the URL is switched to a read-only replica. The original
+    /// primary stays healthy, and the replica can't grant locks.
     pub(crate) async fn hold_during_move(mut self, name: &MovingName) {
         for (variable, value) in name.environment() {
             self = self.env(variable, &value);
         }
         let holder = self.start("run moved --ttl 9s HOLD").await;
         name.move_to_second();
-        // The holder should keep its lock, so there is no event to wait for. Sleep instead.
+        // Use a fixed sleep, because we expect the lock to stay held and so have no event to wait
+        // for.
         tokio::time::sleep(AFTER_A_MOVE).await;
         self.end(holder).await;
     }

@@ -1,5 +1,5 @@
-//! Collects the outcomes of the setups (*rows*) in one test, and either compares them with those of
-//! the releases or records them.
+//! Collects the outcomes of all the setups (*rows*) in one test. The outcomes are then either
+//! compared with those of earlier releases, or saved as a new recording.
 
 use std::cell::RefCell;
 use std::io::Write;
@@ -29,8 +29,8 @@ impl Table {
         Row::new(self, format!("{}: {name}", self.name), url.into())
     }
 
-    /// Records the outcome of a command line. If the same line runs more than once in a setup, it
-    /// is numbered to keep the names unique.
+    /// Records the outcome of a command line. If the same line runs more than once in a setup, the
+    /// repeats get a suffix such as `#2` to keep the names unique.
     pub(crate) fn push(&self, mut step: Step) {
         let mut steps = self.steps.borrow_mut();
         let line = step.name.clone();
@@ -42,8 +42,8 @@ impl Table {
         steps.push(step);
     }
 
-    /// Finishes the test. Fails if the current command differs from a release and no exception
-    /// covers the difference.
+    /// Finishes the test. Fails if the CLI behaved differently from an earlier release, unless the
+    /// difference is listed in `exceptions.rs`.
     pub(crate) fn finish(&self) {
         let mut steps = self.steps.take();
         steps.sort_by(|one, other| one.row.cmp(&other.row));

@@ -1,4 +1,4 @@
-//! Starts, connects to and injects faults into the stores other than Redis.
+//! Defines a common interface for starting the non-Redis stores and injecting faults into them.
 
 #[cfg(feature = "postgres")]
 mod postgres;
@@ -18,7 +18,7 @@ use crate::settings::Topology;
 use crate::watch;
 use crate::world::World;
 
-/// The servers of a store.
+/// Controls the servers of a non-Redis store during a test run.
 #[async_trait(?Send)]
 pub(crate) trait Backend {
     /// Returns the addresses on which the servers listen for clients.
@@ -27,17 +27,17 @@ pub(crate) trait Backend {
     /// Returns the store's URL for a comma-separated list of addresses.
     fn url(&self, hosts: &str) -> String;
 
-    /// Injects a fault, and heals it.
+    /// Injects a fault, and restores normal operation when the fault's duration is over.
     async fn inject(&self, world: &World, fault: &Fault);
 
-    /// Records the store's locks in the journal until the connection closes.
+    /// Polls the store and logs its locks to the journal, until the connection closes.
     async fn watch(&self, world: &World) {
         let _ = watch::list_locks(world).await;
     }
 
-    /// Keeps recording the intervals in which the servers respond too slowly for the run's time
-    /// limits. The default returns immediately, because for most stores only stalls of the whole
-    /// machine matter.
+    /// Monitors the servers, and records the periods in which they respond too slowly to meet the
+    /// test's time limits. The default implementation does nothing, because for most stores it is
+    /// enough to detect when the whole machine stalls.
     async fn measure_stalls(&self, _stalls: &mut Vec<Stall>) {}
 
     /// Returns how many requests distlock has sent. A backend that implements `measure_stalls` must
@@ -46,7 +46,7 @@ pub(crate) trait Backend {
         None
     }
 
-    /// Returns the names of all holder and waiter entries.
+    /// Returns the names of the store's entries for current lock holders and waiters.
     async fn entries(&self) -> Vec<String>;
 
     fn logs(&self) -> Vec<String>;

@@ -12,7 +12,8 @@ use crate::scale;
 use crate::settings::{Plant, Topology};
 use crate::world::World;
 
-/// The number of threads in the first client and in its replacements.
+/// The number of runtime threads for the first client, and for any client that replaces it. The
+/// other clients are single-threaded.
 const THREADS: u32 = 4;
 
 pub(crate) struct Clients {
@@ -81,8 +82,8 @@ impl Clients {
         clock: Option<&FakeClock>,
     ) -> (u64, Child) {
         let number = self.count.fetch_add(1, Ordering::Relaxed);
-        // Let some PostgreSQL clients connect directly, because only a client without a proxy
-        // prepares its statements.
+        // Let some PostgreSQL clients bypass the proxy, because distlock only uses prepared
+        // statements on direct connections.
         let is_direct = world.topology == Topology::Postgres && number % 5 == 4;
         let links: &[Proxy] = if is_direct { &[] } else { links };
         let config = ClientConfig {
@@ -93,8 +94,8 @@ impl Clients {
             seed: self.seed.wrapping_add(number),
             acks: world.acks,
             scale: scale::get(),
-            // Give one client several threads, because only then do calls race for a connection, a
-            // batch or a local queue.
+            // Make one client multi-threaded, to test races between calls that share a connection,
+            // a request batch or an in-process wait queue.
             threads: if at == 0 { THREADS } else { 1 },
             topology: world.topology,
             plant: self.plant,

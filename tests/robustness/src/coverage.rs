@@ -1,4 +1,4 @@
-//! Checks that a run has covered enough cases to prove something.
+//! Checks that a run exercised enough scenarios for a pass to be meaningful.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,8 +17,8 @@ use crate::timestamp::Timestamp;
 #[derive(Debug)]
 pub(crate) struct Coverage(BTreeMap<String, usize>);
 
-/// The calls for each kind of lock, with a threshold. Once that many locks of a kind have been
-/// granted, each call of that kind must have been granted at least once.
+/// The calls grouped by lock type, with a threshold for each group. Once a group has acquired that
+/// many locks in total, every call in the group must have acquired a lock at least once.
 const KINDS: [(&[Call], usize); 7] = [
     (&EXCLUSIVE, 200),
     (&READERS_AND_WRITERS, 100),
@@ -41,8 +41,9 @@ const ALWAYS_WITH_RESULTS: [&str; 3] = [
     "an outcome of a job saved",
 ];
 
-/// The cases that occur rarely. Each entry has a name, an index into [`KINDS`], and a threshold.
-/// The case is only required once that many locks of that kind have been granted.
+/// Rare cases, which are only required in runs with enough activity. Each entry contains the case's
+/// name, the index of a group in [`KINDS`], and the number of locks that the group must acquire
+/// before the case is required.
 const RARE: [(&str, usize, usize); 9] = [
     ("stopped after `max_hold`", 0, 200),
     ("passed on within a process", 0, 600),
@@ -55,7 +56,7 @@ const RARE: [(&str, usize, usize); 9] = [
     ("refused a spent ticket", 6, 20),
 ];
 
-/// A worker's call in progress.
+/// The call that a worker is currently making.
 struct Current<'a> {
     name: &'a str,
     key: &'a str,
@@ -238,8 +239,8 @@ impl Coverage {
             }
             let before = last.insert((client(hold), &hold.key), hold);
             if let (Some(before), Some(leased)) = (before, leased.get(&*hold.token)) {
-                // The lock was handed over within the process if its lease was requested before the
-                // previous holder started.
+                // If this holder's lease was requested before the previous holder even started, the
+                // two share a lease, which means that the lock was handed over within the process.
                 if worker(before) != worker(hold)
                     && before.to <= hold.from
                     && leased.since <= before.from
@@ -266,7 +267,7 @@ fn granted(call: &str) -> String {
     format!("granted {call}")
 }
 
-/// Returns the names under which these calls are counted in the coverage, without duplicates.
+/// Returns the names of the coverage counters for these calls, without duplicates.
 fn names(calls: &[Call]) -> BTreeSet<String> {
     calls
         .iter()
@@ -274,7 +275,8 @@ fn names(calls: &[Call]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns how many `grant` lines a call needs to count as covered.
+/// Returns how many `grant` lines a call must log before it counts as covered. Nested calls need
+/// three, to show that the inner calls also ran.
 fn needed(call: &str) -> usize {
     let with_inner = [
         Call::Nested,
@@ -290,7 +292,7 @@ fn needed(call: &str) -> usize {
     }
 }
 
-/// Counts the holders of this kind that held `key` at the time `at`.
+/// Counts how many holders of the given kind held `key` at time `at`.
 fn held(holds: &[Hold], key: &str, kind: Kind, at: Timestamp) -> usize {
     holds
         .iter()
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_with_enough_acquisitions_must_cover_every_kind_of_call() {
+    fn coverage_requires_every_kind_of_call_once_enough_locks_have_been_acquired() {
         let missing = |calls: usize, topology| {
             let calls = "1 0.1 call Tried 1\n1 0.1 grant a 1\n1 0.1 done ok\n".repeat(calls);
             let coverage = Coverage::of(&read(&calls), &[], topology);
@@ -361,7 +363,7 @@ mod tests {
         }
     }
 
-    /// The run must also cover at-most-once calls.
+    /// Also checks that at-most-once calls are part of the required coverage.
     #[test]
     fn a_kubernetes_run_must_cover_idempotent_calls_but_not_shared_locks() {
         let Coverage(counts) = Coverage::of(&[], &[], Topology::Kubernetes);
@@ -382,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_error_covers_the_semaphore_limit_only_if_all_permits_are_taken() {
+    fn a_busy_error_counts_as_hitting_the_semaphore_limit_only_if_all_permits_are_taken() {
         let journal = "1 0.1 call PermitTried 0\n20 0.1 done busy\n";
         let two = "10 start a p3 p:0\n10 start b p3 p:0\n30 step a p3 p:0\n30 step b p3 p:0\n";
         let three = format!("{two}11 start c p3 p:0\n30 step c p3 p:0\n");
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_writer_is_counted_only_while_two_readers_hold_the_lock() {
+    fn writer_contention_counts_as_covered_only_if_two_readers_hold_the_lock() {
         let log = "10 start a r rw:0\n12 start b r rw:0\n30 step a r rw:0\n30 step b r rw:0\n";
         let waiting = |at| {
             seen(
@@ -409,9 +411,10 @@ mod tests {
         assert_eq!(seen("a reader beside a reader", "", log), 1);
     }
 
-    /// In a handover, the lease was requested before the previous holder started.
+    /// A lock that is handed over within a process keeps its lease, so the lease's request time is
+    /// earlier than the start of the previous holder.
     #[test]
-    fn a_handover_is_detected_from_the_time_its_lease_was_requested() {
+    fn a_lock_counts_as_handed_over_if_its_lease_predates_the_previous_holder() {
         let log =
             "900000000 start 0.1/a x k\n900000010 step 0.1/a x k\n900000020 start 0.2/b x k\n";
         let journal = |asked| {

@@ -1,4 +1,4 @@
-//! Parses the journal into events, and derives each holder's lease from them.
+//! Parses the journal into events, and uses them to reconstruct each lock holder's lease.
 //!
 //! A line is `<stamp> <who> <word> <fields>`. [`What`] lists the words. All timestamps, and all
 //! times in the fields, are nanoseconds of `CLOCK_MONOTONIC`. All processes share that clock, and
@@ -35,13 +35,13 @@ pub(crate) struct Event {
     pub(crate) what: What,
 }
 
-/// What a journal line records. Each variant's comment begins with the line's format.
+/// The type and contents of a journal line. Each variant's documentation begins with its format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum What {
     /// `call <function> <number>`: a worker starts a call. The number identifies its first key.
     Call(String),
-    /// `acquired <key>`: a client has received the store's grant or transfer of a lock. A hand-over
-    /// within the process has no such line.
+    /// `acquired <key>`: the store has confirmed that a client acquired a lock, or that a lock was
+    /// transferred to the client. This isn't logged for handovers within a process.
     Acquired(String),
     /// `grant <holder> <fence>`: a locked function starts. There is one line for each of its keys.
     /// `fence` is its fencing token, or `-` if it has none.
@@ -49,18 +49,19 @@ pub(crate) enum What {
         holder: String,
         fence: Option<u64>,
     },
-    /// `believes <token> <until>`: a locked function has read its lease, whose deadline is `until`.
-    /// The function writes this line when it starts, and whenever it sees that a renewal has moved
-    /// the deadline.
+    /// `believes <token> <until>`: a locked function believes that its lease is valid until
+    /// `until`. The function logs this when it starts, and whenever it sees that the lease has been
+    /// renewed.
     Deadline {
         token: String,
         until: Timestamp,
     },
-    /// `looked <sent>`: the watcher took a snapshot of the store between `sent` and the timestamp.
-    /// The snapshot's `stands` lines follow, with the same timestamp.
+    /// `looked <sent>`: the watcher took a snapshot of the store at some point between `sent` and
+    /// this line's timestamp. The locks in the snapshot follow as `stands` lines with the same
+    /// timestamp.
     Snapshot(Timestamp),
-    /// `listed <sent>`: like `looked`, but from `LockManager::list`. A listing is not a snapshot,
-    /// and its expiry times may come from a client's wall clock.
+    /// `listed <sent>`: like `looked`, but the locks were read with `LockManager::list`. The
+    /// listing isn't atomic, and its expiry times may be based on a client's wall clock.
     Listed(Timestamp),
     /// `stands <key> <token> <owner> <until>`: the watcher has seen a lock, or one holder of a
     /// shared lock. If the line follows a `looked` line, `until` is an upper bound on the lock's
@@ -80,7 +81,8 @@ pub(crate) enum What {
         key: String,
         by: Duration,
     },
-    /// `done <outcome>`: a worker's call has ended, for example as `ok`, `dropped` or `lost Gone`.
+    /// `done <outcome>`: a worker's call has ended. Typical outcomes are `ok`, `dropped` and
+    /// `lost Gone`.
     Done(String),
     /// `write <register> <fence> <value>`: a locked function is about to send a write with its
     /// fencing token.
@@ -89,31 +91,33 @@ pub(crate) enum What {
         fence: u64,
         value: u64,
     },
-    /// `wrote <1 or 0>`: the register has accepted or rejected the worker's write.
+    /// `wrote <1 or 0>`: the worker's write was accepted (`1`), or rejected because of its fencing
+    /// token (`0`).
     Wrote(bool),
     /// `read <register>`: a worker is about to send a read. `was <value>` records the reply.
     Read {
         register: String,
     },
     Was(u64),
-    /// `saved <key> <token>`: the store has confirmed that it saved the result of this acquisition.
+    /// `saved <key> <token>`: the store has confirmed that it saved the result of the call that
+    /// held the lock with this token.
     Saved {
         key: String,
         token: String,
     },
-    /// `settled <token>`: a client is about to release an order's lock without a result to save. If
-    /// the call had a result, the store has saved or rejected it by now.
+    /// `settled <token>`: a client is about to release an order's lock, and the request doesn't
+    /// include a result. If the call produced a result, the store has already saved or rejected it.
     Settled {
         token: String,
     },
-    /// `slow <token> <began>`: a release, or a renewal that saves a result, has returned after more
-    /// than 100 ms. It may have failed.
+    /// `slow <token> <began>`: a release, or a renewal that saves a result, took more than 100 ms.
+    /// This is logged whether the request succeeded or failed.
     SlowRelease {
         token: String,
         began: Timestamp,
     },
-    /// `unsettled <key> <token> <began>`: a release has completed, but a delayed request may still
-    /// set the lock. This line and `unreleased` are only used to print timelines.
+    /// `unsettled <key> <token> <began>`: a release has completed, but an earlier, delayed request
+    /// could still acquire the lock. This line and `unreleased` are only used to print timelines.
     Unsettled {
         key: String,
         token: String,
@@ -125,22 +129,22 @@ pub(crate) enum What {
         token: String,
         began: Timestamp,
     },
-    /// `got <key> <token>`: an idempotent call has returned the result that was computed under this
-    /// token.
+    /// `got <key> <token>`: an idempotent call has returned a result. `token` identifies the lock
+    /// holder that computed it.
     Got {
         key: String,
         token: String,
     },
     /// `effect <key> <since> <marked>`: the function of an at-most-once call has performed its side
-    /// effect. The call began at `since`, and its function at `marked`.
+    /// effect. The call began at `since`, and the function started running at `marked`.
     Effect {
         key: String,
         since: Timestamp,
         marked: Timestamp,
     },
-    /// `paused <effect> <settled>`: a client was paused while writing an `effect` line, whose
-    /// timestamp is `effect`. The write only returned after `settled`, which is the lease's
-    /// deadline plus `settle`.
+    /// `paused <effect> <settled>`: a client was paused while it was performing a side effect.
+    /// `effect` is the timestamp of the `effect` line. The client didn't finish writing that line
+    /// until after `settled`, which is the lease deadline plus the `settle` period.
     Paused {
         effect: Timestamp,
         settled: Timestamp,
@@ -152,24 +156,24 @@ pub(crate) enum What {
         token: String,
         sent: Timestamp,
     },
-    /// `resumes <token>`: a worker is about to use the ticket whose lock has this token.
+    /// `resumes <token>`: a worker is about to try to resume the suspended lock with this token.
     Resumes(String),
-    /// `resumed <key> <token>`: the ticket for the lock with this token has been accepted, and the
-    /// worker is about to start its locked function.
+    /// `resumed <key> <token>`: a worker has resumed the suspended lock with this token, and is
+    /// about to start its work.
     Resumed {
         key: String,
         token: String,
     },
-    /// `asked <1 or 0>`: `recover` has searched for an earlier effect, and `1` means that it found
-    /// an effect.
+    /// `asked <1 or 0>`: `recover` has looked for the side effect of an earlier attempt, and either
+    /// found it (`1`) or didn't (`0`).
     Asked(bool),
     /// `replayed`: the HTTP layer has replayed a saved response.
     Replayed,
     /// `began <key>`: a run of the job has begun. The key contains the time for which the run was
     /// scheduled, or at which it was triggered.
     Began(String),
-    /// `finished <key>`: the function of a job run has completed. The run's outcome isn't saved
-    /// yet.
+    /// `finished <key>`: the job's function has returned, but the outcome of the run hasn't been
+    /// saved yet.
     Finished(String),
     /// `skipped <key>`: a client is about to record this run as skipped in the job's history.
     Skipped(String),
@@ -180,8 +184,8 @@ pub(crate) enum What {
         time: u64,
     },
     /// `entry <outcome> <due> <count>`: the job's history has a new entry for the run that was
-    /// scheduled for `due`. An entry for skipped runs covers `count` runs, the last of which was
-    /// scheduled for `due`.
+    /// scheduled for `due`. Consecutive skipped runs share one entry, in which case `count` is
+    /// their number and `due` refers to the last one.
     Entry {
         is_skip: bool,
         due: u64,
@@ -192,13 +196,14 @@ pub(crate) enum What {
     Count {
         counter: String,
     },
-    /// `counted <value>`: the server has confirmed the write of the worker's increment.
+    /// `counted <value>`: the worker has successfully written the incremented counter value.
     Counted(u64),
-    /// `fault <text>`: an injected fault starts or ends, or the last fault is over.
+    /// `fault <text>`: marks the start or end of an injected fault, or the end of all fault
+    /// injection.
     Fault(String),
     /// `lost ..`: a server may have lost locks or results.
     Lost(Loss),
-    /// `broken ..`: a fault has happened. The line records what it hit, and when it began and
+    /// `broken ..`: records which client or server a fault affected, and when the fault began and
     /// ended.
     Broken(Broken),
     /// `ahead ..`: a server's wall clock was ahead, and has been set back.
@@ -373,8 +378,8 @@ fn of_main_process(word: &str, rest: &str) -> Option<What> {
     })
 }
 
-/// The period from the start of a locked function to the last work that it logged. This is a
-/// [`holders::Hold`] whose times are converted to [`Timestamp`].
+/// The period during which a function was known to be using a lock, from its start to the last work
+/// that it logged. This is [`holders::Hold`] with the times converted to [`Timestamp`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hold {
     /// The holder's name.
@@ -405,25 +410,25 @@ pub(crate) fn holds(log: &str) -> Vec<Hold> {
 /// A holder's lease, as the locked function saw it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leased {
-    /// When the client sent the request on which the locked function's first lease deadline is
-    /// based. The store may have granted the lock at any time after that. For a lock that was
-    /// handed over or re-entered, the request may be a renewal.
+    /// When the client sent the request for the lease that the function started with. The store may
+    /// have granted the lock at any later time. If the lock was handed over or re-entered, this
+    /// request may have been a renewal.
     pub(crate) since: Timestamp,
-    /// The token of the acquisition.
+    /// The random token that identifies this acquisition of the lock.
     pub(crate) token: String,
     /// Whether the watchdog renews the lease. It doesn't for `Unwatched` calls.
     pub(crate) is_renewed: bool,
-    /// The lease deadlines that the locked function saw. Each pair contains the timestamp of a
-    /// `believes` line and the deadline in it.
+    /// The lease deadlines that the function logged in its `believes` lines, as pairs of the log
+    /// time and the deadline.
     pub(crate) deadlines: Vec<(Timestamp, Timestamp)>,
 }
 
-/// Returns the lease of each holder, by the holder's name. A holder has no entry if it wrote no
-/// `believes` line, for example because its lease had already expired.
+/// Returns each holder's lease, keyed by holder name. Holders that never logged a lease deadline
+/// are omitted. This can happen if the lease expired before the function started.
 pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
-    // Maps each worker to its current locked function: the holder names (one per key), and whether
-    // the function has written a `believes` line yet. Any `grant` line after that belongs to the
-    // worker's next function.
+    // For each worker, track the holder names of its current function (one per key), and whether
+    // that function has logged a lease deadline yet. Once it has, the next `grant` line must be the
+    // start of a new function.
     let mut current: BTreeMap<&str, (Vec<&str>, bool)> = BTreeMap::new();
     let (mut leased, mut unwatched) = (BTreeMap::<&str, Leased>::new(), BTreeSet::new());
     for event in events {
@@ -461,9 +466,9 @@ pub(crate) fn leased(events: &[Event]) -> BTreeMap<&str, Leased> {
     leased
 }
 
-/// Returns the send time of the request that gave a lease the deadline `until`.
+/// Works out when a lease was requested from its deadline, `until`.
 pub(crate) fn since(until: Timestamp) -> Timestamp {
-    // The library subtracts 1 % of the ttl and 2 ms from each lease, for clock drift.
+    // distlock shortens each lease by 1% of the ttl plus 2 ms, to allow for clock drift.
     let drift = ttl() / 100 + Duration::from_millis(2);
     until.saturating_sub(ttl().saturating_sub(drift))
 }

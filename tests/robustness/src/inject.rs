@@ -1,4 +1,4 @@
-//! Injects the faults of a plan one at a time, and heals each after its planned duration.
+//! Injects the planned faults one at a time, and undoes each one after its planned duration.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,8 @@ use crate::settings::Topology;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// Injects faults into clients and their links. Returns how many it injected.
+/// Injects faults into the clients and their network connections. Returns the number of faults
+/// injected.
 pub(crate) async fn break_clients(
     world: &World,
     clients: &mut Clients,
@@ -32,7 +33,7 @@ pub(crate) async fn break_clients(
 }
 
 /// Injects faults until the deadline, and returns how many it injected. The `inject` callback
-/// returns what the fault hit, in the format of [`Broken::who`].
+/// returns the affected client or server, in the format of [`Broken::who`].
 async fn inject_in_order(
     world: &World,
     faults: &[Fault],
@@ -41,7 +42,7 @@ async fn inject_in_order(
 ) -> usize {
     let mut made = 0;
     for fault in faults {
-        // The plan also sets the pause before each fault.
+        // Wait for the planned delay before this fault.
         sleep(fault.after).await;
         if Instant::now() >= until {
             break;
@@ -145,7 +146,7 @@ fn slow(links: &[Proxy], millis: u64) {
     }
 }
 
-/// Injects faults into servers. Returns how many it injected.
+/// Injects faults into the servers. Returns the number of faults injected.
 pub(crate) async fn break_servers(world: &World, faults: &[Fault], until: Instant) -> usize {
     inject_in_order(world, faults, until, async |fault| {
         of_server(world, fault).await;
@@ -240,7 +241,8 @@ async fn inject(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Journals that a server may have lost data between `from` and `to`, and answered again at `back`.
+/// Logs to the journal that a server may have lost data between `from` and `to`. `back` is when it
+/// started responding again.
 fn journal_loss(world: &World, why: &str, keys: Vec<String>, [from, to, back]: [Timestamp; 3]) {
     world.journal.note_at(
         from,
@@ -289,8 +291,8 @@ async fn replace(world: &World, server: &Server, fault: &Fault) {
         }
         FaultKind::Crash => {
             server.kill();
-            // No more data can be lost after this point, because the new primary grants all later
-            // locks. No client returns to the old primary.
+            // Locks acquired after this point can't be lost, because they are all granted by the
+            // new primary. Clients never reconnect to the old one.
             let to = Timestamp::now();
             world.wait_for_successor(server).await;
             journal_failover(world, server, keys, [from, to, Timestamp::now()]).await;
@@ -332,7 +334,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
         return server.relaunch().await;
     }
     if world.topology == Topology::Redlock {
-        // A Redlock server that has lost its data must stay down until all its grants have expired.
+        // A Redlock server that loses its data must stay down until all the locks that it granted
+        // have expired.
         server.kill();
         sleep(fault.lasts.max(ttl() + scaled_millis(300))).await;
         return server.restart().await;
@@ -376,8 +379,8 @@ async fn restart(world: &World, server: &Server, fault: &Fault) {
     }
 }
 
-/// Changes the clock of the server that stores `keys`, and restores it after the fault. One of
-/// these two changes moves the clock forward, which makes the existing leases expire early.
+/// Shifts the clock of the server that stores `keys`, and restores it after the fault. Either the
+/// shift or the restore moves the clock forward, which makes existing leases expire early.
 pub(crate) async fn step(
     world: &World,
     clock: &FakeClock,
@@ -411,7 +414,8 @@ pub(crate) async fn step(
             sleep(fault.lasts).await;
         }
     }
-    // After the clock has jumped back, the fencing tokens that were issued earlier are ahead of it.
+    // Once the clock has jumped back, the fencing tokens issued before the jump are in the future,
+    // because tokens are derived from the server's time.
     let by = Duration::from_secs(seconds.unsigned_abs());
     let [from, to] = if seconds > 0 {
         [begin, Timestamp::now()]
@@ -420,8 +424,9 @@ pub(crate) async fn step(
     };
     world.note(&Ahead { from, to, by }.line());
     if world.topology == Topology::Redlock {
-        // Fencing tokens are now ahead by `by`. Delay the next fault until the clocks have caught
-        // up, because the tokens keep increasing only if the clocks agree or no data is lost.
+        // The clock jump pushed the fencing tokens into the future. Wait for the clocks to catch up
+        // before the next fault, because losing data before then could make the tokens go
+        // backwards.
         sleep(fault.lasts + by).await;
     }
 }

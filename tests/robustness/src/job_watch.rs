@@ -12,19 +12,20 @@ use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 use crate::world::World;
 
-/// The pause between two reads. The job's history covers at least ten seconds.
+/// The polling interval. The job's history covers at least ten seconds, so no entries are missed.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How long the job may go without progress after the last fault. A client's scheduler backs off
-/// for 10 s after the store has rejected a request, and waits 6 s after a run that was scheduled by
-/// a wrong clock.
+/// How long the job may take to start making progress again after the last fault. A scheduler backs
+/// off for 10 s when the store rejects a request, and waits 6 s after a run that was scheduled by a
+/// client with a wrong clock.
 const RECOVERY: Duration = Duration::from_secs(30);
 
-/// Journals the job's history.
+/// Polls the job's history and logs it to the journal.
 pub(crate) struct JobWatcher<'a> {
     world: &'a World,
     locks: Option<LockManager>,
-    /// The journal lines for the entries in the most recently read history.
+    /// The history entries from the previous poll, formatted as journal lines. Used to detect new
+    /// entries.
     known: BTreeSet<String>,
 }
 
@@ -45,9 +46,9 @@ impl JobWatcher<'_> {
         }
     }
 
-    /// Waits until a run that was scheduled after `since` has succeeded or was skipped. Returns a
-    /// description of the problem if that doesn't happen in time. The job's interval doesn't grow
-    /// with the time scale, so on a slow store every run may be skipped.
+    /// Waits until a run scheduled after `since` has either succeeded or been skipped, and returns
+    /// an error message on timeout. Skipped runs count as progress because the job's interval is
+    /// fixed regardless of the time scale, so a slow store may cause every run to be skipped.
     pub(crate) async fn wait_for_progress(&mut self, since: SystemTime) -> Option<String> {
         if !self.world.topology.has_results() {
             return None;
@@ -76,8 +77,9 @@ impl JobWatcher<'_> {
         self.read().await;
     }
 
-    /// Reads the history without the triggered runs, and journals its new entries. Returns an empty
-    /// list if the store is unreachable or doesn't know the job.
+    /// Reads the history of scheduled runs, ignoring manually triggered ones, and logs any new
+    /// entries to the journal. Returns an empty list if the store is unreachable or has no record
+    /// of the job.
     async fn read(&mut self) -> Vec<JobRunStatus> {
         let (sent, time) = (Timestamp::now(), seconds(SystemTime::now()));
         let Some(mut history) = self.history().await else {

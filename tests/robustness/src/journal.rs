@@ -2,10 +2,10 @@
 //!
 //! A line is `<stamp> <who> <what>`. The timestamp is a [`Timestamp`]. `who` is a worker
 //! (`<client>.<task>`), a client, or `-` for the main process. Each line is one write to a file
-//! opened with `O_APPEND`, so lines never interleave, and a killed process loses none.
+//! opened with `O_APPEND`, so lines never interleave, and nothing is lost when a process is killed.
 //!
-//! The locked functions record their steps of work in a second file, the harness's log of holders,
-//! which uses the same clock.
+//! Locked functions also log their progress to a second file, using `harness::holders`. Both files
+//! use the same clock.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;

@@ -1,5 +1,5 @@
 //! Defines how the journal records the injected faults. The checks use these records to decide
-//! whether a fault explains a broken rule, in which case the guarantees allow it.
+//! whether an apparent violation was caused by a fault that distlock's guarantees don't cover.
 //!
 //! - A [`Loss`] (`lost` line) records that a server may have lost locks or results, through a
 //!   restart, a failover, a flush or a clock jump. Nothing else can explain two holders of one
@@ -13,10 +13,10 @@
 //!
 //! The fault injector writes these lines based on what it did and on the measured replication lag.
 //! It can't tell which entries a server really lost, so each [`Loss`] covers every lock that may
-//! have been affected. The report limits how much of a run these records may cover
-//! ([`Failed::share_of_time`]).
+//! have been affected. To keep the test meaningful, the report limits how much of a run may be
+//! exempt because of possible data loss ([`Failed::share_of_time`]).
 //!
-//! All durations here assume time scale 1.
+//! The durations in this module are given for a time scale of 1.
 
 mod failed;
 mod stall;
@@ -30,24 +30,25 @@ use crate::client::{MARK, ttl};
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The [`Loss::why`] for a jump of a server's clock, which can make locks expire early but doesn't
+/// The [`Loss::why`] value for a server clock jump, which can make locks expire early but doesn't
 /// delete any data. A forward jump is always recorded as a [`Loss`]. A backward jump is only
-/// recorded on Redis, where it can drop a shared lock.
+/// recorded on Redis, where it can cause a shared lock to be dropped.
 pub(crate) const STEP: &str = "step of the clock";
-/// The [`Loss::why`] for a forward jump of one Redlock server's clock. Locks expire early on that
-/// server only.
+/// The [`Loss::why`] value for a forward clock jump on one Redlock server. Locks expire early on
+/// that server only.
 pub(crate) const STEP_OF_ONE: &str = "step of one of several clocks";
-/// The [`Loss::why`] of a failover in which `replica_acks` covers all replicas. The new primary has
-/// each confirmed grant and result, but may be missing renewals.
+/// The [`Loss::why`] value for a failover when `replica_acks` requires every replica to acknowledge
+/// writes. The new primary has all acknowledged locks and results, but may be missing renewals.
 pub(crate) const CONFIRMED_FAILOVER: &str =
     "failover, after all replicas had confirmed what was granted";
-/// The [`Loss::why`] of a failover to a replica that had all writes up to [`Loss::from`].
+/// The [`Loss::why`] value for a failover to a replica that had received all writes up to
+/// [`Loss::from`].
 pub(crate) const FAILOVER: &str = "failover";
-/// The [`Loss::why`] of a restart from a snapshot that was taken after [`Loss::from`]. Each lock in
-/// the snapshot comes back with the expiry that it had then.
+/// The [`Loss::why`] value for a restart from a snapshot taken after [`Loss::from`]. Locks are
+/// restored with the expiry times that they had in the snapshot.
 pub(crate) const SAVED: &str = "back with what was saved";
 
-/// How long a holder may take to notice a lost lock, once the server answers again. Its next
+/// How long a holder may take to notice a lost lock, once the server is reachable again. Its next
 /// renewal is due within a third of the ttl (267 ms), and the reply arrives within the command
 /// timeout (400 ms).
 const DETECTION: Duration = Duration::from_millis(267 + 400);
@@ -58,28 +59,30 @@ const SLACK: Duration = Duration::from_millis(50);
 /// requests still arrive, and lost requests time out and are retried. PostgreSQL also has to start
 /// a process for each new connection.
 const RECOVERY: Duration = Duration::from_secs(1);
-/// Like [`RECOVERY`], but for faults of servers other than PostgreSQL. Redis processes its backlog
-/// immediately, so clients only have to reconnect.
+/// A shorter version of [`RECOVERY`] for server faults on every store except PostgreSQL. Redis
+/// processes its backlog immediately, so clients only need time to reconnect.
 const SERVER_RECOVERY: Duration = Duration::from_millis(200);
 
 /// A fault in which a server may have lost locks or results.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
-    /// The cause. Any string other than the five constants above means that all data may be lost.
+    /// The cause of the loss. If it isn't one of the five constants above, the checks assume that
+    /// all data may have been lost.
     pub(crate) why: String,
     /// The data loss happened between `from` and `to`. It doesn't affect locks that were granted
     /// after `to`.
     pub(crate) from: Timestamp,
     pub(crate) to: Timestamp,
-    /// When the server, or its successor, answered again.
+    /// When the server, or its replacement after a failover, started responding again.
     pub(crate) back: Timestamp,
-    /// What the affected cluster node serves: the keys of the test's fixed locks, and its hash
-    /// slots as `<first>-<last>` or `<slot>`. Empty if the loss affects all keys.
+    /// The lock keys and hash slots on the affected cluster node. Only the test's fixed set of lock
+    /// keys is listed, and slots are written as `<first>-<last>` or `<slot>`. An empty list means
+    /// that all keys are affected.
     pub(crate) keys: Vec<String>,
 }
 
 impl Loss {
-    /// Formats the loss as a journal line, without the timestamp and the writer.
+    /// Formats the loss as a journal line, without the leading timestamp and `who` fields.
     pub(crate) fn line(&self) -> String {
         let keys = if self.keys.is_empty() {
             "*".to_owned()
@@ -123,8 +126,8 @@ impl Loss {
         self.why == STEP_OF_ONE
     }
 
-    /// Returns whether confirmed grants survive the loss. Renewals may still be lost, because they
-    /// don't wait for replicas.
+    /// Returns whether locks that the replicas acknowledged survive this fault. Renewals may still
+    /// be lost, because they don't wait for replicas.
     pub(crate) fn keeps_grants(&self) -> bool {
         self.why == CONFIRMED_FAILOVER
     }
@@ -134,20 +137,20 @@ impl Loss {
         self.why == SAVED || self.why == FAILOVER
     }
 
-    /// Returns whether this data loss can destroy a result, or the in-progress marker of an
-    /// at-most-once call, that was saved by `at`.
+    /// Returns whether this fault could have erased a result that was saved at or before `at`. The
+    /// same applies to the in-progress markers of at-most-once calls.
     ///
     /// Three kinds of fault leave results intact. A clock jump moves the time by only a few
-    /// seconds, while results are retained for an hour. With `replica_acks`, replicas confirm a
-    /// result just as they confirm a lock. Finally, a snapshot or a promoted replica contains
-    /// everything that was saved before [`Loss::from`].
+    /// seconds, while results are retained for an hour. A failover loses no results if
+    /// `replica_acks` required every replica to acknowledge them. Finally, a snapshot or a promoted
+    /// replica contains everything that was saved before [`Loss::from`].
     pub(crate) fn forgets_result(&self, at: Timestamp) -> bool {
         !(self.is_step() || self.keeps_grants() || self.keeps_earlier_writes() && at <= self.from)
     }
 
     /// Returns whether this data loss may affect `key`. On a cluster, a charge is affected if the
-    /// node serves the hash slot of its key or of its in-progress marker. Orders and jobs count as
-    /// affected by a loss on any node.
+    /// node serves the hash slot of its key or of its in-progress marker. Order and job keys are
+    /// assumed to be affected regardless of which node lost data.
     pub(crate) fn concerns(&self, key: &str) -> bool {
         if self.keys.is_empty() {
             return true;
@@ -170,12 +173,13 @@ impl Loss {
         ranges.any(|range| range.contains(&slot))
     }
 
-    /// Returns the latest time at which `client` may still use a lock that this loss destroyed.
+    /// Returns the time by which `client` must have stopped using a lock that was lost in this
+    /// fault.
     ///
-    /// The holder stops at its next renewal, [`DETECTION`] after the server is back. If the lock
-    /// isn't renewed, or another fault may delay that renewal, the holder stops when its lease
-    /// expires, one ttl after the loss. Both bounds include [`SLACK`]. A stall delays the renewal
-    /// by its own length.
+    /// Normally, the holder notices at its next renewal, within [`DETECTION`] of the server coming
+    /// back. If renewal is turned off or could be delayed by another fault, the holder has until
+    /// its lease expires, one ttl after the loss. Both limits include [`SLACK`], and the renewal
+    /// limit is extended by any time for which the machine stalled.
     pub(crate) fn ends(&self, client: &str, is_renewed: bool, failed: &Failed) -> Timestamp {
         // The last successful renewal was sent before `self.to`, so its lease expires within a ttl.
         let lease = self.to.saturating_add(ttl() + scaled(SLACK));
@@ -215,17 +219,18 @@ fn hash_slot(tag: &str) -> u16 {
     crc % 16_384
 }
 
-/// The values of [`Broken::who`] for a fault that hits all clients. `SERVER` is a fault of any
-/// store other than PostgreSQL. `CLIENTS` is a fault of links that the clients share.
+/// The values of [`Broken::who`] for faults that affect all clients. `POSTGRES` is for PostgreSQL
+/// server faults, `SERVER` is for server faults on any other store, and `CLIENTS` is for network
+/// faults on proxies that all clients share.
 pub(crate) const SERVER: &str = "server";
 pub(crate) const POSTGRES: &str = "postgres";
 pub(crate) const CLIENTS: &str = "clients";
 
-/// The interval of a fault, and the clients that it hits.
+/// Records when a fault was active and which clients it affected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Broken {
-    /// The number of the client whose process, clock or links failed, or one of the constants
-    /// above.
+    /// The number of the client whose process, clock or network was affected. Faults that affect
+    /// all clients use one of the constants above.
     pub(crate) who: String,
     pub(crate) from: Timestamp,
     /// The end of the fault. `Timestamp::MAX` for a killed client, which never comes back.
@@ -233,7 +238,7 @@ pub(crate) struct Broken {
 }
 
 impl Broken {
-    /// Formats the fault as a journal line, without the timestamp and the writer.
+    /// Formats the fault as a journal line, without the leading timestamp and `who` fields.
     pub(crate) fn line(&self) -> String {
         format!("broken {} {} {}", self.who, self.from, self.to)
     }
@@ -258,7 +263,7 @@ impl Broken {
         self.who == SERVER || self.who == POSTGRES
     }
 
-    /// Returns when the fault can no longer delay a client: its end, plus the time to recover.
+    /// Returns the time by which clients should have recovered from the fault.
     pub(crate) fn recovered_at(&self) -> Timestamp {
         self.to.saturating_add(scaled(if self.who == SERVER {
             SERVER_RECOVERY
@@ -271,9 +276,9 @@ impl Broken {
 /// An interval in which a server's wall clock was ahead by `by`. At `to`, the clock was set back by
 /// that amount.
 ///
-/// A fencing token is never lower than the server's time in microseconds. The tokens issued in this
-/// interval are therefore higher than those that the server would derive from its clock right
-/// afterwards.
+/// A fencing token is never lower than the server's time in microseconds. If the server loses its
+/// last token soon after the clock is set back, its next token can therefore be lower than the ones
+/// issued in this interval.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Ahead {
     pub(crate) from: Timestamp,
@@ -282,7 +287,7 @@ pub(crate) struct Ahead {
 }
 
 impl Ahead {
-    /// Formats the interval as a journal line, without the timestamp and the writer.
+    /// Formats the interval as a journal line, without the leading timestamp and `who` fields.
     pub(crate) fn line(&self) -> String {
         format!("ahead {} {} {}", self.from, self.to, self.by.as_nanos())
     }

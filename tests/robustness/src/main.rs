@@ -1,11 +1,11 @@
-//! Tests distlock's guarantees under random faults. Client processes run annotated functions of all
-//! kinds against a real topology, while clients, servers and links fail according to a seeded plan.
-//! All processes journal their events with one clock, and `check` compares that history with the
-//! guarantees.
+//! Tests distlock's guarantees under random faults. Client processes call all kinds of locked
+//! functions against real servers, while a seeded plan injects faults into the clients, the servers
+//! and the network. All processes log their events to a shared journal using the same clock, and
+//! the `check` module verifies that history against the guarantees.
 //!
-//! Run `cargo xtask robustness` from the root, with `-- --help` for the options. A violation is
-//! printed as a short timeline. `--plant` puts a bug into the clients' store, and the run then
-//! fails unless the checks find it.
+//! Run `cargo xtask robustness` from the repository root, and add `-- --help` to see the options.
+//! Violations are printed as short timelines. Use `--plant` to introduce a deliberate bug into the
+//! clients' store. The run then passes only if the checks detect that bug.
 
 mod settings;
 mod run;

@@ -22,7 +22,7 @@ pub(crate) struct Plan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) after: Duration,
-    /// The index of the client or server that the fault hits.
+    /// The index of the client or server to inject the fault into.
     pub(crate) victim: usize,
     pub(crate) lasts: Duration,
     pub(crate) kind: FaultKind,
@@ -36,7 +36,7 @@ pub(crate) enum FaultKind {
     Kill,
     /// The client's wall clock jumps by this many seconds.
     StepClient(i64),
-    /// The link silently holds back all traffic, and delivers it after the fault.
+    /// The proxy silently holds back all traffic, and delivers it when the fault ends.
     BlackHole,
     /// Replies are delayed by this many milliseconds.
     SlowReplies(u64),
@@ -45,9 +45,11 @@ pub(crate) enum FaultKind {
     SlowThenDeaf(u64),
     /// The server runs the requests, but the replies are lost, and the connections are reset.
     LostReplies,
-    /// One request arrives after its timeout, and after later requests on other connections.
+    /// One request is delayed until after it has timed out, so later requests on other connections
+    /// overtake it.
     LateRequest,
-    /// One reply arrives after its timeout, although the server ran the request in time.
+    /// The server handles a request promptly, but the reply is delayed until after the request has
+    /// timed out.
     LateReply,
     /// Connections are refused.
     Refuse,
@@ -88,15 +90,15 @@ pub(crate) enum FaultKind {
     LoseQuorum,
     /// This many sentinels are paused.
     FreezeSentinels(usize),
-    /// A sentinel is killed, and comes back.
+    /// A sentinel is killed and restarted.
     RestartSentinel,
     /// A lock's hash slot migrates slowly to another primary.
     MoveSlot,
 }
 
 impl FaultKind {
-    /// Returns whether the code that injects this fault already handles a failover, either because
-    /// it journals the loss itself or because the fault loses no data.
+    /// Returns whether the injection code for this fault already accounts for a possible failover.
+    /// It either logs the data loss itself, or doesn't need to because the fault can't lose data.
     pub(crate) fn may_replace(self) -> bool {
         use FaultKind::{Crash, Failover, Freeze, Isolate, Restart, RestartWithData, ShutDown};
         matches!(
@@ -106,9 +108,9 @@ impl FaultKind {
     }
 }
 
-/// The network faults. The faults that stress leases most are listed several times. `Refuse` comes
-/// last, so that it can be left out on shared links, where refusing connections would also cut off
-/// the servers.
+/// The network faults. Those that are most likely to expose lease bugs are listed several times, so
+/// that they are picked more often. `Refuse` must be last, because it is left out when the servers
+/// share a proxy with the clients and would be cut off too.
 const LINK_FAULTS: [FaultKind; 10] = [
     FaultKind::BlackHole,
     FaultKind::BlackHole,
@@ -123,7 +125,8 @@ const LINK_FAULTS: [FaultKind; 10] = [
 ];
 
 impl Plan {
-    /// Generates enough faults to fill `time`, which hasn't been multiplied by the time scale yet.
+    /// Generates enough faults for a run of length `time`. Pass the duration without applying the
+    /// time scale.
     pub(crate) fn of(seed: u64, topology: Topology, clients: usize, time: Duration) -> Plan {
         let mut random = Rng::with_seed(seed);
         // Each fault takes at least a quarter of a second.
@@ -227,7 +230,8 @@ fn of_server(random: &mut Rng, topology: Topology) -> Fault {
     };
     let after = scaled_millis(random.u64(200..1_500)) * pace;
     let lasts = ttl().mul_f64(0.1 + 1.4 * random.f64());
-    // Pick `victim` from 15 values, so that it can select any of the 15 fixed locks.
+    // `victim` ranges over 15 values, because some faults use it to choose one of the test's 15
+    // lock keys.
     Fault {
         after,
         victim: random.usize(..15),
@@ -333,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_seed_determines_the_plan() {
+    fn the_same_seed_produces_the_same_fault_plan() {
         let plan = |seed| {
             format!(
                 "{:?}",
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_plan_includes_every_fault_kind_of_its_topology() {
+    fn a_long_fault_plan_includes_every_kind_of_fault_that_the_topology_supports() {
         for (topology, count) in [
             (Topology::Single, 21),
             (Topology::Sentinel, 23),

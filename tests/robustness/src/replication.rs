@@ -19,8 +19,8 @@ use tokio::time::sleep;
 use crate::scale::scaled;
 use crate::timestamp::Timestamp;
 
-/// The pause between two samples of a server. The measured lag can exceed the real lag by up to
-/// this much.
+/// The sampling interval for each server. The measured lag can exceed the real lag by up to this
+/// much.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The samples from all servers. Each server's samples are in chronological order.
@@ -29,7 +29,7 @@ pub(crate) struct Offsets(Mutex<Vec<Sample>>);
 
 struct Sample {
     server: String,
-    /// When the sample was requested, and when it was answered.
+    /// When the `INFO` request was sent, and when the reply arrived.
     sent: Timestamp,
     answered: Timestamp,
     /// The `replication` and `persistence` sections of `INFO`.
@@ -95,8 +95,8 @@ impl Offsets {
         None
     }
 
-    /// Returns the earliest time after which `old` is known to have accepted no writes, up to
-    /// `until`.
+    /// Returns the start of the period in which `old` is known to have accepted no writes before
+    /// `until`. Returns `until` if there is no such period.
     pub(crate) fn idle_since(&self, old: &Server, until: Timestamp) -> Timestamp {
         idle_since(
             &self.0.lock().expect("no sampler panics"),
@@ -180,9 +180,9 @@ mod tests {
         }
     }
 
-    /// Returns the time up to which writes were replicated in the following scenario. The old
-    /// primary is at offset 100 at time 10, and so on up to offset 500 at time 50. Its replica last
-    /// reports the replica role at time 45, and has replicated `stream` up to `offset`.
+    /// Runs `replicated_until` on a fixed scenario. The old primary is sampled at times 10, 20, 30,
+    /// 40 and 50, with offsets 100 to 500. The new primary was last seen as a replica at time 45,
+    /// and had replicated `stream` up to `offset` when it was promoted.
     fn until(stream: &str, offset: u64) -> Option<u64> {
         let of_old = |sent| {
             let info = format!("role:master master_replid:a master_repl_offset:{sent}0");

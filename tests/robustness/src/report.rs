@@ -1,9 +1,9 @@
 //! Decides whether a run has passed, and prints its summary.
 //!
-//! A run without a violation proves little if too little happened, or if the checks tolerated too
-//! many broken rules as allowed consequences of a fault. The verdict therefore also requires
-//! minimum counts, and limits how much may be tolerated in three categories: data losses, repeated
-//! side effects and slow releases. Other tolerated cases are only counted and printed.
+//! Finding no violations proves little if the run did very little, or if the checks put too many
+//! anomalies down to injected faults. A run must therefore also reach a minimum level of activity,
+//! and stay within limits on tolerated data losses, repeated side effects and slow releases. Other
+//! tolerated anomalies are counted and printed, but have no limit.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,20 +24,20 @@ pub(crate) struct Report {
     pub(crate) has_clock_faults: bool,
     /// The number of injected faults.
     pub(crate) faults: usize,
-    /// The number of requests that distlock has sent, for stores where slow responses are treated
-    /// as stalls.
+    /// The number of requests that distlock sent. Only counted for stores whose slow responses are
+    /// treated as stalls.
     pub(crate) requests: Option<u64>,
-    /// The total time in which the machine stalled, as the probe thread measured it.
+    /// The total time for which the machine stalled, as measured by the probe thread.
     pub(crate) stalled: Duration,
-    /// Whether the machine's measured stalls explain all violations, all `timeouts`, and any excess
-    /// of slow releases.
+    /// Whether every failure can be blamed on the machine stalling. This covers violations,
+    /// `timeouts`, and exceeding the limit on slow releases.
     pub(crate) stalls_explain_failures: bool,
     pub(crate) checked: Checked,
-    /// The failures at the end of the run that a stall can't explain: errors that clients have
-    /// reported, crashed clients, and entries that remain in the store.
+    /// Problems found at the end of the run that can't be blamed on a slow machine: errors reported
+    /// by clients, client crashes, and entries left behind in the store.
     pub(crate) leftovers: Vec<String>,
-    /// The time limits that were missed at the end of the run: a lock wasn't free, a charge didn't
-    /// finish, the job made no progress, or a client leaked tasks, threads, files or memory.
+    /// The end-of-run checks that timed out, because a lock was still held, a charge didn't finish,
+    /// the job made no progress, or a client leaked tasks, threads, files or memory.
     pub(crate) timeouts: Vec<String>,
 }
 
@@ -46,24 +46,24 @@ pub(crate) struct Report {
 pub(crate) enum Verdict {
     /// All guarantees held or, if a bug was deliberately planted, the checks detected it.
     Good,
-    /// The run proves nothing, because too little happened or too many broken rules had to be
-    /// tolerated.
+    /// The run is inconclusive, because it had too little activity or too much of it was exempt
+    /// from the checks.
     TooLittle,
-    /// The run missed time limits during measured stalls. It fails unless it passes with a longer
-    /// lease.
+    /// The run missed time limits while the machine was stalling. It must pass when repeated with a
+    /// longer lease.
     TooSlow,
     /// A guarantee was violated, or the store received too many requests. If a bug was deliberately
     /// planted, this verdict means that the checks missed it.
     Broken,
 }
 
-/// The share of charges that may be repeated on topologies where no fault loses data. On those
-/// topologies, a repeat is tolerated only if a client was paused right before its side effect.
+/// The maximum fraction of charges that may be duplicated on topologies that never lose data.
+/// There, a duplicate is only tolerated if the client was paused just before making the charge.
 const MAX_REPEATED_WITHOUT_LOSS: f64 = 0.01;
 
-/// The maximum average number of requests per call, including retries, renewals, the job and the
-/// watcher's listings. Exceeding this limit fails the run even if there was a stall, because a
-/// flood of requests can be what caused the stall.
+/// The limit on the average number of requests per call. The count includes retries, renewals, the
+/// scheduled job and the watcher's polling. Exceeding this limit fails the run even if there was a
+/// stall, because the flood of requests may have caused the stall.
 const MAX_REQUESTS_PER_CALL: u64 = 12;
 
 impl Report {
@@ -149,7 +149,7 @@ impl Report {
         reasons
     }
 
-    /// Returns the cases that happened too rarely for the run to be conclusive.
+    /// Returns the coverage requirements that the run didn't meet.
     fn missing(&self) -> Vec<String> {
         let minimums = [
             ("holds during faults", self.holds_during_faults() >= 20),
@@ -179,15 +179,15 @@ impl Report {
             .collect()
     }
 
-    /// Returns how much of a run may be exempt from the checks because the store may have lost
-    /// data. The limit applies both to the share of time and to the share of fencing token pairs.
-    /// It is 0 on topologies where no fault may lose a lock.
+    /// Returns the maximum fraction of a run that may be exempt from the checks because of possible
+    /// data loss. The limit applies separately to the run's duration and to its fencing token
+    /// comparisons. It is 0 on topologies that must never lose a lock.
     fn max_exempt(&self) -> f64 {
         match self.topology {
             // A failover takes many seconds, and affects all keys.
             Topology::Sentinel => 0.6,
             Topology::Single | Topology::Bare => 0.5,
-            // A fault hits the keys of one primary.
+            // Each fault only affects the keys on one primary.
             Topology::Cluster => 0.4,
             // On these topologies, only a clock jump can make a lock expire early.
             Topology::Redlock | Topology::Postgres if self.has_clock_faults => 0.25,
@@ -195,12 +195,11 @@ impl Report {
         }
     }
 
-    /// Returns the largest share of the charges whose side effect may be repeated because of a
-    /// fault.
+    /// Returns the maximum fraction of charges that may be duplicated because of faults.
     fn max_repeated(&self) -> f64 {
         match self.topology {
-            // A flush or a restart loses all charges, and clients retry the charges from the last
-            // two seconds.
+            // A flush or a restart erases the records of all charges, and clients retry charges up
+            // to two seconds old, so any of those may be duplicated.
             Topology::Single | Topology::Bare => 0.2,
             // Most losses are failovers, which lose only the writes within the replication lag.
             Topology::Sentinel | Topology::Cluster => 0.15,
@@ -402,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn too_little_activity_is_not_a_violation() {
+    fn a_run_with_too_little_activity_is_inconclusive_unless_it_found_a_failure() {
         assert_eq!(verdict("", "", &[], None), Verdict::TooLittle);
         assert_eq!(
             verdict("5 0.1 late x:1 7000000\n", "", &[], None),
@@ -412,9 +411,10 @@ mod tests {
         assert!(Verdict::Broken > Verdict::TooLittle && Verdict::TooLittle > Verdict::Good);
     }
 
-    /// Returns a report that meets all minimums that don't depend on the number of locks. It has
-    /// `needed` locks that are seen in the store right after their call, and `slow` locks that are
-    /// seen twice, 600 ms after their call.
+    /// Builds a report that meets all the coverage requirements, except those that depend on the
+    /// number of locks. It contains `needed` locks that are seen in the store right after their
+    /// call. It also contains `slow` locks that two snapshots still show about 600 ms after their
+    /// call.
     fn with_locks(needed: usize, slow: usize) -> Report {
         let mut journal = [
             "1 7.1 call Tried 1",
@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn a_violation_explained_by_a_stall_marks_the_run_as_too_slow() {
+    fn a_run_is_reported_as_too_slow_if_a_machine_stall_explains_its_violations() {
         let mut report = Report {
             stalls_explain_failures: true,
             ..with_locks(100, 0)
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_passing_run_reports_the_cases_that_it_tolerated() {
+    fn the_report_of_a_passing_run_lists_the_anomalies_that_were_tolerated() {
         assert!(
             with_locks(99, 1)
                 .to_string()
@@ -546,7 +546,7 @@ mod tests {
     }
 
     #[test]
-    fn each_topology_has_a_limit_on_the_percentage_of_repeated_charges() {
+    fn each_topology_limits_the_percentage_of_duplicate_side_effects() {
         for (topology, limit) in [
             (Topology::Single, 20),
             (Topology::Sentinel, 15),
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_bug_is_detected_only_through_a_violation_that_it_can_cause() {
+    fn an_unrelated_violation_does_not_count_as_detecting_a_planted_bug() {
         let two = "1 start 0.1/1 x k\n2 start 1.1/1 x k\n3 step 0.1/1 x k\n";
         let plant = Some(Plant::ShortLease);
         // The planted bug is detected, but the run has too little activity to be conclusive.

@@ -11,8 +11,9 @@ const DOCUMENTATION: &str = include_str!("../../../docs/stores/redis.md");
 /// The user's name. Proxies also use it to recognize client connections.
 pub(crate) const USER: &str = "locks";
 
-/// The ACL rules that faults apply. Each revokes one command, all commands or all keys, or disables
-/// the user. Revoking individual commands makes a script fail at different points.
+/// The ACL changes that can be injected as faults. Each one revokes a single command, all commands
+/// or all keys, or disables the user. Revoking different commands makes the Lua scripts fail at
+/// different points.
 pub(crate) const REVOKED: [&str; 12] = [
     "-get",
     "-set",
@@ -28,8 +29,8 @@ pub(crate) const REVOKED: [&str; 12] = [
     "off",
 ];
 
-/// The privileges that faults revoke on PostgreSQL. Without them, requests fail immediately or
-/// partway through, or clients can't connect.
+/// The PostgreSQL privileges that can be revoked as a fault. Depending on the privilege, requests
+/// fail immediately, fail partway through, or can't connect at all.
 pub(crate) const REVOKED_ON_POSTGRES: [&str; 8] = [
     "SELECT ON distlock_locks",
     "INSERT ON distlock_locks",
@@ -41,7 +42,7 @@ pub(crate) const REVOKED_ON_POSTGRES: [&str; 8] = [
     "CONNECT ON DATABASE postgres",
 ];
 
-/// Returns the ACL rules verbatim from the documentation, so that the run proves them sufficient.
+/// Returns the ACL rules exactly as documented, so that the run verifies that they are sufficient.
 pub(crate) fn rules(topology: Topology) -> &'static str {
     let special = match topology {
         Topology::Sentinel => "+role",
@@ -58,7 +59,7 @@ pub(crate) fn rules(topology: Topology) -> &'static str {
 
 /// Adds the user's credentials to a URL.
 pub(crate) fn logged_in(url: &str) -> String {
-    // A PostgreSQL URL already names the superuser.
+    // Remove the superuser's name first, because PostgreSQL URLs already include it.
     url.replacen("//postgres@", "//", 1)
         .replacen("://", &format!("://{USER}:password@"), 1)
 }

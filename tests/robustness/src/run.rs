@@ -33,11 +33,11 @@ use crate::{inject, timeline, watch};
 const SLACK: Duration = Duration::from_secs(5);
 /// The largest jump of a server's wall clock that a fault can cause.
 const MAX_CLOCK_STEP: Duration = Duration::from_secs(5);
-/// How long a server retains the entries of waiters, and of writers that retry.
+/// How long a server keeps the queue entries for waiting callers and for writers that are retrying.
 const WAITER_EXPIRY: Duration = Duration::from_secs(20);
-/// How long the clients keep running after the last fault. The check for locks left behind needs
-/// this fault-free period. On topologies where the clients share their links, nearly every lock
-/// that is left behind earlier can be blamed on some fault.
+/// How long the clients keep running after the last fault. The check for leaked locks needs this
+/// fault-free period. When all clients share their proxies, every fault affects every client, so
+/// almost any lock leaked earlier in the run could be blamed on a fault.
 const FAULT_FREE: Duration = Duration::from_secs(3);
 /// The maximum factor by which a run is extended if its coverage is too low.
 const MAX_LENGTH: u32 = 4;
@@ -125,7 +125,7 @@ async fn repeat_until_conclusive(
     }
 }
 
-/// Prints a report, with the first violations as timelines.
+/// Prints a report, followed by a timeline for each of the first three violations.
 fn print_report(report: &Report) {
     println!("{report}");
     for violation in report.checked.violations.iter().take(3) {
@@ -133,7 +133,7 @@ fn print_report(report: &Report) {
     }
 }
 
-/// Runs one topology once. `repeat` counts the runs before this one.
+/// Runs the test once on one topology. `repeat` is the number of earlier attempts.
 async fn run_once(
     settings: &Settings,
     topology: Topology,
@@ -191,7 +191,7 @@ async fn run_once(
     report
 }
 
-/// Adds the stalls of the store's servers to `stalls`. Never returns.
+/// Monitors the store's servers, and appends their slow periods to `stalls`. Never returns.
 async fn measure_store(world: &World, stalls: &mut Vec<Stall>) {
     if let Some(backend) = world.backend() {
         backend.measure_stalls(stalls).await;
@@ -199,20 +199,20 @@ async fn measure_store(world: &World, stalls: &mut Vec<Stall>) {
     std::future::pending::<()>().await;
 }
 
-/// The outcome of the clients' part of a run. [`Report`] describes the first four fields.
+/// The results of running the clients. The first four fields are documented on [`Report`].
 struct Ended {
     faults: usize,
     requests: Option<u64>,
     leftovers: Vec<String>,
     timeouts: Vec<String>,
-    /// The interval that was spent waiting at the end of the run.
+    /// The period that the test spent waiting for the end-of-run checks.
     waits: Range<Timestamp>,
 }
 
 impl Ended {
-    /// Returns whether all waits at the end of the run finished in time, or machine stalls explain
-    /// why they timed out. The timeouts are many seconds long, so the stalls must cover more than a
-    /// third of the waiting time.
+    /// Returns whether the end-of-run checks either finished in time, or only timed out because the
+    /// machine stalled. The timeouts are many seconds long, so stalls are only blamed if they took
+    /// up more than a third of the waiting time.
     fn is_in_time(&self, stalls: &[Stall]) -> bool {
         let Range { start, end } = self.waits;
         let stalled: Duration = stalls.iter().map(|stall| stall.within(start, end)).sum();
@@ -249,8 +249,8 @@ async fn exercise(
     };
     let start = Timestamp::now();
     let standstill = job.wait_for_progress(calm_since).await;
-    // Keep watching the job while the clients stop. The job is still running, and stopping can take
-    // so long that entries would drop out of its history unseen.
+    // Keep polling the job's history while the clients stop. The job is still running, and shutdown
+    // can take long enough for entries to drop out of the history before we read them.
     let (leftovers, mut timeouts) = tokio::select! {
         stopped = stop_clients(clients) => stopped,
         () = job.watch() => unreachable!("nobody tells it to end"),
@@ -320,7 +320,8 @@ async fn stop_clients(clients: Clients) -> (Vec<String>, Vec<String>) {
     (complaints, leaks)
 }
 
-/// Describes the locks that a new client can't acquire in time after the last fault.
+/// Tries to acquire each lock from a new client after the last fault. Returns an error message for
+/// each lock that isn't free in time.
 async fn still_held(world: &World) -> Vec<String> {
     let locks = LockManager::builder()
         .url(world.login_url(&[]))
@@ -346,8 +347,8 @@ async fn still_held(world: &World) -> Vec<String> {
     held
 }
 
-/// Completes every charge that uses `recover` and that a client has attempted. Returns the errors
-/// for the charges that can't be completed.
+/// Retries each charge that uses `recover` until it completes. Only charges that a client attempted
+/// during the run are included. Returns an error message for each charge that doesn't complete.
 async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     let events = read(&std::fs::read_to_string(folder.join("journal")).unwrap_or_default());
     let number = |what: What| {
@@ -400,7 +401,7 @@ async fn unfinished(world: &World, folder: &Path) -> Vec<String> {
     failures
 }
 
-/// Appends the effects of all keys to the journal.
+/// Appends the recorded side effects of all at-most-once calls to the journal.
 fn journal_effects(folder: &Path) -> std::io::Result<()> {
     let mut journal = std::fs::OpenOptions::new()
         .append(true)

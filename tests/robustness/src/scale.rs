@@ -15,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::loss::Stall;
 use crate::timestamp::Timestamp;
 
-/// The largest time scale. With a larger one, a call could take longer than the minute that the
+/// The maximum time scale. Above this, a single call could outlast the one-minute timeout that the
 /// harness allows for a client to exit.
 pub(crate) const MAX_SCALE: u32 = 8;
 
@@ -37,15 +37,15 @@ pub(crate) fn scaled_millis(millis: u64) -> Duration {
     scaled(Duration::from_millis(millis))
 }
 
-/// A thread that detects when the machine is too slow for the time scale. It uses neither distlock
-/// nor a store, so their delays can't be mistaken for machine stalls.
+/// A thread that detects when the machine is too slow for the current time scale. It doesn't use
+/// distlock or a store, so delays in those can't be mistaken for machine stalls.
 pub(crate) struct StallProbe {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<Stall>>,
 }
 
-/// If the probe is delayed for longer than this, the machine has stalled. This is the smallest
-/// slack that any check allows.
+/// If the probe is delayed for longer than this, the machine is considered stalled. This matches
+/// the tightest timing tolerance in any of the checks.
 const MAX_DELAY: Duration = Duration::from_millis(50);
 const PAUSE: Duration = Duration::from_millis(20);
 /// The stall probe does some CPU work after this many sleeps, because the OS scheduler favors
@@ -91,10 +91,9 @@ fn measure(stop: &AtomicBool) -> Vec<Stall> {
     stalls
 }
 
-/// Estimates how much time an overloaded machine lost between two consecutive bursts of the probe's
-/// CPU work, if both bursts were delayed. The estimate assumes that the machine lost the same share
-/// of time as during the faster burst. Measuring this directly would take CPU time away from the
-/// test.
+/// Estimates how much time was lost to CPU overload between two consecutive bursts of the probe's
+/// work that were both delayed. It assumes that the machine was as overloaded in between as it was
+/// during the faster burst. Measuring continuously would take CPU time away from the test.
 fn between(last: Stall, next: Stall) -> Stall {
     let delay = last.length().min(next.length());
     let time = (next.from - last.to).as_nanos();
@@ -132,7 +131,7 @@ mod tests {
     /// The stall probe runs two bursts of 20 ms of CPU work. The faster burst takes 80 ms, so the
     /// machine is assumed to have lost three quarters of the time between them.
     #[test]
-    fn time_lost_to_overload_is_estimated_from_the_shorter_of_two_delays() {
+    fn time_lost_to_cpu_overload_is_estimated_from_the_faster_of_two_probes() {
         let stall = |from: u64, to: u64| Stall {
             from: Timestamp::from_millis(from),
             to: Timestamp::from_millis(to),

@@ -54,7 +54,7 @@ fn minutes(text: &str) -> Result<f64, String> {
     }
 }
 
-/// Parses `--clients`. The limit is low, because each client is a process.
+/// Parses `--clients`. The maximum is low, because each client runs as a separate process.
 fn clients(text: &str) -> Result<usize, String> {
     let clients = text.parse().map_err(|_| "not a number".to_owned())?;
     if (2..=50).contains(&clients) {
@@ -136,8 +136,8 @@ impl Plant {
 }
 
 impl Plant {
-    /// Returns the guarantees that this planted bug breaks. The bug only counts as detected if one
-    /// of them is violated.
+    /// Returns the guarantees that this planted bug breaks. The bug only counts as detected if the
+    /// checks report a violation of one of them.
     pub(crate) fn breaks(self) -> &'static [Promise] {
         match self {
             Plant::ReleaseWithoutCheck | Plant::ShortLease | Plant::RenewalErrorIgnored => {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topology_is_rejected_without_its_cargo_feature() {
+    fn a_topology_is_rejected_if_its_cargo_feature_is_disabled() {
         let refusal = choice("etcd").err();
         assert_eq!(
             refusal.is_some_and(|text| text.contains("--features etcd")),

@@ -13,7 +13,7 @@ use crate::timestamp::Timestamp;
 /// How much time a timeline shows before and after its violation.
 const MARGIN: Duration = Duration::from_millis(800);
 
-/// The holds and events around a violation.
+/// The lock holders and journal events from shortly before to shortly after a violation.
 struct Window<'a> {
     from: Timestamp,
     to: Timestamp,
@@ -65,7 +65,8 @@ impl<'a> Window<'a> {
     }
 }
 
-/// Returns the timeline, with one line for each holder's start and end, and one for each fault.
+/// Formats the timeline. It has a line for each fault, and for each time that a holder starts or
+/// stops using the lock.
 pub(crate) fn render(violation: &Violation, checked: &Checked) -> String {
     let window = Window::of(violation, checked);
     let mut lines: Vec<(Timestamp, String)> = Vec::new();

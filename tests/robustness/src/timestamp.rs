@@ -17,7 +17,7 @@ pub(crate) struct Timestamp(u64);
 impl Timestamp {
     /// A time before all events.
     pub(crate) const ZERO: Timestamp = Timestamp(0);
-    /// A time that never comes, such as the expiry of a lock without a ttl.
+    /// A time infinitely far in the future, such as the expiry of a lock without a ttl.
     pub(crate) const MAX: Timestamp = Timestamp(u64::MAX);
 
     pub(crate) fn now() -> Timestamp {

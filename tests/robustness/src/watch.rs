@@ -15,15 +15,16 @@ use crate::world::World;
 
 /// The pause between two snapshots. It is short, so that each lease is sampled many times.
 pub(crate) const PAUSE: Duration = Duration::from_millis(10);
-/// The pause between two listings. It is longer, because a listing takes many requests.
+/// The interval between `LockManager::list` calls. It is longer than [`PAUSE`], because each call
+/// takes many requests.
 pub(crate) const LIST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The longest valid ttl of any entry other than the in-progress marker of an at-most-once call.
-/// Fencing tokens are stored for an hour, and the server's clock may jump from 5 s ahead to 5 s
-/// behind, which adds to their ttl.
+/// The maximum valid ttl for any entry, except the in-progress markers of at-most-once calls.
+/// Fencing tokens are stored for an hour. The extra seconds allow for the server's clock jumping
+/// from 5 s ahead to 5 s behind.
 const MAX_TTL_MILLIS: i64 = (60 * 60 + 11) * 1_000;
-/// How much longer than other entries the in-progress marker of an at-most-once call may be
-/// retained. The extra time is one minute, or two minutes once the function has run for 20 s.
+/// The extra ttl allowed for the in-progress markers of at-most-once calls. They are kept one
+/// minute longer than other entries, or two minutes longer once the function has run for 20 s.
 const MAX_HORIZON_MILLIS: i64 = 2 * 60 * 1_000;
 
 /// Takes an atomic snapshot of Redis. Returns the server's time, and an [`Entry`] for each key.
@@ -51,8 +52,8 @@ const SNAPSHOT_SCRIPT: &str = "
 /// A key's name, its ttl in milliseconds, and either its value or its members and scores.
 pub(crate) type Entry = (String, i64, Vec<String>);
 
-/// Polls the store forever. A single server is read directly, which gives a snapshot of all its
-/// keys and doesn't rely on distlock.
+/// Polls the store forever. With a single server, this reads the keys directly, which gives an
+/// atomic snapshot and doesn't depend on the code under test.
 pub(crate) async fn watch(world: &World) {
     loop {
         // The connection fails when the server goes down, so reconnect.
@@ -137,9 +138,10 @@ fn tagged(name: &str) -> String {
     }
 }
 
-/// Journals a snapshot of the store, which was requested at `sent`.
+/// Logs a snapshot of the store to the journal. `sent` is when the snapshot was requested.
 pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry]) {
-    // The snapshot was taken before now, so expiries that are measured from now are upper bounds.
+    // The snapshot is already slightly old, so adding its ttls to the current time gives an upper
+    // bound on each expiry.
     let now = Timestamp::now();
     let lines = entries.iter().flat_map(|entry| lines(entry, time, now));
     for line in std::iter::once(format!("looked {sent}")).chain(lines) {
@@ -147,7 +149,7 @@ pub(crate) fn note(world: &World, sent: Timestamp, time: i64, entries: &[Entry])
     }
 }
 
-/// Returns the journal's lines for one entry. `time` is the server's clock in milliseconds.
+/// Formats one entry as journal lines. `time` is the server's clock in milliseconds.
 fn lines((name, millis, values): &Entry, time: i64, now: Timestamp) -> Vec<String> {
     let mut lines = Vec::new();
     let horizon = if name.contains(MARK) {
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_without_an_expiry_are_journaled() {
+    fn entries_with_a_missing_or_excessive_ttl_are_logged_to_the_journal() {
         assert_eq!(
             journaled("lock:{x:1}:fence", -1, &["7"]),
             ["endless lock:{x:1}:fence (-1 ms)"]

@@ -26,8 +26,8 @@ use crate::timestamp::Timestamp;
 /// correct a server with an unexpected role.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long a client may take to leave a replaced primary: the documented 1.5 s, plus any pause of
-/// its process.
+/// How long a client may take to disconnect from the old primary after a failover. This is the
+/// documented 1.5 s, plus a margin in case the client's process is paused.
 const FAILOVER_DISCOVERY: Duration = Duration::from_secs(4);
 
 /// The number of independent servers for Redlock.
@@ -39,12 +39,13 @@ pub(crate) struct World {
     pub(crate) topology: Topology,
     pub(crate) journal: Journal,
     pub(crate) store: Server,
-    /// The links that all clients share, on topologies where they discover the servers. Each server
-    /// then announces a proxy's address as its own. Replicas and sentinels connect through the same
-    /// proxy ([`Server::link`]). The proxy tells their connections from the clients' by the user
-    /// name, so that each group can be partitioned separately. A cluster bus has its own proxies.
+    /// The proxies that all clients share on Sentinel and Redis Cluster, where clients discover the
+    /// servers automatically. Each server announces its proxy's address as its own, so replicas and
+    /// sentinels also connect through that proxy ([`Server::link`]). The proxy recognizes client
+    /// connections by their user name, which lets the test partition each group separately. The
+    /// cluster bus uses separate proxies.
     shared: Vec<Proxy>,
-    /// How many replicas have to confirm a lock. The seed determines it.
+    /// How many replicas have to acknowledge a lock. The value is derived from the seed.
     pub(crate) acks: u32,
     /// Whether the clocks of servers and clients can be changed.
     pub(crate) has_clock_faults: bool,
@@ -118,9 +119,9 @@ impl World {
         world
     }
 
-    /// Returns the cause and the start time of the data loss in a failover away from `old`. `began`
-    /// is the start of the fault that triggered the failover. If the replication lag is known, the
-    /// loss starts at the last replicated write.
+    /// Returns the cause and the start time of the data loss after a failover replaced the primary
+    /// `old`. `began` is the start of the fault that triggered the failover. If the replication lag
+    /// is known, the loss starts at the last replicated write.
     pub(crate) async fn failover(
         &self,
         old: &Server,
@@ -179,8 +180,8 @@ impl World {
         }
     }
 
-    /// Returns the shared links that a fault hits: all links if `victim` is 0, and otherwise a
-    /// single link.
+    /// Returns the shared proxies to inject a fault into. A `victim` of 0 selects all of them, and
+    /// any other value selects one.
     pub(crate) fn shared(&self, victim: usize) -> &[Proxy] {
         if victim == 0 {
             &self.shared
@@ -189,8 +190,8 @@ impl World {
         }
     }
 
-    /// Starts one client's proxies, one for each server. Returns an empty list if the clients share
-    /// their links.
+    /// Starts a proxy to each server for one client. Returns an empty list on topologies where all
+    /// clients share the same proxies.
     pub(crate) async fn links(&self) -> Vec<Proxy> {
         let mut links = Vec::new();
         match &self.servers {
@@ -209,7 +210,8 @@ impl World {
         links
     }
 
-    /// Returns the store's URL through `links`, or the direct URL if there are none.
+    /// Returns a store URL that connects through the proxies in `links`, or directly if `links` is
+    /// empty.
     pub(crate) fn url(&self, links: &[Proxy]) -> String {
         let plain = || self.servers().iter().map(Server::url).collect::<Vec<_>>();
         let urls = if links.is_empty() {
@@ -245,7 +247,7 @@ impl World {
         }
     }
 
-    /// Like [`Self::url`], with the credentials of the clients' user.
+    /// Like [`Self::url`], but includes the credentials that the clients log in with.
     pub(crate) fn login_url(&self, links: &[Proxy]) -> String {
         if self.topology.has_consensus()
             || matches!(self.topology, Topology::File | Topology::Mysql)
@@ -293,7 +295,7 @@ impl World {
                 return locks;
             };
             let own = nodes.lines().filter(|line| line.contains("myself"));
-            // The slots follow eight other fields.
+            // Skip the first eight fields of the line to get to the slots.
             let words = own.flat_map(|line| line.split(' ').skip(8));
             locks.extend(
                 words
@@ -357,7 +359,7 @@ impl World {
     }
 
     /// Waits until `primary` has been replaced by a new primary that all clients can discover.
-    /// Until then, clients are still routed to the old primary, if it answers.
+    /// Until then, clients keep using the old primary if it is reachable.
     pub(crate) async fn wait_for_successor(&self, primary: &Server) {
         let is_replaced = async || {
             let mut names = Vec::new();
@@ -373,8 +375,8 @@ impl World {
         within(CONVERGENCE_TIMEOUT, "a successor", is_replaced).await;
     }
 
-    /// Partitions a primary from its replicas, and from sentinels or other nodes, or heals that
-    /// partition. Clients still reach the primary.
+    /// Cuts a primary off from its replicas and from the sentinels or other cluster nodes. Clients
+    /// can still reach it. If `is_cut_off` is false, this removes the partition instead.
     pub(crate) fn isolate(&self, primary: &Server, is_cut_off: bool) {
         match &self.servers {
             Servers::Plain(_) | Servers::Other(_) => {}
@@ -497,7 +499,8 @@ impl World {
         }
     }
 
-    /// Waits until the store has no short-lived entries. Returns those that remain after `timeout`.
+    /// Waits for all temporary entries to disappear from the store. Returns any that remain after
+    /// `timeout`.
     pub(crate) async fn leftovers(&self, timeout: Duration) -> Vec<String> {
         let left = async || {
             let mut left = Vec::new();
@@ -507,8 +510,8 @@ impl World {
             if let Some(backend) = self.backend() {
                 left.extend(backend.entries().await);
             }
-            // Ignore the entries that are meant to be retained for longer: the last fencing tokens,
-            // saved results, and the tokens of callers that have left.
+            // Ignore entries that are supposed to outlive their locks: the latest fencing tokens,
+            // saved results, and the tokens of callers that have stopped waiting.
             left.retain(|name| {
                 ![":fence", ":result", ":left"]
                     .iter()
@@ -526,7 +529,7 @@ impl World {
         }
     }
 
-    /// Waits until a server answers again.
+    /// Waits until a server responds to commands again.
     pub(crate) async fn wait_until_ready(&self, server: &Server) {
         within(CONVERGENCE_TIMEOUT, "a server to answer", || async {
             server.info("server").await.is_some()

@@ -1,5 +1,5 @@
-//! Tests setups on etcd. There is one server for URL formats, one for logins, and one that is out
-//! of space.
+//! Tests etcd setups. The tests start three servers: a default one, one with authentication
+//! enabled, and one that runs out of space.
 
 use futures_util::future::join_all;
 use harness::etcd::{Etcd, Options};
@@ -20,9 +20,9 @@ const URLS: &[&str] = &[
     "etcd://{}?prefix=/app$prod/",
 ];
 
-/// The `etcdctl` commands that create the users. The `app` role has the permissions that the manual
-/// listed in commits 33a606b and 2e3d392. If a later manual lists different ones, add another
-/// setup. The `narrow` role may use only one key and its result.
+/// The `etcdctl` commands that create the users. The `narrow` role can only write one lock key and
+/// its saved result. The `app` role has the permissions that earlier releases (33a606b, 2e3d392)
+/// documented. If the documented permissions change, keep this role and add a new one.
 const LOGINS: &[&str] = &[
     "user add root:root",
     "user add app:secret",
@@ -44,7 +44,7 @@ const LOGINS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn etcd() {
+async fn etcd_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("etcd");
     let server = Options::single("").start().await;
     tokio::join!(
@@ -87,8 +87,7 @@ async fn roles(table: &Table) {
     row.use_everything().await;
     let row = table.row("a role for one key", url("narrow") + "?prefix=narrow:");
     row.use_briefly().await;
-    // Don't run `status`, because the job that `app` scheduled above is overdue by now, or soon
-    // will be.
+    // Skip `status`, because it could report the job that `app` scheduled above as overdue.
     let row = table.row("a role that may only read", url("reader"));
     row.run("list").await;
     row.look_for("show paid --result --json", "record").await;

@@ -12,7 +12,7 @@ use harness::tmpfs::Tmpfs;
 
 use crate::table::Table;
 
-/// Each folder name, with its percent-encoded form.
+/// The folder names to test, each paired with its percent-encoded form.
 const NAMES: &[[&str; 2]] = &[
     ["my shop", "my%20shop"],
     ["bob's locks", "bob%27s%20locks"],
@@ -30,12 +30,13 @@ const NAMES: &[[&str; 2]] = &[
 const OWNER: u32 = 7_001;
 const GROUP: u32 = 7_000;
 
-/// A wrapper that runs a command as a member of the folder's group. It drops all capabilities, so
-/// that root is treated like an ordinary user but can still access the binary.
+/// A command prefix that runs the CLI as a member of the folder's group. The process keeps the root
+/// user ID so that it can access the binary, but drops all capabilities so that normal file
+/// permissions apply.
 const MEMBER: &str = "setpriv --groups=7000 --bounding-set=-all --inh-caps=-all";
 
 #[tokio::test]
-async fn folders() {
+async fn file_store_paths_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("file");
     tokio::join!(
         new_folder(&table),
@@ -106,7 +107,7 @@ async fn other_paths(table: &Table) {
     row.observe("the folders", &children(&folder.root()));
 }
 
-/// Checks that the plain and the percent-encoded spelling of a name refer to the same folder.
+/// Checks that a folder name refers to the same folder whether or not it is percent-encoded.
 async fn name(table: &Table, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let folder = Folder::new();

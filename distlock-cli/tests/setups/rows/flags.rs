@@ -11,7 +11,7 @@ const TIMES: &[&str] = &[
     "7days", "2w", "1month", "PT10M", "P1D", "365d", "1y",
 ];
 
-/// Each entry has a name and a series of command lines that run in order.
+/// The test cases. Each has a name and a list of command lines to run in order.
 const FLAGS: &[(&str, &[&str])] = &[
     (
         "run",
@@ -92,7 +92,7 @@ const FLAGS: &[(&str, &[&str])] = &[
 ];
 
 #[tokio::test]
-async fn flags() {
+async fn flags_and_environment_variables_behave_as_in_earlier_releases() {
     let table = Table::new("flags");
     tokio::join!(
         join_all(FLAGS.iter().map(|(name, it)| lines(&table, name, it))),

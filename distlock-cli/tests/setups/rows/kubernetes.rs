@@ -9,12 +9,12 @@ use serde_json::json;
 
 use crate::table::Table;
 
-/// The RBAC verbs that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
-/// different ones, add another setup.
+/// The RBAC verbs that earlier releases (33a606b, 2e3d392) documented as required. If the
+/// documented verbs change, keep this list and add a setup for the new one.
 const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 #[tokio::test]
-async fn kubernetes() {
+async fn kubernetes_setups_that_worked_in_earlier_releases_still_work() {
     if kubernetes::is_missing() {
         return skip("the API server of Kubernetes is missing");
     }
@@ -49,8 +49,8 @@ async fn without(table: &Table, cluster: &Kubernetes, verb: &str) {
     row.mark_and_resolve().await;
 }
 
-/// Tests the manual's narrower Role, which allows `create` and `list` in one rule, and allows the
-/// other verbs only for named Leases.
+/// Tests the more restrictive Role from the manual. It allows `create` and `list` on all Leases,
+/// but limits the other verbs to the Leases listed in `resourceNames`.
 async fn named_leases(table: &Table, cluster: &Kubernetes) {
     cluster
         .create_namespace_with("named", &["create", "list"])

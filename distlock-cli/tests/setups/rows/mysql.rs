@@ -9,8 +9,8 @@ use harness::server::free_port;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
-/// different ones, add another setup.
+/// The privileges that earlier releases (33a606b, 2e3d392) documented as required. If the
+/// documented privileges change, keep this list and add a setup for the new one.
 const GRANTS: &str = "SELECT, INSERT, UPDATE, DELETE";
 
 /// The URL formats to test. `{}` stands for the server's address.
@@ -25,7 +25,7 @@ const URLS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn mysql() {
+async fn mysql_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("mysql");
     let (server, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     for server in [&server, &replica] {
@@ -45,8 +45,8 @@ async fn mysql() {
     table.finish();
 }
 
-/// Creates a database and a user, runs the migration, and leaves the user with only the privileges
-/// from the guide.
+/// Creates a database and a user, runs the migration, and then revokes `CREATE` so that the user
+/// has only the documented privileges.
 async fn granted<'a>(
     table: &'a Table,
     server: &Mysql,
@@ -77,7 +77,7 @@ async fn least_rights(table: &Table, server: &Mysql) {
     let setup = ["the grants of the guide", "guide", &server.address()];
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // Migrate again, because a service does so on every startup, as its regular user.
+    // Run the migration again with the restricted user, as a service would on every startup.
     row.run("migrate").await;
 }
 

@@ -8,7 +8,7 @@ use redis::cmd;
 use super::redis::durable;
 use crate::table::Table;
 
-/// Each prefix, and its spelling in a URL.
+/// The prefixes to test, each paired with its percent-encoded form for use in a URL.
 const PREFIXES: &[[&str; 2]] = &[
     ["shop:", "shop%3A"],
     ["shop.eu-west_1/", "shop.eu-west_1%2F"],
@@ -19,8 +19,8 @@ const PREFIXES: &[[&str; 2]] = &[
     ["läden:", "l%C3%A4den:"],
     ["本\u{3000}店:", "%E6%9C%AC%E3%80%80%E5%BA%97:"],
     ["app$prod:", "app%24prod:"],
-    // In an environment variable or a flag, this prefix is different from `Acme Corp:`, because
-    // only URLs are percent-decoded.
+    // This prefix contains a literal `%20`. It must not be decoded to `Acme Corp:` when it comes
+    // from an environment variable or a flag, because only URLs are percent-decoded.
     ["Acme%20Corp:", "Acme%2520Corp:"],
 ];
 
@@ -37,7 +37,7 @@ const KEYS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn names() {
+async fn key_and_prefix_encoding_is_compatible_with_earlier_releases() {
     let table = Table::new("names");
     tokio::join!(
         join_all(PREFIXES.iter().map(|it| prefix(&table, it))),
@@ -46,8 +46,8 @@ async fn names() {
     table.finish();
 }
 
-/// Checks that every spelling of a prefix refers to the same records, and that the records have the
-/// same names as in earlier releases.
+/// Checks that a prefix produces the same Redis keys as in earlier releases, whether it is set in
+/// an environment variable, a flag or the URL.
 async fn prefix(table: &Table, [prefix, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let server = durable().start().await;

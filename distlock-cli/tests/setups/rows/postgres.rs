@@ -8,14 +8,14 @@ use harness::proxy::Proxy;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges that the manual listed in commits 33a606b and 2e3d392. If a later manual lists
-/// different ones, add another setup.
+/// The privileges that earlier releases (33a606b, 2e3d392) documented as required. If the
+/// documented privileges change, keep these grants and add a setup for the new ones.
 const GRANTS: &str = "REVOKE ALL ON SCHEMA public FROM PUBLIC;
     GRANT USAGE ON SCHEMA public TO app;
     GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app";
 
-/// Each entry has a setup's name, its database, and the SQL that an administrator runs after the
-/// grants.
+/// The permission setups to test. Each has a description, a database name, and extra SQL to run as
+/// an administrator after `GRANTS`.
 const RIGHTS: &[[&str; 3]] = &[
     ["the grants of the guide", "guide", ""],
     [
@@ -57,7 +57,7 @@ const RIGHTS: &[[&str; 3]] = &[
     ],
 ];
 
-/// Each schema name, with its percent-encoded form.
+/// The schema names to test, each paired with its percent-encoded form.
 const SCHEMAS: &[[&str; 2]] = &[
     ["billing_2", "billing%5F2"],
     ["app$prod", "app%24prod"],
@@ -76,7 +76,7 @@ const URLS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn postgres() {
+async fn postgres_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("postgres");
     // Turn `fsync` on, because `doctor` would otherwise reject every setup.
     let server = Postgres::options().setting("fsync", "on").start().await;
@@ -92,8 +92,8 @@ async fn postgres() {
     table.finish();
 }
 
-/// Creates a database with the tables and the grants, and returns a [`Row`] that connects to it as
-/// the `app` role.
+/// Creates a database, runs the migration and grants the privileges. Returns a [`Row`] that
+/// connects to the database as the `app` role.
 async fn granted<'a>(
     table: &'a Table,
     server: &Postgres,
@@ -114,7 +114,7 @@ fn url(user: &str, address: &str, database: &str) -> String {
 async fn rights(table: &Table, server: &Postgres, setup: &[&str; 3]) {
     let row = granted(table, server, setup).await;
     row.use_everything().await;
-    // Migrate again, because a service does so on every startup, with its regular role.
+    // Run the migration again with the restricted role, as a service would on every startup.
     row.run("migrate").await;
 }
 
@@ -134,7 +134,7 @@ async fn missing_rights(table: &Table, server: &Postgres) {
     row.inspect().await;
 }
 
-/// Checks that the plain and the percent-encoded spelling of a name refer to the same schema.
+/// Checks that a schema name refers to the same schema whether or not it is percent-encoded.
 async fn schema(table: &Table, server: &Postgres, [name, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let url = format!("{}?schema=", server.url());

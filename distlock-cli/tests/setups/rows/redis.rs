@@ -12,13 +12,14 @@ use redis::cmd;
 
 use crate::table::Table;
 
-/// The ACL user that the manual described in commits 33a606b and 2e3d392. If a later manual lists
-/// different permissions, add another setup.
+/// The ACL rules that earlier releases (33a606b, 2e3d392) documented. If the documented rules
+/// change, keep these and add a setup for the new ones.
 pub(super) const ACL: &str = "locks on >password resetkeys ~lock:* &lock:* -@all +set +get +getrange +del \
     +pexpire +pttl +eval +evalsha +time +zadd +zrem +zscore +zrange +zrangebyscore +zcard +exists \
     +publish +subscribe +wait +scan";
 
-/// Each entry has a setup's name, its changes to the `ACL` user, and the suffix for its URL.
+/// The permission setups to test. Each has a description, extra rules to append to `ACL`, and a
+/// suffix to append to the URL.
 const RIGHTS: &[[&str; 3]] = &[
     ["the ACL of the guide", "", ""],
     ["the ACL with INFO, in database 3", " +info +select", "/3"],
@@ -55,7 +56,7 @@ pub(super) fn durable() -> Options {
 }
 
 #[tokio::test]
-async fn redis() {
+async fn single_server_redis_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("redis");
     let refusing = "a sharding proxy that refuses a script without a key";
     let closing = "a sharding proxy that disconnects at a script without a key";

@@ -10,14 +10,14 @@ use super::redis::{ACL, durable};
 use crate::table::Table;
 
 #[tokio::test]
-async fn topologies() {
+async fn sentinel_cluster_and_redlock_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("redis topologies");
     tokio::join!(sentinel(&table), cluster(&table), redlock(&table));
     table.finish();
 }
 
-/// Valkey 9 and Redis 8 have commands that release a lock without a script, but the manual's ACL
-/// doesn't allow those commands.
+/// Valkey 9 and Redis 8 have commands that can release a lock without a Lua script. The documented
+/// ACL doesn't allow those commands, so locking must also work without them.
 #[tokio::test]
 async fn the_documented_acl_still_works_on_valkey_9_and_redis_8() {
     let servers = [

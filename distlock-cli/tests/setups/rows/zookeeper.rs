@@ -21,7 +21,7 @@ const URLS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn zookeeper() {
+async fn zookeeper_setups_that_worked_in_earlier_releases_still_work() {
     let table = Table::new("zookeeper");
     let server = Options::single("").start().await;
     let crw = Permission::CREATE | Permission::READ | Permission::WRITE;
@@ -40,7 +40,7 @@ async fn url_form(table: &Table, server: &ZooKeeper, form: &str) {
     table.row(form, url).use_briefly().await;
 }
 
-/// Tests a root znode that an administrator has created with these permissions.
+/// Tests a root znode that an administrator created in advance with the given permissions.
 async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permission) {
     create(server, &format!("/{letters}"), rights).await;
     let url = format!("{}/{letters}", server.url());
@@ -48,8 +48,8 @@ async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permissi
     row.use_everything().await;
 }
 
-/// Tests a root znode with an unreadable parent. In commits 33a606b and 2e3d392, the manual doesn't
-/// require any permissions above an existing root.
+/// Tests a root znode with an unreadable parent. Earlier releases (33a606b, 2e3d392) didn't
+/// document any required permissions on the parent, so users may rely on this setup.
 async fn closed_parent(table: &Table, server: &ZooKeeper) {
     create(server, "/closed", Permission::CREATE).await;
     create(server, "/closed/locks", Permission::ALL).await;

@@ -1,6 +1,6 @@
-//! Starts etcd, and injects faults into quorum-based stores. None of these faults is allowed to
-//! lose data, so the checks never tolerate two holders, a decreasing fencing token or a lost
-//! result.
+//! Starts etcd, and injects faults into quorum-based stores. These stores must survive every fault
+//! without losing data, so two holders of one lock, a decreasing fencing token or a lost result
+//! always fails the test.
 
 use async_trait::async_trait;
 use harness::daemon::Daemon;
@@ -12,7 +12,8 @@ use super::Backend;
 use crate::plan::{Fault, FaultKind};
 use crate::world::World;
 
-/// Starts three members. The election timeout is short, so that elections finish during a fault.
+/// Starts a three-member cluster with a short election timeout, so that a new leader can be elected
+/// before a fault ends.
 pub(super) async fn start_etcd() -> Etcd {
     Options {
         has_links: true,
@@ -47,7 +48,8 @@ impl Backend for Etcd {
     }
 }
 
-/// Injects a fault into a quorum, or into the API server in front of it, and heals it.
+/// Injects a fault into the cluster or the API server in front of it, and then restores normal
+/// operation.
 pub(super) async fn inject(quorum: &Quorum, api_server: Option<&Daemon>, fault: &Fault) {
     let leader = quorum.leader().await;
     let members = |count| {

@@ -2,9 +2,9 @@
 //!
 //! The API server shares the CPUs with etcd and the clients. Under that load, a write may take
 //! longer than the release timeout even though the machine as a whole hasn't stalled. We therefore
-//! send probe writes, and treat a slow one as a stall, which extends the checks' time limits. Two
-//! rules stop this from hiding distlock's own bugs: the probe uses plain HTTP, and a run always
-//! fails if distlock sent too many requests.
+//! send probe writes, and treat a slow one as a stall, which extends the checks' time limits. To
+//! make sure that this doesn't hide bugs in distlock, the probe calls the API directly, and a run
+//! always fails if distlock sent too many requests.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const NAMESPACE: &str = "locks";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// If a probe takes longer than this, the API server is considered stalled. Each probe does one
-/// read and one write, which is what it takes to release the lock of a dropped call.
+/// read and one write, the same as releasing a lock after a call is cancelled.
 const SLOW: Duration = Duration::from_millis(100);
 
 /// The pause between two probes. It is skipped after a slow probe.
@@ -104,8 +104,8 @@ impl Backend for Kubernetes {
 
     async fn entries(&self) -> Vec<String> {
         let leases = self.cluster.leases(NAMESPACE).await;
-        // Skip the Leases that only store a saved result. They have no holder, and are meant to
-        // remain.
+        // Skip Leases that have a saved result but no holder, because they are expected to stay in
+        // the store.
         let keys = leases
             .iter()
             .filter(|lease| {

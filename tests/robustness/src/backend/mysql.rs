@@ -1,5 +1,5 @@
-//! Starts MariaDB or MySQL, and injects faults into it. None of these faults is allowed to lose
-//! data, so the checks never tolerate two holders of one lock.
+//! Starts MariaDB or MySQL, and injects faults into it. The server must survive every fault without
+//! losing data, so two holders of one lock always fails the test.
 
 use async_trait::async_trait;
 use distlock::LockManager;

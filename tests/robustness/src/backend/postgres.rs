@@ -1,5 +1,5 @@
-//! Starts PostgreSQL, and injects faults into it. No fault loses data, but setting the server's
-//! clock forward makes leases expire early.
+//! Starts PostgreSQL, and injects faults into it. None of the faults cause data loss, but moving
+//! the server's clock forward makes leases expire early.
 
 use async_trait::async_trait;
 use harness::eventually::eventually;

@@ -1,5 +1,5 @@
-//! Starts ZooKeeper, and injects the same faults as for etcd. None of these faults is allowed to
-//! lose data.
+//! Starts ZooKeeper, and injects the same faults as for etcd. ZooKeeper must survive all of them
+//! without losing data.
 
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use crate::world::World;
 
 const SESSION: Duration = Duration::from_secs(10);
 
-/// Starts three servers. The timeouts are short, so that elections finish during a fault.
+/// Starts a three-server ensemble with short timeouts, so that a new leader can be elected before a
+/// fault ends.
 pub(super) async fn start() -> ZooKeeper {
     let config = format!(
         "tickTime=500\nsyncLimit=4\ninitLimit=10\nmaxSessionTimeout={}",

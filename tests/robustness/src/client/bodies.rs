@@ -15,17 +15,17 @@ use crate::journal::Journal;
 use crate::scale::scaled_millis;
 use crate::timestamp::Timestamp;
 
-/// A task of a client, with its connections and logs.
+/// The state of one task in a client process, including its connections and log files.
 #[derive(Clone)]
 pub(super) struct Worker {
     pub(super) name: String,
-    /// Selects the key that the tasks of this client request most often.
+    /// Determines which key this client's tasks lock most often.
     pub(super) preferred_key: u32,
     pub(super) locks: LockManager,
     pub(super) store: MultiplexedConnection,
     pub(super) journal: Arc<Journal>,
-    /// The folder that contains the log of lock holders, and the side effects of at-most-once
-    /// calls.
+    /// The directory where lock holders log their activity and at-most-once calls record their side
+    /// effects.
     pub(super) folder: PathBuf,
     /// The violations that the client itself has detected.
     pub(super) complaints: Arc<Mutex<Vec<String>>>,
@@ -37,13 +37,13 @@ pub(super) struct Work {
     pub(super) steps: u32,
     /// Whether the function writes to the data that its lock protects.
     pub(super) writes: bool,
-    /// Whether the locked function checks its lease before each unit of work. This is for functions
-    /// that aren't cancelled when the lock is lost.
+    /// Whether the function checks its lease before each unit of work. Set this for functions that
+    /// aren't cancelled automatically when they lose their lock.
     pub(super) checks_lease: bool,
 }
 
-/// The longest time from the start of a poll until the locked function does its work, unless the
-/// process is paused.
+/// The maximum expected delay between the runtime polling a locked function and the function doing
+/// its work. A paused process can exceed this.
 const ONE_POLL: Duration = Duration::from_millis(5);
 
 impl Worker {
@@ -55,7 +55,7 @@ impl Worker {
             .push(what.to_owned());
     }
 
-    /// Does the work of a call that holds one or more locks, and logs each step of that work.
+    /// Simulates work under one or more locks, and logs its progress.
     pub(super) async fn work(
         &self,
         kind: Kind,
@@ -99,12 +99,12 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes the lease's deadline to the journal if it has moved, and writes a `late` line if the
-    /// function has run past it. Returns the current deadline. Pass the previous return value as
-    /// `deadline`, or zero on the first call.
+    /// Logs the lease deadline to the journal whenever it changes, and logs a `late` line if the
+    /// function is still running after the deadline. Returns the current deadline, which the caller
+    /// should pass as `deadline` next time. Pass zero on the first call.
     fn journal_lease(&self, lease: &Lease, keys: &[&str], deadline: Timestamp) -> Timestamp {
-        // Read the clock first, so that a pause here makes the lease look shorter, and never
-        // longer.
+        // Read the clock before the remaining time. If the process is paused between the two reads,
+        // we then underestimate the deadline instead of overestimating it.
         let (now, remaining) = (Timestamp::now(), lease.remaining());
         if !remaining.is_zero() {
             let until = now + remaining;
@@ -179,8 +179,8 @@ impl Worker {
     }
 }
 
-/// Returns the name of the Redis value that the lock on `key` currently protects. The name changes
-/// each second, which keeps the history of each value short.
+/// Returns the name of the Redis value that the lock on `key` protects. The test switches to a new
+/// value every second, so that each one has only a short history of reads and writes to check.
 fn register_of(key: &str) -> String {
     format!("{key}@{}", Timestamp::now().periods(Duration::from_secs(1)))
 }

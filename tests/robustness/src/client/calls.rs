@@ -23,24 +23,25 @@ use super::shared::{
 use crate::scale::{scaled, scaled_millis};
 use crate::timestamp::Timestamp;
 
-/// The number of permits of each semaphore.
+/// The number of permits in each semaphore.
 pub(crate) const PERMITS: u32 = 3;
-/// The number of keys of each kind. Shared-lock calls use only two of the keys, and mostly the
-/// first.
+/// The number of keys for each lock type. Read-write locks and semaphores use only the first two
+/// keys, and choose the first one most of the time.
 pub(crate) const KEYS: u32 = 5;
 
 /// How many of the exclusive keys the long-running task uses.
 const LONG_HELD: u32 = 3;
 
-/// How long all customers keep paying the same order before they move on to the next.
+/// How long the idempotent calls all compete for the same order ID before moving on to the next
+/// one.
 const ORDER_PERIOD: Duration = Duration::from_millis(100);
-/// A call may repeat any of this many earlier orders.
+/// How many orders back a call may go when it retries an old payment.
 const EARLIER_ORDERS: u32 = 100;
-/// Half of the charge calls retry one of this many recent charges. That way, they encounter
-/// in-doubt keys both before and after `settle` has passed.
+/// How many charges back an at-most-once call may go. Half of these calls retry a recent charge, so
+/// that they hit in-doubt keys both before and after the `settle` period has elapsed.
 const EARLIER_CHARGES: u32 = 20;
 
-/// Returns the order that all customers are currently paying.
+/// Returns the ID of the order that all clients are currently trying to pay.
 pub(crate) fn current_order() -> u32 {
     u32::try_from(Timestamp::now().periods(scaled(ORDER_PERIOD))).unwrap_or_default()
 }
@@ -76,10 +77,11 @@ pub(crate) enum Call {
     Resumed,
 }
 
-/// The calls of the long-running task.
+/// The kinds of calls that the long-running task makes.
 const LONG_RUNNING: [Call; 2] = [Call::Tried, Call::Waited];
-/// The kinds of exclusive calls. Calls with two locks succeed less often, so they are listed twice.
-/// `Blocking` is listed twice because every run must cover it.
+/// The calls that take exclusive locks. Calls that need two locks succeed less often, so they are
+/// listed twice to run more often. `Blocking` is also listed twice, because every run needs at
+/// least one successful blocking call.
 pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Tried,
     Call::Waited,
@@ -97,7 +99,8 @@ pub(crate) const EXCLUSIVE: [Call; 15] = [
     Call::Blocking,
     Call::Blocking,
 ];
-/// The calls for read-write locks. Readers outnumber writers, so that readers overlap.
+/// The calls that take read-write locks. There are more readers than writers, so that several
+/// readers often hold a lock at the same time.
 pub(crate) const READERS_AND_WRITERS: [Call; 9] = [
     Call::ReadWaited,
     Call::ReadWaited,
@@ -115,19 +118,20 @@ pub(crate) const PERMITTED: [Call; 4] = [
     Call::PermitTried,
     Call::PermitNested,
 ];
-/// The idempotent calls. Each order has its own key.
+/// The idempotent calls, which simulate paying for an order. Each order has its own lock key.
 pub(crate) const PAYING: [Call; 1] = [Call::Paid];
 /// The at-most-once calls. Their lock keys contain order numbers.
 pub(crate) const CHARGING: [Call; 1] = [Call::Charged];
 /// The calls that send HTTP requests. Their idempotency keys are based on order numbers.
 pub(crate) const POSTING: [Call; 1] = [Call::Posted];
-/// The calls that suspend an exclusive lock, and resume it with a ticket. The tasks that make them
-/// are in `tickets.rs`.
+/// The calls that suspend an exclusive lock or resume it with a ticket. They are made by dedicated
+/// tasks in `tickets.rs`.
 pub(crate) const TICKETED: [Call; 2] = [Call::Suspended, Call::Resumed];
 
 impl Call {
-    /// Whether dropping the call stops its locked function. Other calls must not be dropped,
-    /// because the recorded history can't represent a function that outlives its call.
+    /// Whether dropping the call's future also stops its locked function. The test only cancels
+    /// such calls, because the journal can't represent a function that keeps running after its call
+    /// ends.
     fn is_cancellable(self) -> bool {
         !matches!(self, Call::Blocking | Call::Posted)
     }
@@ -136,8 +140,8 @@ impl Call {
         !EXCLUSIVE.contains(&self) && !TICKETED.contains(&self)
     }
 
-    /// Whether the call has a time limit, so that a long-running function must be cancelled even
-    /// without a fault.
+    /// Whether the call limits how long it holds the lock. If so, a function that runs too long
+    /// must be cancelled even when no fault is injected.
     fn is_bounded(self) -> bool {
         matches!(self, Call::Bounded | Call::Unwatched)
     }
@@ -157,8 +161,8 @@ fn call_mix(task: usize, only_exclusive: bool) -> &'static [Call] {
     }
 }
 
-/// Makes calls until `stopping` is set. The task makes each of its calls once, in a random order,
-/// and then starts over.
+/// Makes calls until `stopping` is set. Each round goes through the task's list of calls in a new
+/// random order.
 pub(super) async fn call_on(
     worker: Worker,
     mut random: Rng,
@@ -212,7 +216,7 @@ pub(super) async fn journaled<T>(
         .journal
         .note(&worker.name, &format!("call {call:?} {key}"));
     let future = NotingPolls::of(future);
-    // Cancel some calls, because a dropped call must leave nothing behind.
+    // Cancel some calls at random, to check that cancellation cleans up properly.
     let outcome = if random.u8(..10) == 0 && call.is_cancellable() {
         tokio::time::timeout(scaled_millis(random.u64(1..300)), future)
             .await
@@ -229,9 +233,9 @@ pub(super) async fn journaled<T>(
     outcome
 }
 
-/// Picks two different keys for a call. The long-running task leaves some keys alone, so that the
-/// other tasks make progress. Each client prefers one of those keys, so that its tasks contend for
-/// the same lock and hand it over to each other.
+/// Picks two different keys for a call. The long-running task never locks the last few keys, so
+/// that the other tasks can make progress. Each client favors one of those keys, so that its own
+/// tasks contend for the same lock and hand it over to each other.
 pub(super) fn keys(
     random: &mut Rng,
     call: Call,
@@ -266,12 +270,12 @@ pub(super) fn keys(
     [key, (key + random.u32(1..KEYS)) % KEYS]
 }
 
-/// Enough steps of work to exceed the time limit of every call that has one. A step takes at least
-/// 3 ms.
+/// A number of work steps that is large enough to exceed any call's time limit. Each step takes at
+/// least 3 ms.
 const OVERLONG_STEPS: u32 = 400;
 
-/// Picks how many steps of work a locked function does. Some functions run for more than one or two
-/// ttls, so their leases must either be renewed or expire.
+/// Picks how much work a locked function does. Some functions run for longer than the ttl, or even
+/// twice the ttl, so their leases will expire unless they are renewed.
 fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
     let is_long = random.u8(..8) == 0;
     match call {
@@ -283,12 +287,13 @@ fn steps(random: &mut Rng, call: Call, is_long_running: bool) -> u32 {
             }
         }
         Call::Paid | Call::Posted if is_long && random.bool() => random.u32(50..200),
-        // Let some charges run long enough to need renewals. A fault can then end the lease while
-        // the call is still marked as in progress in the store.
+        // Let some charges run long enough to need a renewal. A fault can then make the lease
+        // expire while the store still shows the charge as in progress.
         Call::Charged if is_long && random.bool() => random.u32(50..300),
         Call::Paid | Call::Posted | Call::Charged => random.u32(1..8),
-        // Keep these short. The two concurrent calls of `Siblings` should together take about as
-        // long as one ordinary call, and a call with two locks should only hold them briefly.
+        // Keep these calls short. `Siblings` makes two nested calls, which together should take
+        // about as long as one ordinary call. The other two hold two locks, so they should finish
+        // quickly.
         Call::Siblings | Call::BothWaited | Call::BothTried => random.u32(2..20),
         _ if call.is_shared() => {
             if is_long {
@@ -338,8 +343,8 @@ async fn make(
     }
 }
 
-/// Calls [`finished`], and checks that the result of a completed function is returned even if the
-/// lock was lost.
+/// Calls [`finished`], and checks that the call succeeds whenever the function ran to completion,
+/// even if the lock was lost along the way.
 async fn finish(worker: &Worker, key: u32, work: Work) -> Result<(), LockError> {
     let ended = AtomicBool::new(false);
     let outcome = finished(worker, key, work, &ended).await;

@@ -1,8 +1,9 @@
 //! Makes at-most-once calls, modeled as customers whose cards are charged by a payment provider.
 //! Even-numbered charges use `recover`.
 //!
-//! The provider is a folder that is never hit by faults, with one journal for each key. Each effect
-//! is a single line, so killing a client can't leave half an effect.
+//! The provider is simulated by a directory with one log file per key, and no faults are injected
+//! into it. Each charge is written as a single line, so killing a client can't leave a partial
+//! charge.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -20,19 +21,20 @@ use crate::scale::{scaled, scaled_millis};
 use crate::timestamp::Timestamp;
 
 const SETTLE: Duration = Duration::from_millis(400);
-/// How long the payment provider takes to make a charge visible to `recover`. A call that didn't
-/// wait for `settle` would miss the charge, and repeat it.
+/// How long the payment provider takes to make a charge visible to `recover`. If distlock didn't
+/// wait for the `settle` period, `recover` would miss the charge and the customer would be charged
+/// twice.
 pub(crate) const LAG: Duration = Duration::from_millis(300);
 
-/// The name of the caller that finishes the charges at the end of a run.
+/// The caller name used when the test completes any outstanding charges at the end of a run.
 pub(crate) const FINISHER: &str = "-";
 
 pub(crate) fn has_recover(number: u32) -> bool {
     number.is_multiple_of(2)
 }
 
-/// Makes one call, whose function may fail in various ways. The function's own errors aren't
-/// reported as lock errors.
+/// Attempts one charge, which may randomly time out or be declined. Those simulated failures return
+/// `Ok`, and only lock errors are passed on to the caller.
 pub(super) async fn charge(
     worker: &Worker,
     number: u32,
@@ -143,17 +145,17 @@ impl From<LockError> for ChargeError {
     }
 }
 
-/// What the locked function of a call does.
+/// Describes how one simulated charge behaves.
 struct Plan<'a> {
     work: Option<(&'a Worker, Work)>,
-    /// Whether the side effect happens before the rest of the function's work. If it does, a fault
-    /// or an impatient caller can stop the function after the side effect.
+    /// Whether the side effect happens before the rest of the function's work. If so, a fault or a
+    /// caller's timeout can interrupt the function after the card has been charged.
     is_early: bool,
     has_effect: bool,
     error: Option<ChargeError>,
 }
 
-/// A customer who makes one call for a key.
+/// A simulated customer who makes one charge attempt.
 #[derive(Clone)]
 struct Customer<'a> {
     name: &'a str,
@@ -175,8 +177,8 @@ impl<'a> Customer<'a> {
         }
     }
 
-    /// Does the planned work and side effect. Returns a receipt, which identifies the call that
-    /// made the charge.
+    /// Does the work and makes the charge, as specified by `plan`. Returns the caller's name as a
+    /// receipt, so that the test can tell who made the charge.
     async fn run(&self, plan: Plan<'_>, lease: &Lease) -> Result<String, ChargeError> {
         let marked = Timestamp::now();
         if plan.has_effect && plan.is_early {
@@ -203,7 +205,8 @@ impl<'a> Customer<'a> {
 
     fn take_effect(&self, lease: &Lease, marked: Timestamp) -> Result<(), LockError> {
         let provider = Journal::open(&self.effects());
-        // Read the clock first, so that the timestamp falls within the lease.
+        // Take the timestamp before checking the lease, so that it can't be later than the lease's
+        // expiry.
         let (at, remaining) = (Timestamp::now(), lease.remaining());
         lease.ensure_held()?;
         provider.note_at(

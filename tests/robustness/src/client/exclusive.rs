@@ -1,4 +1,5 @@
-//! Defines the calls that take exclusive locks. Most use annotated functions, and one uses a guard.
+//! Defines the calls that take exclusive locks. Most use `#[distributed_lock]`, and one uses a
+//! guard.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -33,7 +34,8 @@ pub(super) async fn waited(worker: &Worker, key: u32, work: Work) -> Result<(), 
         .await
 }
 
-/// Re-enters its lock in a nested call, and still holds the lock afterwards.
+/// Acquires the same lock again in a nested call, and checks that the lock is still held after that
+/// call returns.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), retry = 10, lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -55,7 +57,8 @@ pub(super) async fn nested(worker: &Worker, key: u32, work: Work) -> Result<(), 
     lease.ensure_held()
 }
 
-/// Re-enters its lock in two concurrent calls, which must exclude each other.
+/// Makes two concurrent nested calls for the lock that it already holds. Their work must not
+/// overlap.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), lease = lease, fencing_token = _token, manager = worker.locks.clone()
 )]
@@ -102,8 +105,8 @@ async fn non_reentrant(worker: &Worker, key: u32) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Keeps running after its lock is lost, but does no more work. Sets `ended` when the function
-/// completes.
+/// Uses `on_lost = finish`, so losing the lock doesn't cancel the function. In that case, it skips
+/// its remaining work. Sets `ended` just before returning.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), on_lost = finish, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -145,7 +148,8 @@ pub(super) async fn bounded(worker: &Worker, key: u32, work: Work) -> Result<(),
         .await
 }
 
-/// Runs without the watchdog, so the work must finish within its first lease.
+/// Runs with automatic renewal turned off, so the work must finish before the initial lease
+/// expires.
 #[distributed_lock(
     key = "x:<key>", ttl = ttl(), wait = wait(), watchdog = false, lease = lease, fencing_token = _token,
     manager = worker.locks.clone()

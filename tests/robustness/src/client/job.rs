@@ -10,16 +10,16 @@ use serde_json::Value;
 use super::bodies::{Work, Worker};
 use crate::timestamp::Timestamp;
 
-/// The key of the job's own lock. Each scheduled run uses the lock `<JOB>@<seconds>`, and each
-/// manually triggered run uses `<JOB>@<milliseconds>`.
+/// The lock key for the job as a whole. In addition, each scheduled run locks `<JOB>@<seconds>`,
+/// and each manually triggered run locks `<JOB>@<milliseconds>`.
 pub(crate) const JOB: &str = "job:0";
 
-/// Runs the job each second, until the lock manager shuts down.
+/// Runs the job once a second until the lock manager shuts down.
 pub(super) async fn schedule(worker: Worker, mut random: Rng) {
     worker.journal.note(&worker.name, "call Scheduled 0");
     let job = |run| {
-        // Make some runs so long that they overlap the next scheduled time and outlive their
-        // initial lease.
+        // Make some runs long enough to need a lease renewal and to still be running when the next
+        // run is due.
         let steps = if random.u8(..5) == 0 {
             random.u32(300..500)
         } else {
@@ -85,7 +85,8 @@ async fn run_once(worker: Worker, run: JobRun, steps: u32) -> Result<(), LockErr
     } else {
         format!("{JOB}@{}", due.as_secs())
     };
-    // Read the clock first, so that the timestamp falls within the lease.
+    // Take the timestamp before checking the lease, so that it can't be later than the lease's
+    // expiry.
     let began = Timestamp::now();
     run.lease.ensure_held()?;
     worker

@@ -17,7 +17,8 @@ pub(super) fn tasks() -> usize {
         .num_alive_tasks()
 }
 
-/// Waits for the connections' tasks to exit. Describes the leak if more tasks than `before` remain.
+/// Waits for the background connection tasks to exit. Returns an error message if more than
+/// `before` tasks are still running after the grace period.
 pub(super) async fn left_running(before: usize) -> Option<String> {
     let begin = Instant::now();
     while tasks() > before && begin.elapsed() < grace_period() {
@@ -28,7 +29,8 @@ pub(super) async fn left_running(before: usize) -> Option<String> {
     (now > before).then(|| format!("{now} tasks, and {before} before"))
 }
 
-/// Waits for the library's threads to exit. Describes each resource that still exceeds `before`.
+/// Waits for distlock's threads to exit. Returns an error message for each resource whose usage
+/// hasn't returned to the level in `before`.
 pub(super) fn left_over(before: &Resources) -> Vec<String> {
     let begin = Instant::now();
     loop {

@@ -1,5 +1,5 @@
-//! Implements a client process, which runs a few tasks that keep calling annotated functions of
-//! every kind until they are told to stop.
+//! Implements a client process. It runs several tasks, which call every kind of
+//! `#[distributed_lock]` function in a loop until the test tells them to stop.
 
 pub(crate) mod calls;
 mod exclusive;
@@ -32,7 +32,8 @@ use crate::journal::Journal;
 use crate::scale::{self, scaled_millis};
 use crate::settings::{Plant, Topology};
 
-/// Returns the ttl of all locks. It is shorter than many faults, so that leases really do expire.
+/// Returns the ttl used for all locks. Many faults last longer than this, so leases do expire
+/// during a run.
 pub(crate) fn ttl() -> Duration {
     scaled_millis(800)
 }
@@ -42,7 +43,7 @@ fn wait() -> Duration {
     scaled_millis(3_000)
 }
 
-/// Returns the backoff of a call that retries.
+/// Returns the backoff policy for calls that use `retry`.
 fn backoff(max_millis: u64) -> Backoff {
     let scale = u64::from(scale::get());
     Backoff::from_millis(5 * scale, max_millis * scale)
@@ -50,19 +51,19 @@ fn backoff(max_millis: u64) -> Backoff {
 
 /// How many tasks a client has.
 const TASKS: usize = 5;
-/// The number of additional tasks on stores that can save results. Two make idempotent calls, one
-/// makes at-most-once calls, and one sends HTTP requests.
+/// The number of extra tasks that a client runs if the store supports saved results. Two make
+/// idempotent calls, one makes at-most-once calls, and one sends HTTP requests.
 const CUSTOMERS: usize = 4;
 
-/// The suffix that is appended to a key to name the in-progress marker of its at-most-once call.
+/// Appending this suffix to an at-most-once call's key gives the key of its in-progress marker.
 pub(crate) const MARK: &str = "%distlock.mark";
 
 /// The configuration of a client process, which is passed as command-line arguments.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientConfig {
     pub(crate) locks: String,
-    /// The URL of the server that stores the data that the locks protect. No faults are injected
-    /// into it.
+    /// The URL of the Redis server that holds the data protected by the locks. No faults are
+    /// injected into this server.
     pub(crate) store: String,
     pub(crate) folder: PathBuf,
     pub(crate) number: u64,
@@ -166,8 +167,8 @@ fn runtime(threads: u32) -> Runtime {
     builder.enable_all().build().expect("a runtime")
 }
 
-/// Runs the workload, and emits the violations that it has detected. Returns a description of any
-/// leaked tasks.
+/// Runs the workload, and reports any violations to the parent process. Returns an error message if
+/// any tasks were leaked.
 async fn work(config: ClientConfig) -> Option<String> {
     let before = leaks::tasks();
     emit("complaints", call_all(config).await.join("; "));
@@ -178,8 +179,8 @@ async fn call_all(config: ClientConfig) -> Vec<String> {
     let stopping = Arc::new(AtomicBool::new(false));
     let locks = connect(&config).await;
     let store = redis::Client::open(config.store.as_str()).expect("a URL");
-    // Disable the timeout. No fault hits this server, but pausing this process could still make a
-    // request time out.
+    // Disable the response timeout. No faults are injected into this server, but a request could
+    // still time out while this process is paused.
     let patient = AsyncConnectionConfig::new().set_response_timeout(None);
     let store = store
         .get_multiplexed_async_connection_with_config(&patient)

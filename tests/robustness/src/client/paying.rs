@@ -1,5 +1,5 @@
-//! Makes idempotent calls, modeled as customers who pay the same order at the same time. The
-//! receipt is the token of the lock under which the order was paid.
+//! Makes idempotent calls, modeled as customers who pay for the same order at the same time. Each
+//! payment returns its lock token as a receipt, which shows which call really made the payment.
 
 use std::time::Duration;
 
@@ -9,13 +9,12 @@ use harness::holders::Kind;
 use super::bodies::{Work, Worker};
 use super::{backoff, ttl, wait};
 
-/// How long results are retained. This is longer than any test run, and is the longest expiry that
-/// the test sets.
+/// How long saved results are retained. It is long enough to outlast a test run, and no other
+/// expiry that the test sets is longer.
 pub(super) const KEEP: Duration = Duration::from_secs(60 * 60);
 
-/// Pays an order. A saved result can only be replayed by the function that saved it, so all
-/// customers of an order call the same function: either the one that waits, or the one that
-/// retries.
+/// Pays for an order, either by waiting for the lock or by retrying. The choice depends on the
+/// order ID, because a saved result can only be replayed by the function that saved it.
 pub(super) async fn pay(worker: &Worker, order: u32, work: Work) -> Result<String, LockError> {
     if order.is_multiple_of(2) {
         waited(worker, order, work).await
@@ -56,7 +55,7 @@ async fn charge(
     Ok(lease.token().to_owned())
 }
 
-/// Writes the receipt that a caller received to the journal.
+/// Logs the receipt from a payment call to the journal.
 pub(super) fn receive(
     worker: &Worker,
     order: u32,

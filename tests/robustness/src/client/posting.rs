@@ -1,5 +1,6 @@
-//! Sends HTTP requests with an `Idempotency-Key` through the tower layer. Each response is a
-//! receipt, which is checked like the receipt of a paid order.
+//! Sends HTTP requests with an `Idempotency-Key` header through the tower layer. Each response body
+//! is a receipt, which is checked in the same way as the results of the idempotent calls in
+//! `paying.rs`.
 
 use std::fmt::Write;
 
@@ -18,8 +19,8 @@ use super::wait;
 
 const SCOPE: &str = "customer";
 
-/// Sends the request for an order, and journals the receipt. For odd-numbered orders, a duplicate
-/// request fails with 409 instead of waiting.
+/// Sends the HTTP request for an order, and logs the receipt to the journal. For odd-numbered
+/// orders, a concurrent duplicate request fails with 409 instead of waiting.
 pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), LockError> {
     let layer =
         IdempotencyLayer::new(worker.locks.clone(), "order", |_| Some(SCOPE.to_owned())).keep(KEEP);
@@ -57,7 +58,7 @@ pub(super) async fn post(worker: &Worker, order: u32, work: Work) -> Result<(), 
     Ok(())
 }
 
-/// Handles an HTTP request, and responds with the token of the lock that it runs under.
+/// Handles an HTTP request, and returns the current lock token as the response body.
 async fn handle(
     worker: Worker,
     order: u32,
@@ -82,7 +83,7 @@ async fn handle(
     Ok(Response::new(lease.token().to_owned().into()))
 }
 
-/// Returns the key that the layer locks for an order, as `FORMATS.md` describes it.
+/// Returns the lock key that the idempotency layer uses for an order, as specified in `FORMATS.md`.
 pub(crate) fn lock_key(order: u32) -> String {
     let mut key = "order:".to_owned();
     for byte in Sha256::digest(format!("{SCOPE}\n{order}")) {

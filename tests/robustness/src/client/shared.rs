@@ -63,7 +63,8 @@ pub(super) async fn write_waited(worker: &Worker, key: u32, work: Work) -> Resul
         .await
 }
 
-/// Re-enters its write lock as a reader, and still holds the write lock afterwards.
+/// Takes a read lock in a nested call while holding the write lock, and checks that the write lock
+/// is still held after that call returns.
 #[distributed_lock(
     key = "rw:<key>", ttl = ttl(), mode = write, wait = wait(), lease = lease, fencing_token = _token,
     manager = worker.locks.clone()
@@ -85,7 +86,7 @@ pub(super) async fn write_nested(worker: &Worker, key: u32, work: Work) -> Resul
         .await
 }
 
-/// Retries only twice, so that it fails as busy when all permits are taken.
+/// Retries only twice, so the call returns a busy error when all permits are taken.
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, retry = 2, backoff = backoff(20), lease = lease,
     manager = worker.locks.clone()
@@ -115,7 +116,8 @@ pub(super) async fn permit_waited(worker: &Worker, key: u32, work: Work) -> Resu
         .await
 }
 
-/// Re-enters its permit in a nested call, and still holds the permit afterwards.
+/// Acquires the same semaphore again in a nested call, and checks that the permit is still held
+/// after that call returns.
 #[distributed_lock(
     key = "p:<key>", ttl = ttl(), permits = PERMITS, wait = wait(), lease = lease, manager = worker.locks.clone()
 )]

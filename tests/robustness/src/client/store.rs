@@ -1,5 +1,5 @@
-//! Wraps a client's store in order to record its requests in the journal. The wrapper may contain a
-//! deliberately planted bug, which the run must then detect.
+//! Wraps a client's store to log its requests to the journal. The wrapper can also simulate a bug
+//! in the store (a *planted* bug), to verify that the checks detect it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,8 +46,8 @@ pub(super) struct Planted {
 }
 
 impl Planted {
-    /// Deletes locks regardless of who holds them now. It skips locks that have a result to save,
-    /// because otherwise no result would ever be saved.
+    /// Deletes locks without checking who holds them. Skips any lock whose release also saves a
+    /// result, because deleting those first would stop results from ever being saved.
     async fn delete(&self, locks: &[Lock<'_>]) {
         for Lock { key, .. } in locks.iter().filter(|lock| lock.save.is_none()) {
             let sql =
@@ -57,7 +57,7 @@ impl Planted {
         }
     }
 
-    /// Saves results regardless of who holds the locks now.
+    /// Saves results without checking that the caller still holds the lock.
     async fn save(&self, locks: &[Lock<'_>]) {
         for (Lock { key, .. }, save) in locks.iter().filter_map(|lock| Some((lock, lock.save?))) {
             let (result, seconds) = (save.result, save.keep.as_secs());
@@ -74,8 +74,8 @@ impl Planted {
         }
     }
 
-    /// Sends `command` to Redis, or `sql` to PostgreSQL. Errors are ignored, because the real
-    /// store's request reports them.
+    /// Sends `command` to Redis, or `sql` to PostgreSQL. Errors are ignored, because the normal
+    /// request that follows will report any problem with the server.
     #[cfg_attr(
         not(feature = "postgres"),
         expect(unused_variables, reason = "only PostgreSQL takes SQL")
@@ -131,9 +131,9 @@ impl ClientStore {
         }
     }
 
-    /// Records a slow release in the journal. A renewal that saves a result is treated as a
-    /// release, because it completes an earlier release that failed to save the result. The lock
-    /// stays in the store until that renewal.
+    /// Logs a release to the journal if it was slow. This also covers renewals that save a result.
+    /// Such a renewal happens when a release failed to save the result, and the lock stays in the
+    /// store until the renewal completes.
     fn note_if_slow(&self, lock: &Lock<'_>, began: Timestamp) {
         if Timestamp::now() - began > scaled(SLOW) {
             self.journal
@@ -141,8 +141,8 @@ impl ClientStore {
         }
     }
 
-    /// Records a release in the journal if it may not have freed the lock: either it failed, or a
-    /// delayed request may still set the lock.
+    /// Logs a release to the journal if the lock might still be held afterwards. That can happen if
+    /// the release failed, or if an earlier, delayed request could still acquire the lock.
     fn note_if_open(
         &self,
         lock: &Lock<'_>,
@@ -293,10 +293,10 @@ mod tests {
     use super::*;
     use crate::history::{Event, What, read};
 
-    /// The checks depend on these journal lines. Without them, the `results` check would be too
-    /// lenient, and the `exclusion` check too strict.
+    /// Without these journal entries, the `results` check would miss violations, and the
+    /// `exclusion` check would report false ones.
     #[tokio::test]
-    async fn grants_and_releases_are_recorded_in_the_journal() {
+    async fn lock_acquisitions_and_releases_are_recorded_in_the_journal() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (store, journal) = (Arc::new(MemoryStore::new()), Journal::open(file.path()));
         let store = ClientStore {

@@ -1,7 +1,8 @@
 //! Defines the two tasks that pass exclusive locks from one client to another.
 //!
-//! One task suspends a lock, and publishes its ticket in a list on the fault-free server. The other
-//! task exists in every client, and tries to resume each new ticket, so the clients race for it.
+//! Every client runs both tasks. The first suspends a lock and pushes its ticket onto a Redis list,
+//! on a server that isn't subject to faults. The second polls that list and tries to resume the
+//! lock with each new ticket, so all clients race for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +20,7 @@ use super::{ttl, wait};
 use crate::scale::scaled_millis;
 use crate::timestamp::Timestamp;
 
-/// The list of published tickets, newest first. Each entry is `<number of the key> <ticket>`.
+/// The Redis list of published tickets, newest first. Each entry is `<key number> <ticket>`.
 const TICKETS: &str = "tickets";
 
 /// When a client reuses an old ticket, it picks from this many recent tickets.
@@ -52,7 +53,7 @@ pub(super) async fn suspend_on(worker: Worker, mut random: Rng, stopping: Arc<At
 pub(super) async fn resume_on(worker: Worker, mut random: Rng, stopping: Arc<AtomicBool>) {
     let mut latest = None;
     while !stopping.load(Ordering::Relaxed) {
-        // The pause between two polls.
+        // Pause before polling again.
         sleep(scaled_millis(random.u64(10..40))).await;
         let newest = published(&worker, 0).await;
         if newest == latest {
@@ -60,7 +61,8 @@ pub(super) async fn resume_on(worker: Worker, mut random: Rng, stopping: Arc<Ato
         }
         latest = newest;
 
-        // Reuse some tickets, because a loss of data could make a used ticket valid again.
+        // Try some tickets a second time, because data loss in the store could make a used ticket
+        // valid again.
         let again = match random.u8(..4) {
             0 => latest.clone(),
             1 => published(&worker, random.u32(..EARLIER_TICKETS)).await,
@@ -137,7 +139,7 @@ async fn work(
         .await
 }
 
-/// Derives the token of a ticket's lock, as `FORMATS.md` specifies.
+/// Derives a suspended lock's token from its ticket, as specified in `FORMATS.md`.
 fn token_of(ticket: &str, key: &str) -> String {
     let secret = u128::from_str_radix(&ticket.replace('-', ""), 16).expect("a UUID");
     let hash = Sha256::new()

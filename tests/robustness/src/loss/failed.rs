@@ -1,4 +1,5 @@
-//! Collects all faults of a run, and answers the checks' queries about them.
+//! Collects the faults from a run, so that the checks can look up whether a fault explains what
+//! they found.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use crate::client::calls::KEYS;
 use crate::history::{Event, What};
 use crate::timestamp::Timestamp;
 
-/// All faults of a run.
+/// All the faults that occurred during a run.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Failed {
     pub(crate) losses: Vec<Loss>,
@@ -33,8 +34,8 @@ impl Failed {
         failed
     }
 
-    /// Returns whether a fault, including the recovery from it, may have delayed `client` at any
-    /// time from `from` to `to`.
+    /// Returns whether a fault could have delayed `client` between `from` and `to`. This includes
+    /// the recovery period after each fault.
     pub(crate) fn may_delay(&self, client: &str, from: Timestamp, to: Timestamp) -> bool {
         self.broken
             .iter()
@@ -46,8 +47,7 @@ impl Failed {
         self.stalls.iter().map(|stall| stall.within(from, to)).sum()
     }
 
-    /// Returns the time that is `limit` after `from`, not counting the time in which the machine
-    /// stalled.
+    /// Returns `from + limit`, extended by any time for which the machine stalled in between.
     pub(crate) fn deadline(&self, from: Timestamp, limit: Duration) -> Timestamp {
         let mut deadline = from.saturating_add(limit);
         for stall in &self.stalls {
@@ -58,8 +58,7 @@ impl Failed {
         deadline
     }
 
-    /// Returns the time that is `limit` before `to`, not counting the time in which the machine
-    /// stalled.
+    /// Returns `to - limit`, moved earlier by any time for which the machine stalled in between.
     pub(crate) fn before(&self, to: Timestamp, limit: Duration) -> Timestamp {
         let mut start = to.saturating_sub(limit);
         for stall in self.stalls.iter().rev() {
@@ -70,12 +69,13 @@ impl Failed {
         start
     }
 
-    /// Returns the share of the time in which two holders would be tolerated because the store may
-    /// have lost a lock, averaged over the fixed keys (`x:`, `rw:` and `p:`).
+    /// Returns the fraction of the run during which mutual exclusion wasn't checked because the
+    /// store may have lost a lock. The result is averaged over the `x:`, `rw:` and `p:` keys.
     ///
-    /// A loss counts from [`Loss::from`] to [`Loss::ends`] for a renewed lock, and overlapping
-    /// losses count once. This calculation ignores the extra time that a fault of a single client
-    /// can add. The total time runs from the first event to the last `fault` line.
+    /// Each loss is counted from [`Loss::from`] until [`Loss::ends`], assuming that the lock is
+    /// being renewed. Overlapping periods are counted once, and extra delays from faults in
+    /// individual clients are ignored. The run is measured from the first event to the last `fault`
+    /// line.
     pub(crate) fn share_of_time(&self, events: &[Event]) -> f64 {
         let (Some(begin), Some(end)) =
             (events.first(), events.iter().rfind(|event| is_fault(event)))
@@ -104,16 +104,16 @@ impl Failed {
         exempt.as_secs_f64() / whole.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    /// Returns the data losses that could explain why an entry for `key` was missing at `next`,
-    /// although it was requested at `since`.
+    /// Returns the data losses that could have erased an entry for `key`, given that a client
+    /// requested the entry at `since` and it was found to be missing at `next`.
     pub(crate) fn losses_between<'a>(
         &'a self,
         key: &'a str,
         since: Timestamp,
         next: Timestamp,
     ) -> impl Iterator<Item = &'a Loss> {
-        // A loss that was over before the request can't affect the entry. A loss that began after
-        // `next` can't explain what was seen then.
+        // Exclude losses that ended before the entry was requested, or began after it was found to
+        // be missing.
         let straddled =
             move |loss: &&Loss| loss.concerns(key) && since < loss.to && loss.from <= next;
         self.losses.iter().filter(straddled)
@@ -167,7 +167,7 @@ mod tests {
         );
     }
 
-    /// The test checks the share of time in which data loss makes a run exempt from the checks.
+    /// Checks the calculation of how much of a run is exempt from the checks because of data loss.
     #[test]
     fn overlapping_data_losses_are_not_counted_twice() {
         let failed = |losses| {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_loss_does_not_affect_other_keys_or_later_locks() {
+    fn data_loss_does_not_affect_other_keys_or_locks_acquired_afterwards() {
         let failed = |keys: &[&str]| {
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             Failed {
@@ -218,7 +218,7 @@ mod tests {
     /// A charge is stored in two hash slots, one for its key and one for its in-progress marker.
     /// The slot numbers come from `CLUSTER KEYSLOT`.
     #[test]
-    fn data_loss_on_a_cluster_node_affects_only_the_charges_in_its_slots() {
+    fn data_loss_on_a_cluster_node_affects_only_at_most_once_keys_in_its_hash_slots() {
         let concerns = |slots: &str| {
             let keys = vec!["x:1".to_owned(), slots.to_owned()];
             Loss { keys, ..loss() }.concerns("charge:1")
@@ -227,7 +227,8 @@ mod tests {
         assert!(!concerns("0-100"));
     }
 
-    /// If another fault delays that renewal, the holder has until its lease expires.
+    /// If another fault delays the renewal, the holder is allowed to continue until its lease
+    /// expires.
     #[test]
     fn a_holder_must_notice_a_lost_lock_at_its_next_renewal() {
         let ends = |broken: &[Broken]| {
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_extends_the_time_to_notice_a_lost_lock_but_not_beyond_the_lease() {
+    fn a_machine_stall_extends_the_deadline_for_noticing_a_lost_lock_up_to_lease_expiry() {
         let ends = |millis: u64| {
             let line = format!(
                 "1 - stall {} {}\n",

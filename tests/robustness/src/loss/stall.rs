@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::timestamp::Timestamp;
 
-/// An interval in which a runnable thread got no CPU time, or in which Kubernetes took too long for
-/// a plain write.
+/// An interval in which a runnable thread got no CPU time, or the Kubernetes API server was too
+/// slow to handle a simple write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stall {
     pub(crate) from: Timestamp,
@@ -14,7 +14,7 @@ pub(crate) struct Stall {
 }
 
 impl Stall {
-    /// Formats the stall as a journal line, without the timestamp and the writer.
+    /// Formats the stall as a journal line, without the leading timestamp and `who` fields.
     pub(crate) fn line(self) -> String {
         format!("stall {} {}", self.from, self.to)
     }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_stalls_count_once() {
+    fn overlapping_stalls_are_merged() {
         let stall = |(from, to)| Stall {
             from: Timestamp::from_nanos(from),
             to: Timestamp::from_nanos(to),
