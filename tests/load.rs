@@ -189,7 +189,8 @@ async fn two_thousand_jobs_that_are_due_together_run_once_each() {
                 .schedule(distlock::Schedule::every(TTL), work),
         );
     }
-    // Measure the second scheduled run, because a job that was spawned late misses the first one.
+    // Measure the second scheduled run, because some jobs may be spawned too late for the first
+    // run.
     let measured = ran.recv().await.unwrap().0 + TTL;
     let mut delays = std::collections::BTreeMap::new();
     while let Some((due, number, delay)) = ran.recv().await.filter(|(due, ..)| *due <= measured) {

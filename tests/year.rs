@@ -1,7 +1,8 @@
 //! Runs a service for a year of virtual time. Its memory usage and number of tasks must not grow.
 //!
-//! The store is in memory, and the paused clock puts the watchdog on the test's own thread. That
-//! thread's allocations therefore cover everything that the two lock managers and their store hold.
+//! The test only measures the allocations of its own thread. That covers both lock managers and
+//! their store, because the store is in memory, and with a paused clock the watchdog runs on the
+//! test's thread too.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -41,7 +42,7 @@ async fn report(locks: LockManager) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Uses each kind of lock on new keys.
+/// Acquires each kind of lock, using keys that haven't been used before.
 async fn lock([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockError> {
     let work = || async {
         sleep(SECOND).await;

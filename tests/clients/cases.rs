@@ -1,5 +1,5 @@
-//! Lists the test cases. Each case has a budget, which limits how much higher its `recursion_limit`
-//! may need to be than that of a plain function.
+//! Lists the test cases. Each case has a budget: the number of extra `recursion_limit` levels that
+//! it may need, compared with a plain function.
 
 /// The budget for a case that uses a single distlock function, attribute or layer.
 const ONE: u32 = 16;

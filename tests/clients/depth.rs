@@ -1,4 +1,5 @@
-//! Compiles each case with each client, and checks how much of the `recursion_limit` it needs.
+//! Compiles each case with each client library, and checks how high its `recursion_limit` has to
+//! be.
 //!
 //! Each case is compiled as a separate program. The compiler caches which types are `Send`, so in a
 //! shared program one case could hide the failure of another.
@@ -22,7 +23,8 @@ const CRATES: &[&str] = &[
     "tracing",
 ];
 
-/// The Cargo arguments for the workspace build, which CI runs anyway. It includes reqwest and sqlx.
+/// The Cargo arguments for building the workspace, which includes reqwest and sqlx. CI runs this
+/// build anyway.
 const WORKSPACE: &str = "--workspace --all-features --test clients";
 
 /// The Cargo arguments for building the additional client crates, which CI doesn't build.

@@ -17,8 +17,8 @@ use crate::cases::{CASES, Case};
 /// The default stack size of Tokio's threads.
 const STACK_BYTES: usize = 2 << 20;
 
-/// If a case overflows its stack, the whole test program aborts. The thread name in the error
-/// message tells you which case it was.
+/// If a case overflows its stack, the whole test binary aborts. Each case runs on a thread that is
+/// named after it, so the error message tells you which case overflowed.
 #[tokio::test]
 async fn every_entry_point_runs_a_large_future_without_overflowing_the_stack() {
     // The `credentials` case uses the server's reply as its password.

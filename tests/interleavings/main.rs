@@ -6,8 +6,9 @@ mod socket {
 
     /// The base scenario, in which the socket never fills up and the server stays silent.
     const SILENT: Scenario = Scenario {
-        // On an idle connection, the first command is written immediately whatever its size. Either
-        // caller can be first, so the second command is explored in both sizes.
+        // A command's size only matters if it is sent second, because the first command on an idle
+        // connection is always written immediately. Either caller can go first, so these two
+        // callers cover both sizes.
         callers: &[Size::Small, Size::Large],
         starts_busy: false,
         has_reader_started: true,
@@ -65,8 +66,8 @@ mod socket {
         });
     }
 
-    /// This test uses a single caller, because a second caller would wake the reader task and hide
-    /// a missed wake-up by the first.
+    /// This test uses a single caller. If that caller failed to wake the reader task, a second
+    /// caller would wake the task instead and hide the bug.
     #[test]
     fn a_single_command_is_sent_in_full_after_a_partial_write() {
         explore(Scenario {

@@ -20,8 +20,8 @@ fn said(attributes: &str, parameters: &str) -> String {
         .rendered()
 }
 
-/// Asserts that there is a warning, that `#![deny(warnings)]` doesn't turn it into an error, and
-/// that it can be silenced.
+/// Asserts that the function triggers a warning that contains `advice`. Also checks that the
+/// warning can be silenced, and that `#![deny(warnings)]` doesn't turn it into an error.
 fn assert_warns(attributes: &str, parameters: &str, advice: &str) {
     let text = said(attributes, parameters);
     assert!(
@@ -62,8 +62,8 @@ fn combining_retry_with_wait_triggers_a_warning() {
     assert_eq!(said(&lock(r#"wait = "5s""#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0s", retry = 0"#), ""), "");
 
-    // There must be no warning for a zero `wait`, because removing `retry` would make these calls
-    // try only once.
+    // With a zero `wait`, the macro must not suggest removing `retry`, because these calls would
+    // then make only one attempt.
     assert_eq!(said(&lock(r#"wait = "0s", retry = 3"#), ""), "");
     assert_eq!(said(&lock(r#"wait = "0ms", retry = n"#), "n: u32"), "");
     for zero in ["ZERO", "from_secs(0)"] {
@@ -188,8 +188,8 @@ fn the_error_for_spawning_a_job_that_borrows_self_suggests_arc() {
         let file = folder.path().join("main.rs");
         std::fs::write(&file, code).unwrap();
 
-        // Compile from the repository's root, because the error quotes distlock's source, whose
-        // path is relative to this workspace.
+        // Compile from the repository's root. The error message quotes distlock's source code, and
+        // the compiler looks for that code at a path relative to the workspace.
         RUSTC.program(root(), &file).rendered()
     };
 

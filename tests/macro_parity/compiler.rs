@@ -64,8 +64,8 @@ impl Compiler<'_> {
         self.check(folder.path(), Path::new("lib.rs"), "lib")
     }
 
-    /// Checks `file` as a binary crate. The diagnostics use the path as given, relative to
-    /// `folder`.
+    /// Checks `file` as a binary crate. The path is relative to `folder`, and appears unchanged in
+    /// the diagnostics.
     pub(crate) fn program(self, folder: &Path, file: &Path) -> Diagnostics {
         self.check(folder, file, "bin")
     }

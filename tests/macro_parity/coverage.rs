@@ -15,8 +15,8 @@ use crate::tools;
 const MAIN: &str = include_str!("cases/coverage_main.rs");
 const SHAPES: &str = include_str!("cases/coverage_shapes.rs");
 
-/// A line in a function body that is passed to a macro as `$body:block`. The compiler doesn't
-/// instrument such a body unless the function has our attribute.
+/// A line from the sample function whose body is passed to a macro as `$body:block`. The compiler
+/// only instruments such a body if the function has our attribute.
 const GIVEN_BRANCH: &str = "return Ok(id + 2);";
 
 /// The coverage that llvm-cov reports for the functions in `SHAPES`.
@@ -159,7 +159,7 @@ fn report(folder: &Path, arguments: &[&str]) -> Report {
     }
 }
 
-/// Formats the line of `SHAPES` that has this number, for use in a failure message.
+/// Returns the given line of `SHAPES`, prefixed with its line number, for use in a failure message.
 fn source_line(number: &str) -> String {
     let index = number.parse::<usize>().unwrap() - 1;
     format!("{number:>3}: {}", SHAPES.lines().nth(index).unwrap().trim())

@@ -90,14 +90,14 @@ impl Loud {
 
     async fn plain_by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // When this temporary is dropped depends on the Rust edition.
+        // The Rust edition determines when this temporary is dropped.
         Loud("temporary").len()
     }
 
     #[distributed_lock(key = "k", global)]
     async fn by_mutable_value(mut self, unused: Loud) -> Result<usize, LockError> {
         self.0 = "self";
-        // When this temporary is dropped depends on the Rust edition.
+        // The Rust edition determines when this temporary is dropped.
         Loud("temporary").len()
     }
 }

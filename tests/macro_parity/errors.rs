@@ -30,9 +30,9 @@ async fn next(id: u64) -> u64 {
 fn send<T: Send>(_: T) {}
 ";
 
-/// A function with the parameters `id: u64` and `text: String` that returns `Result<u64, Failure>`.
-/// `call` is an expression that calls it. `skip` lists the parameters that `#[once]` would warn
-/// about, because its fingerprint leaves them out.
+/// A template for a test function, which takes `id: u64` and `text: String` and returns
+/// `Result<u64, Failure>`. `call` is an expression that calls the function. `skip` lists the
+/// parameters that aren't part of the fingerprint, so that `#[once]` doesn't warn about them.
 struct Shape {
     name: &'static str,
     code: &'static str,
@@ -198,8 +198,9 @@ fn errors_point_at_the_same_tokens_as_in_the_plain_function() {
     );
 }
 
-/// Returns the function's code with `#[once]` in place of `#[distributed_lock]`. The extra
-/// arguments are needed because some functions borrow, or have parameters that can't be serialized.
+/// Returns the function's code with `#[once]` in place of `#[distributed_lock]`. `#[once]` needs
+/// extra arguments here, because some of the functions take references or have parameters that
+/// can't be serialized.
 fn with_once(shape: &Shape) -> String {
     let skip = shape.skip;
     shape.code.replace(

@@ -1,4 +1,4 @@
-//! Tests that different arguments never produce the same key, for any template and any values.
+//! Tests that different arguments never produce the same key, whatever the key template is.
 
 use distlock::__private::{Key, KeyBuilder};
 use std::collections::HashMap;
@@ -137,7 +137,8 @@ fn pairs(texts: &[String]) -> impl Iterator<Item = [String; 2]> {
         .flat_map(|first| texts.iter().map(|second| [first.clone(), second.clone()]))
 }
 
-/// The characters for a template's literal text in tests that only check how values are encoded.
+/// The characters used for a template's literal text when a test only checks how the values are
+/// encoded.
 const HARMLESS: &[char] = &[':', '/', '%', 'A', '2', 'é'];
 
 proptest! {

@@ -45,9 +45,10 @@ fn a_function_triggers_the_same_lints_with_and_without_the_attribute() {
     }
 }
 
-/// The lints that the attribute is allowed to change, as listed in its documentation. With the
-/// attribute, a function really needs to be `async` in order to wait for its lock. In addition, its
-/// patterns move out of the signature, and its body is no longer the tail expression.
+/// The lints that may behave differently with the attribute, as its documentation explains. An
+/// annotated function awaits its lock, so its `async` is never unused. The attribute also moves
+/// parameter patterns out of the signature, and the original body is no longer the function's tail
+/// expression.
 const LIMITS: &[&str] = &[
     "clippy::unused_async",
     "clippy::toplevel_ref_arg",
@@ -79,11 +80,12 @@ fn all_supported_kinds_of_function_compile_without_warnings() {
     }
 }
 
-/// Files that rely on the lifetime capture rules of edition 2024, or that use its prelude under
-/// other names.
+/// Files that need edition 2024, because they rely on its lifetime capture rules or use items from
+/// its prelude under other names.
 const ONLY_2024: &[&str] = &["returned_futures.rs", "hygiene.rs", "renamed_crate.rs"];
 
-/// Lints that the test functions trigger even without the attribute, because they are kept short.
+/// Lints to ignore. The test functions favor brevity over style, so they trigger these lints even
+/// without the attribute.
 const OWN: &[&str] = &[
     "missing_docs",
     "unreachable_pub",

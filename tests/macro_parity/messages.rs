@@ -40,8 +40,8 @@ fn every_mistake_produces_the_expected_compiler_error() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// Removes the details that depend on the machine or on distlock's own code: paths, line numbers,
-/// and the width of the margin, which depends on the line numbers.
+/// Removes the details that vary between machines or when distlock's source changes. These are
+/// paths, line numbers and the width of the line number column.
 fn normalized(rendered: &str) -> String {
     let mut text = String::new();
     let mut is_own_file = true;

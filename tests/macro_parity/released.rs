@@ -1,8 +1,8 @@
 //! Tests that programs written for earlier releases still compile. The programs are taken from the
 //! repository's history.
 //!
-//! `cargo-semver-checks` doesn't see the attributes' arguments, the names that `distlock`
-//! re-exports, or the features.
+//! These tests cover what `cargo-semver-checks` can't: the attributes' arguments, the names that
+//! `distlock` re-exports, and the Cargo features.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -18,8 +18,8 @@ const LENIENT: Compiler<'_> = Compiler {
     ..RUSTC
 };
 
-/// Programs written for the first release that have been rejected since the second release, because
-/// their locks don't do what they appear to do.
+/// Programs from the first release that are no longer expected to compile. The macro has rejected
+/// them since the second release, because their locks don't do what they appear to do.
 const REFUSED_SINCE: &[&str] = &[
     "tests/ui/pass/futures_as_results.rs",
     "tests/ui/pass/twice.rs",
@@ -80,8 +80,8 @@ fn programs_written_for_earlier_releases_still_compile(#[case] commit: &str, #[c
     assert!(errors.is_empty(), "{errors}");
 }
 
-/// A warning that was added to the attribute must not break a program that used to compile under
-/// `#![deny(warnings)]`.
+/// When the attribute gains a new warning, a program that used to compile under
+/// `#![deny(warnings)]` must still compile.
 #[test]
 fn the_incomplete_key_warning_does_not_break_a_build_with_deny_warnings() {
     let code = r#"

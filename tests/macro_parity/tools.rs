@@ -6,7 +6,8 @@ use std::process::Command;
 
 use crate::compiler::root;
 
-/// Returns the command for the program at `path`, with the libraries that were unpacked beside it.
+/// Returns a command that runs the program at `path`, using the shared libraries that were unpacked
+/// along with it.
 pub(crate) fn command(path: &str) -> Command {
     let mut command = Command::new(file(path));
     command.env(

@@ -22,8 +22,9 @@ fn the_build_fails_if_the_macro_mistakes_the_compiler_for_rust_analyzer() {
     let program = copy.to_str().unwrap();
     for code in [
         "#[distlock::distributed_lock(key = id)] pub async fn pay(id: u64) {}",
-        // The build must also fail for a generic function that is never called. The error comes
-        // from evaluating a constant, so that constant must be evaluated even here.
+        // The build must fail even for a generic function that is never called. The error is raised
+        // when a constant is evaluated, so this case checks that the compiler still evaluates the
+        // constant.
         "#[distlock::distributed_lock(key = id)] async fn pay<T>(id: u64, _: T) {}",
     ] {
         let errors = Compiler { program, ..RUSTC }.library(code).rendered();

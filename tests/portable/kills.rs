@@ -1,4 +1,4 @@
-//! Kills processes at random moments while they acquire a lock and save results.
+//! Kills worker processes at random moments while they are acquiring a lock and saving results.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

@@ -127,7 +127,7 @@ async fn a_read_finds_a_record_even_while_its_file_is_being_replaced() {
     renames.await.unwrap();
 }
 
-/// The test simulates a rename, and prolongs the moment in which the file is missing.
+/// The test simulates a slow rename, during which the record's file is missing for a while.
 #[tokio::test]
 async fn a_read_waits_for_a_record_that_a_writer_is_replacing() {
     let (folder, url) = folder();

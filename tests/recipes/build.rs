@@ -1,4 +1,5 @@
-//! Copies the code of the recipes and of three examples to `OUT_DIR`, where the tests include it.
+//! Copies the code from the manual's recipes and from three examples into `OUT_DIR`, so that the
+//! tests can `include!` it.
 
 mod markdown;
 
@@ -32,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(fs::write(out.join("tenant_jobs.rs"), jobs)?)
 }
 
-/// Returns the stem and the text of each page in a folder of the manual.
+/// Returns the file name (without `.md`) and the text of each page in a folder of the manual.
 fn pages(folder: &str) -> io::Result<Vec<(String, String)>> {
     let folder = format!("../../docs/{folder}");
     println!("cargo::rerun-if-changed={folder}");
@@ -61,8 +62,8 @@ fn copy_blocks(name: &str, text: &str, out: &Path) -> Result<(), Box<dyn Error>>
     Ok(fs::write(tables, markdown::blocks(text, "sql").concat())?)
 }
 
-/// Reads an example and turns its inner doc comments into plain ones, because `include!` rejects
-/// them.
+/// Reads an example and turns its inner doc comments into plain comments, because `include!`
+/// rejects inner doc comments.
 fn example(path: &str) -> io::Result<String> {
     let path = format!("../../examples/{path}");
     println!("cargo::rerun-if-changed={path}");

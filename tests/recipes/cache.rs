@@ -1,4 +1,5 @@
-//! Tests the cache stampede recipe, with a cache that takes 5 ms and a database that takes 1 s.
+//! Tests the cache stampede recipe, with a fake cache that responds in 5 ms and a fake database
+//! that responds in 1 s.
 
 use std::cell::Cell;
 use std::time::Duration;

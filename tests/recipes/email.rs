@@ -12,8 +12,8 @@ sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
 sample!("send-an-email-once-3");
 
-/// The number of sign-ups in a burst. There are so many that the rate limit can't admit every call
-/// before its `wait` runs out.
+/// The number of sign-ups in a burst. It is high enough that some calls reach their `wait` timeout
+/// before the rate limit lets them through.
 const SIGN_UPS: u64 = 400;
 const REFUSED: u64 = 1_000;
 const UNANSWERED: u64 = 1_001;

@@ -1,5 +1,5 @@
-//! Provides lock managers that use Tokio's paused clock, and a log of *effects*, which records what
-//! the fakes have done.
+//! Provides lock managers that use Tokio's paused clock, and a log in which the fakes record what
+//! they do. Each entry in that log is called an *effect*.
 
 use std::cell::RefCell;
 use std::time::{Duration, SystemTime};

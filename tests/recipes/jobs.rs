@@ -159,7 +159,8 @@ mod following_a_table {
         follow(locks.clone());
         assert!(jobs_with(&locks, &[]).await.is_empty());
 
-        // This job has no tenant, so it would be removed if the jobs were listed a second time.
+        // This job has no tenant either, so it would be removed if the cleanup ran again after
+        // startup.
         store.fire("report:9", report(9, PERIOD)).await.unwrap();
         assert_eq!(jobs_with(&locks, &[1]).await, ["report:1", "report:9"]);
     }

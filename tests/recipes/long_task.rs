@@ -37,8 +37,8 @@ impl IntoResponse for AppError {
 mod source {
     use super::{AppError, BROKEN, seconds};
 
-    /// Returns the next of three two-row batches. Each takes a minute, which is longer than the
-    /// `ttl`.
+    /// Returns the next batch. There are three batches of two rows, and each takes a minute to
+    /// fetch, which is longer than the `ttl`.
     pub(super) async fn batch_after(
         shop: u64,
         rows: usize,
@@ -95,7 +95,7 @@ async fn send(locks: &LockManager, method: &str, shop: u64) -> Response {
     locks.scope(response).await.unwrap()
 }
 
-/// Returns the state and the number of rows, as in `running 2`.
+/// Returns the import's state and row count as a string, such as `running 2`.
 async fn report(locks: &LockManager, shop: u64) -> String {
     let body = send(locks, "GET", shop).await.into_body();
     let body = axum::body::to_bytes(body, 1024).await.unwrap();

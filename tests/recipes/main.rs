@@ -1,9 +1,9 @@
 //! Runs the code of the manual's recipes with in-memory locks. The recipes that use SQL run in
 //! `faults/`.
 //!
-//! The manual shows only the code that its reader should copy. Each module here includes that code
-//! with `sample!`, and adds the fakes and the assertions. A module must not import anything that
-//! the sample should import itself.
+//! The manual shows only the code that readers should copy. Each module here includes that code
+//! with `sample!`, and adds the fakes and the assertions. A module must not import anything on
+//! behalf of its sample, because that would hide a missing import in the manual.
 #![allow(
     clippy::useless_conversion,
     reason = "a sample also fits a function with its own error type"
@@ -20,8 +20,9 @@
     reason = "a fake has the signature of the code that it stands for"
 )]
 
-/// Includes code that `build.rs` has copied. `"cron-jobs-2"` is the second Rust block under the
-/// heading "Cron jobs". Outside `docs/recipes`, blocks are named after their file.
+/// Includes a code sample that `build.rs` has copied from the manual. For example, `"cron-jobs-2"`
+/// is the second Rust block under the heading "Cron jobs". For pages outside `docs/recipes`, use
+/// the file name instead of a heading.
 macro_rules! sample {
     ($name:literal) => {
         include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));

@@ -10,12 +10,12 @@ const SERVICE_PAGE: &str = include_str!("../../docs/start/service.md");
 const MAIN: &str = include_str!("../../examples/service/src/main.rs");
 const SHOP: &str = include_str!("../../examples/service/src/shop.rs");
 
-/// Recipes that this file doesn't check, because `tests/services/existing_service` already compares
-/// them with the example that they are copied from.
+/// Recipes that this file skips. Their code is copied from an example, and
+/// `tests/services/existing_service` already checks that the copies match.
 const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-types"];
 
-/// Pairs of a code fragment and the crate or feature that a sample needs if it contains that
-/// fragment.
+/// Maps code fragments to dependencies. A sample that contains a fragment needs the crate or
+/// feature next to it.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
     ("axum::", "axum"),
@@ -160,7 +160,7 @@ fn recipes() -> Vec<(String, String)> {
     files("../../docs/recipes", "md")
 }
 
-/// Returns the stem and the text of each file with this extension.
+/// Returns the file stem and the contents of each file in `folder` that has this extension.
 fn files(folder: &str, extension: &str) -> Vec<(String, String)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(folder)).unwrap() {

@@ -102,8 +102,8 @@ mod searchable_payments {
         record_log();
         store.crash(|_| refund(4)).await;
 
-        // Wait a day, so that the key is old enough for the job to clear it if the job mistook it
-        // for a payment and found no charge.
+        // Wait a day, so that the refund's key is old enough for the job to process. If the job
+        // mistook the key for a payment, it would find no charge and wrongly clear the key.
         seconds(86_400).await;
         let job = reconcile(locks.clone());
         store.fire("reconcile", job).await.unwrap();

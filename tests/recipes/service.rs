@@ -21,7 +21,8 @@ mod tests {
         locks.scope(response).await.unwrap()
     }
 
-    /// Pays with an empty card token, to match the requests from `send`, which have an empty body.
+    /// Pays with an empty card token, so that the arguments match those of a request from `send`,
+    /// which has an empty body.
     async fn pay_order(order: u64) -> Result<String, PayError> {
         pay(format!("order:{order}"), 1200, String::new()).await
     }

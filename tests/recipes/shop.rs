@@ -11,7 +11,7 @@ use tokio::task::yield_now;
 
 use crate::fixture::{effects, record, seconds};
 
-/// The provider charges this card, but never responds.
+/// A card that the fake provider charges without ever responding.
 pub(crate) const UNANSWERED: &str = "unanswered";
 
 thread_local! {

@@ -45,8 +45,9 @@ async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
             "receipt for order 1"
         );
     }
-    // Delete the lock from the database. The inner call still reenters it, because the lock manager
-    // doesn't know that it is gone, so the database has to reject the write.
+    // Delete the lock from the database while holding it. The lock manager doesn't know that the
+    // lock is gone, so the nested call to `pay` still reenters the lock. It is then up to the
+    // database to reject the write.
     let late = locks.lock("order:2").run(async {
         database.run("DELETE FROM distlock_locks").await;
         pay(&url, 2).await

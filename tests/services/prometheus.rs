@@ -35,7 +35,7 @@ const RULE_TESTS: [&str; 3] = [
     "../../../tests/fixtures/monthly-job-alerts.yml",
 ];
 
-/// Redis, the provider and one instance of the service.
+/// A running instance of the service, along with its Redis server and payment provider.
 struct Service {
     redis: Server,
     address: String,

@@ -1,4 +1,4 @@
-//! Tests `#[once]` above another lock attribute on the same function.
+//! Tests a function that has `#[once]` stacked on top of another lock attribute.
 
 use crate::app::App;
 use crate::body::{Error, Reply, work};

@@ -20,7 +20,7 @@ pub(crate) mod sync {
         LOCKED.get() > 0
     }
 
-    /// Loom may switch threads whenever this mutex is about to be locked.
+    /// A wrapper around loom's mutex. Loom may switch threads just before each call to `lock`.
     #[derive(Default)]
     pub(crate) struct Mutex<T>(loom::sync::Mutex<T>);
 

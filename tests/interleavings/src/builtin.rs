@@ -1,4 +1,5 @@
-//! The real Redis socket, queue and wire format, with stubs for their other imports.
+//! Includes the runtime's real code for the Redis socket, queue and wire format, and provides stubs
+//! for the other modules that this code imports.
 #![allow(dead_code, reason = "the model uses only a part of the included files")]
 
 #[path = "../../../distlock-runtime/src/builtin/redis"]

@@ -37,7 +37,7 @@ pub(crate) enum LostReason {
 }
 
 impl Lease {
-    /// Returns a lease that is held.
+    /// Creates a lease in the held state.
     pub fn held() -> Lease {
         Lease(Arc::new(Inner {
             state: AtomicPhase::new(Phase::Until(Time::FAR_FUTURE)),
@@ -60,7 +60,8 @@ impl Lease {
 
     /// Ends the lease, and returns whether `LockGuard::pass_on` may hand the lock over.
     ///
-    /// This skips `wake_stopping`, whose fence would hide a missing fence in `transaction.rs`.
+    /// This method doesn't call `wake_stopping`, because the memory fence in that function would
+    /// keep the test passing even if the fence in `transaction.rs` were missing.
     pub fn end_and_hand_over(&self) -> bool {
         self.set_ended();
         !self.is_held_in_transaction()

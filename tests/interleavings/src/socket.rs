@@ -1,7 +1,8 @@
 //! A model of the Redis socket, in which the reader and each caller have their own thread.
 //!
-//! Loom may switch threads before each use of the socket's mutex, each write, and each time that the
-//! reader is woken or polled. The socket's timer never runs, so no timeout can rescue a caller.
+//! Loom may switch threads before the socket's mutex is used, before each write, and before the
+//! reader is woken or polled. The socket's timer never runs, so a stuck caller can't be rescued by
+//! a timeout.
 //!
 //! # Steps
 //!
@@ -12,8 +13,9 @@
 //!    wake-up.
 //! 3. The server answers the remaining commands, and each caller must receive its own reply.
 //!
-//! If the connection has failed, each caller must instead have either its own reply or an error.
-//! No caller may be woken while a mutex is locked, because its waker is application code.
+//! If the connection has failed, each caller must receive either its own reply or an error. In
+//! every scenario, a caller must never be woken while a mutex is locked, because its waker runs
+//! application code.
 
 mod caller;
 mod server;
@@ -34,7 +36,7 @@ pub use self::server::{ReadEvent, WriteEvent};
 use self::task::Task;
 use crate::base::erased::TASKS;
 
-/// Loom's default stack is too small for the reader's buffer.
+/// The stack size of the reader's thread. Loom's default is too small for the reader's buffer.
 const STACK_SIZE: usize = 0x8000;
 
 /// The initial state of the connection, and what happens to it.
@@ -71,7 +73,7 @@ struct Outcome {
     has_failed: bool,
     /// Whether the socket has reported that the connection ended.
     is_broken: bool,
-    /// Whether the reader has read often enough to see the scenario's `read_event`.
+    /// Whether the reader made enough reads to reach the scenario's `read_event`.
     saw_read_event: bool,
 }
 
@@ -85,7 +87,7 @@ impl Scenario {
         let _context = runtime.enter();
 
         // Try the read event at each possible position: after zero reads, after one read, and so
-        // on. Stop when no interleaving reads often enough to see the event.
+        // on. Stop once the position is so late that no interleaving reaches it.
         let mut runs = 0;
         for reads in 0.. {
             let saw_read_event = Arc::new(AtomicBool::new(false));
@@ -102,7 +104,7 @@ impl Scenario {
             let saw_read_event = saw_read_event.clone();
             let run_and_check = move || {
                 // Check the outcome only after the socket has been dropped. The socket's destructor
-                // locks a mutex, which loom can't do while a failed assertion is panicking.
+                // locks a mutex, and loom can't do that during the panic from a failed assertion.
                 let outcome = self.run(reads);
                 outcome.check(self);
                 saw_read_event.fetch_or(outcome.saw_read_event, Ordering::Relaxed);
@@ -120,7 +122,7 @@ impl Scenario {
         let broken = Arc::new(AtomicBool::new(false));
         let socket = server.stream().into_socket(broken.clone());
 
-        // Take the reader task, which the socket spawns before its timer task.
+        // The socket spawns its reader task before its timer task, so the reader is at index 0.
         let mut reader = Task::new(TASKS.take().swap_remove(0));
         if self.has_reader_started {
             reader.run_until_idle();
@@ -150,7 +152,8 @@ impl Scenario {
 
         let saw_read_event = self.read_event.is_some() && !server.cancel_planned_event();
         if !saw_read_event && self.read_event == Some(ReadEvent::Close) {
-            // The connection has stayed open, so a full socket has to accept the rest eventually.
+            // The planned close never happened, so the connection is still open. If the socket is
+            // full, make room for the remaining bytes, as a real server eventually would.
             server.cause(WriteEvent::Room);
             reader.run_until_idle();
         }

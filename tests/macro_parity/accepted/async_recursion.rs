@@ -1,5 +1,5 @@
-//! Tests that `#[async_recursion]` works both above and below our attribute. It boxes the
-//! function's future either before or after the lock is added.
+//! Tests that `#[async_recursion]` works both above and below our attribute. The order determines
+//! whether the function's future is boxed before or after the lock is added.
 #![deny(warnings)]
 #![forbid(unsafe_code)]
 

@@ -31,7 +31,7 @@ async fn span_around_two(id: u64, name: &str) -> Result<usize> {
     Ok(name.len())
 }
 
-/// The span records parameters that the body doesn't use.
+/// The span must be able to record parameters even if the function's body doesn't use them.
 #[distributed_lock(key = "order:<id>")]
 #[instrument(fields(first))]
 async fn unused_by_the_body(id: u64, request_id: &str, (first, second): (u8, u8)) -> Result<u64> {

@@ -1,4 +1,4 @@
-//! Tests two lock attributes on one function. The upper attribute is the outer lock, and each
+//! Tests two lock attributes on one function. The first attribute acquires the outer lock, and each
 //! attribute binds its own variables.
 #![deny(warnings)]
 #![forbid(unsafe_code)]

@@ -92,7 +92,7 @@ impl Editor {
             .map_or(0, Vec::len)
     }
 
-    /// Returns the messages of the server's own errors and warnings.
+    /// Returns the error and warning messages that rust-analyzer itself reports for the file.
     pub(super) fn diagnostics(&mut self) -> Vec<String> {
         let report = self.request("textDocument/diagnostic", &self.place(0));
         let items = report["items"].as_array().unwrap().iter();

@@ -62,8 +62,8 @@ mod source {
         Ok((rows == 0).then(|| vec![(sku(), 10)]))
     }
 
-    /// Returns a product ID that is unique to this process, so each process imports a different
-    /// product.
+    /// Returns a product ID that is unique to this process, so that each process imports a
+    /// different product.
     pub(super) fn sku() -> String {
         std::process::id().to_string()
     }

@@ -1,5 +1,5 @@
-//! Tests that `#[once]` gives a payment the protection that the manual promises when the provider
-//! has no idempotency keys.
+//! Tests `#[once]` with a payment provider that has no idempotency keys, and checks that payments
+//! are as safe as the manual promises.
 
 use std::time::UNIX_EPOCH;
 
@@ -68,8 +68,8 @@ mod claim {
 
 const CLAIMS: &[&str] = &[TABLES, tables!("if-you-cant-query-the-provider")];
 
-/// Delays the provider's search, so that a charge only appears in it after the recipe's `settle`
-/// time has passed. The default delay is 50 s.
+/// Makes a new charge take an hour to appear in the provider's search results, instead of the
+/// default 50 s. An hour is longer than the recipe's `settle` time.
 const SLOW_SEARCH: &[&str] = &[TABLES, "UPDATE provider SET search_lag = 3600"];
 
 scenarios! {
@@ -135,8 +135,9 @@ async fn an_order_is_left_in_doubt_only_if_it_may_have_been_charged() {
         checkout(1, "declined").await.unwrap_err();
         checkout(2, "server error").await.unwrap_err();
 
-        // Make the provider's search fail. For order 2, it fails inside `recover`, so the outcome
-        // of the earlier call is still unknown and the order must stay in doubt.
+        // Make the provider's search fail. For order 2, the search fails inside `recover`. The
+        // outcome of its earlier payment is therefore still unknown, and the order must stay in
+        // doubt.
         run("UPDATE provider SET is_search_down = true")
             .await
             .unwrap();

@@ -114,8 +114,8 @@ async fn an_invalid_price_change_goes_to_the_dead_letter_table() {
 
 #[tokio::test]
 async fn the_leader_retries_a_write_after_a_database_error() {
-    // Make only the first write fail. The trigger counts writes with a sequence, which a rollback
-    // doesn't reset.
+    // Make only the first write fail. The trigger counts writes with a sequence, because sequences
+    // aren't affected by a rollback.
     let (_store, database, _replica) = start(
         "UPDATE queue SET cents = 20;
          CREATE SEQUENCE writes;

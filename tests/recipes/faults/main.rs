@@ -1,6 +1,6 @@
-//! Tests that the code in the manual preserves the user's own invariant, such as a total balance,
-//! when a fault happens during any of its statements or requests. `scenario.rs` describes how the
-//! faults are injected.
+//! Tests that the code in the manual preserves an application's invariants, such as a total
+//! balance, even if a fault interrupts any of its SQL statements or requests. `scenario.rs`
+//! describes how the faults are injected.
 //!
 //! Each module runs the code and the SQL from one page of the manual, along with deliberately
 //! flawed variants that the same checks must catch. Pass `--show-output` to see the effect of each
@@ -12,8 +12,9 @@
     reason = "a panic is how a test says what broke"
 )]
 
-/// Includes code that `build.rs` has copied. `"cron-jobs-2"` is the second Rust block under the
-/// heading "Cron jobs". Outside `docs/recipes`, blocks are named after their file.
+/// Includes a code sample that `build.rs` has copied from the manual. For example, `"cron-jobs-2"`
+/// is the second Rust block under the heading "Cron jobs". For pages outside `docs/recipes`, use
+/// the file name instead of a heading.
 macro_rules! sample {
     ($name:literal) => {
         include!(concat!(std::env!("OUT_DIR"), "/", $name, ".rs"));
@@ -34,8 +35,8 @@ macro_rules! call {
     };
 }
 
-/// Defines a module's tests. Each line lists a scenario, the stores to run it on, and exactly the
-/// faults that break its invariant.
+/// Defines a module's tests. Each entry names a scenario, the stores to run it on, and the faults
+/// that are expected to break its invariant. The test fails unless exactly those faults break it.
 macro_rules! scenarios {
     ($($name:ident: $scenario:expr, on $($store:ident)and+, broken by $faults:tt;)+) => {
         /// Lets the child process look up a scenario by the name of its test module.

@@ -57,8 +57,9 @@ scenarios! {
     without_the_lock: Scenario { finishes_on_drop: false, ..payment(SLOW, call!(pay_without_lock())) }, on redis,
         broken by [];
 
-    // Only a crash breaks this variant. After any other fault, the first caller still saves its
-    // receipt, which overrides the refusal that was wrongly recorded.
+    // This variant wrongly records the payment as declined. Only a crash exposes the flaw, because
+    // after any other fault the first caller still saves its receipt, which overrides the wrong
+    // record.
     flawed_key_in_use_as_refusal: payment(SLOW, call!(refuse_after_any_error())), on redis, broken by [Crash];
     flawed_order_as_key: second_card(call!(pay_with_fixed_key("unknown")), call!(pay_with_fixed_key("good"))), on redis,
         broken by [Nothing, Disconnect, Pause, Crash, LostWrites, TwoStores];
@@ -222,8 +223,8 @@ async fn a_payment_is_not_resent_after_its_idempotency_key_expires() {
         run_job("finish-payments", finish_payments()).await;
         assert_eq!(count("charges").await, 1);
 
-        // Simulate a process that was paused after reading the payment attempt. As the manual
-        // warns, such a process does charge the order again.
+        // Simulate a process that was paused after reading the payment attempt, and now resumes. As
+        // the manual warns, it charges the order a second time.
         send(&attempt).await.unwrap();
         assert_eq!(count("charges").await, 2);
     })

@@ -18,8 +18,8 @@ use tokio::time::sleep;
 
 pub(crate) const ROLE: &str = "geocoder";
 
-/// Calls start in a burst at each whole second, so this delay makes the measurement begin halfway
-/// between two bursts.
+/// How long to wait before measuring. The calls start in bursts one second apart, so the extra half
+/// second makes the measurement begin halfway between two bursts.
 const WARM_UP: Duration = Duration::from_millis(2_500);
 const MEASURED_SECONDS: u32 = 10;
 
@@ -42,7 +42,7 @@ async fn rate_limit_permits_are_freed_before_the_ttl_if_a_process_crashes_after_
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "run by `cargo xtask full rates`"]
 async fn the_rate_limit_is_not_exceeded_under_a_backlog_of_calls() {
-    // Each server is a temporary, so it stops before the next one starts.
+    // Each server is dropped at the end of its statement, so it stops before the next one starts.
     measure_rates("Redis", &Server::start().await.url()).await;
     measure_rates("PostgreSQL", &Postgres::start().await.url()).await;
     measure_rates("MariaDB", &Mysql::start("").await.url()).await;

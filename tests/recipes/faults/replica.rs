@@ -67,7 +67,7 @@ impl Drop for Replica {
     }
 }
 
-/// Runs a test without fault injection, using these tables and in-memory locks.
+/// Creates `tables`, and runs `test` with in-memory locks and no fault injection.
 pub(crate) fn with_tables<'a>(
     tables: &'a [&str],
     test: impl Future<Output = ()> + 'a,
@@ -114,7 +114,7 @@ pub(crate) fn pool() -> PgPool {
     POOL.with_borrow(Clone::clone).unwrap()
 }
 
-/// Runs statements without parameters.
+/// Executes one or more SQL statements that have no bind parameters.
 pub(crate) async fn run(sql: &str) -> anyhow::Result<()> {
     sqlx::Executor::execute(&pool(), sql).await?;
     Ok(())

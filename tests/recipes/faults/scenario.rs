@@ -21,7 +21,8 @@ use harness::proxy::{Proxy, Trip, Way};
 use crate::replica::{Replica, locks, reset};
 use crate::store::Store;
 
-/// How long a pause or a crash lasts. This is longer than every recipe's `ttl` and `settle`.
+/// How long the lock holder is gone after a pause or a crash. This is longer than every recipe's
+/// `ttl` and `settle`.
 const ABSENCE_SECONDS: i64 = 600;
 
 pub(crate) type Call = fn() -> LocalBoxFuture<'static, anyhow::Result<()>>;
@@ -35,7 +36,7 @@ pub(crate) struct Scenario {
     pub(crate) retry: Option<Call>,
     /// A query that describes the final state.
     pub(crate) state: &'static str,
-    /// The result of `state` if all work was done exactly once.
+    /// What the `state` query returns if all work was done exactly once.
     pub(crate) expected: &'static str,
     /// Whether a dropped call keeps its lock and runs to completion. If so, the competing call can
     /// only run afterwards.
@@ -111,9 +112,9 @@ fn steps(fault: Fault, statements: u32) -> Vec<Step> {
         );
     }
 
-    // Holding back a reply normally has the same effect as holding back the next request, so only
-    // requests are held back. A client disconnect needs both cases, because the next request may
-    // then never be sent.
+    // Holding back a reply normally has the same effect as holding back the next request, so most
+    // faults only need to be tried on requests. A disconnect is tried on replies too, because the
+    // cancelled call may never send its next request.
     if fault == Fault::Disconnect {
         steps.extend((0..statements - 1).map(|number| Step(number, Way::Replies)));
     }

@@ -15,8 +15,8 @@ const NO_PRIMARY_KEY: &str = "ALTER TABLE sales DROP CONSTRAINT sales_pkey";
 
 const SEAT: &str = "12A";
 
-/// A made-up ticket. The store keeps no record of used tickets, so this behaves just like a ticket
-/// that has already been used.
+/// Stands in for a ticket that has already been used. A made-up value is enough, because the store
+/// keeps no record of used tickets.
 const SPENT: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
 scenarios! {

@@ -80,7 +80,7 @@ impl Store {
         }
     }
 
-    /// Kills the server with SIGKILL, and starts it again with what it has on disk. On PostgreSQL,
+    /// Kills the server with SIGKILL, and restarts it from its data on disk. On PostgreSQL,
     /// [`erase`](Self::erase) doesn't work afterwards.
     pub(crate) async fn crash(&self) {
         match &self.server {

@@ -25,7 +25,7 @@ use crate::store::Store;
 /// The role of a child process that pays an order.
 pub(crate) const ROLE: &str = "stripe";
 
-/// Returns the call that the child process makes, and directs its requests to this address.
+/// Points the Stripe client at `address`, and returns the call that the child process should make.
 pub(crate) fn holder(address: &str) -> Call {
     client::connect(address);
     call!(attempts::checkout("tok_visa"))
@@ -41,7 +41,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Starts the servers, and runs `test` as an instance of the service that is connected to them.
+    /// Starts the servers, connects to them as an instance of the service would, and runs `test`.
     async fn run(fake: impl Future<Output = Fake>, tables: &str, test: impl AsyncFnOnce(&Shop)) {
         let database = Database::create().await;
         database.run(&reset(&[tables])).await;

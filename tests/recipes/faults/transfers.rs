@@ -88,8 +88,8 @@ async fn rely_on_the_saved_result() -> anyhow::Result<()> {
     read_then_write(1, 2, 10).await
 }
 
-/// Uses sqlx's own `begin`, which isn't cancel-safe. If this variant stops failing, sqlx has fixed
-/// that, and the manual no longer needs its own version of `begin`.
+/// Uses sqlx's own `begin`, which isn't cancel-safe. If this variant stops failing, it means that
+/// sqlx has made `begin` cancel-safe, and the manual no longer needs its own version.
 async fn begin_without_a_task() -> anyhow::Result<()> {
     let mut transaction = pool().begin().await?;
     let update = query("UPDATE accounts SET balance = 80 + 10 * id");

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::LONG;
 
-/// Defines a test of all three attributes and the builder with one error type.
+/// Defines a test that uses one error type with all three attributes and with the request builder.
 macro_rules! works_everywhere {
     ($name:ident, $error:ty, $or_else:ident, $on_drop:ident, $is_unavailable:expr) => {
         #[tokio::test]
@@ -64,8 +64,8 @@ works_everywhere!(actix_error, actix_web::Error, to_actix, cancel, |error| {
     response.status().as_u16() == 503 && response.headers().get("Retry-After").unwrap() == "1"
 });
 
-/// Checks plain, idempotent and at-most-once requests, using the builder methods that accept a
-/// future that isn't `Send`.
+/// Checks plain, idempotent and at-most-once requests. It uses the builder methods that don't
+/// require the future to be `Send`.
 async fn with_the_builder<E: Debug>(
     or_else: fn(LockError) -> Result<u32, E>,
     is_unavailable: fn(&E) -> bool,

@@ -1,5 +1,5 @@
-//! Tests that a lock with a bare (unprefixed) key is mutually exclusive with the locks of the real
-//! rslock and redis-py libraries.
+//! Tests that distlock and the real rslock and redis-py libraries exclude each other when distlock
+//! uses a bare (unprefixed) key.
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -69,8 +69,9 @@ async fn holding_both_locks_during_a_migration_blocks_old_and_new_versions_of_th
     .await;
     assert_eq!(count("imports").await, 0);
 
-    // Block the import, so that it still holds both locks when the test tries to acquire them on
-    // behalf of the previous and the next version of the service.
+    // Block the import, so that it keeps holding both locks. The test then tries to acquire the
+    // advisory lock as the old version of the service would, and the distlock lock as the next
+    // version would.
     let mut blocker = pool.begin().await.unwrap();
     let block = sqlx::query("LOCK TABLE imports");
     block.execute(&mut *blocker).await.unwrap();

@@ -21,7 +21,8 @@ const REQUESTS: usize = 20;
 
 /// One of the three backends that the simulated load balancer sends requests to.
 struct Target {
-    /// Each in-flight request holds a clone, which lets the test drain an old replica.
+    /// Each in-flight request holds a clone of this `Rc`, so the reference count shows when an old
+    /// replica has drained.
     replica: RefCell<Rc<Replica>>,
     served: Cell<usize>,
 }

@@ -127,8 +127,8 @@ async fn a_redis_outage_returns_503_without_charging() {
     let customer = world.serve("--wait 2s").await;
     let order = customer.order(1_200).await;
     world.redis().kill();
-    // `/reconcile` must fail as well, because it is only skipped if its lock is busy, not if the
-    // store is down.
+    // `/reconcile` must fail too. It skips its work when its lock is busy, but a store outage is an
+    // error.
     for reply in [
         customer.pay(&order).await,
         customer.post("/reconcile", &json!(null)).await,

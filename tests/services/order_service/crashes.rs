@@ -20,7 +20,8 @@ async fn a_payment_whose_instance_was_killed_is_settled_after_a_restart() {
     let customer = world.serve(MORTAL).await;
     let order = killed_in_mid_payment(&world.provider, &customer).await;
     let customer = world.serve("--settle-after 16s").await;
-    // Retry concurrently. One of these requests looks up what happened to the payment.
+    // Send several retries concurrently. One of them asks the provider what happened to the
+    // payment.
     let replies = join_all((0..8).map(|_| customer.pay_at_last(&order))).await;
     world.is_idle().await;
     assert!(
@@ -86,8 +87,8 @@ async fn a_request_accepted_before_sigterm_can_still_acquire_its_lock() {
     assert!(response.contains("HTTP/1.1 200"), "{response}");
 }
 
-/// During shutdown, the service waits for a client's incomplete request for no longer than it would
-/// wait for the payment provider's response.
+/// During shutdown, the service waits at most as long for a client to finish its request as it
+/// would for the payment provider to respond.
 #[tokio::test]
 async fn shutdown_does_not_wait_forever_for_an_incomplete_request() {
     let world = World::new(Kind::Local, PROVIDER).await;

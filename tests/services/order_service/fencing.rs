@@ -33,8 +33,8 @@ async fn stock_and_account_updates_with_a_stale_fencing_token_are_rejected() {
     let [late, later] = [7, 8].map(|number| FencingToken::new(number).unwrap());
     store.set_stock("socks", 10, late).await.unwrap();
     let account = store.add_account(10).await.unwrap();
-    // Both holders read the same data. Each read stores the holder's fencing token, so the later
-    // holder's token replaces the earlier one.
+    // Both lock holders read the same rows. Each read saves the holder's fencing token in the row,
+    // so the row ends up with the newer token.
     assert_eq!(store.enter_stock("socks", late).await.unwrap(), 10);
     assert_eq!(store.enter_stock("socks", later).await.unwrap(), 10);
     assert_eq!(store.enter_account(&account, late).await.unwrap(), 10);

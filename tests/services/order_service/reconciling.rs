@@ -37,7 +37,8 @@ async fn reconciliation_is_skipped_while_another_instance_runs_it() {
 async fn reconciliation_runs_again_after_losing_its_lock() {
     let world = World::new(Kind::Servers, "").await;
     let slow = SlowList::before(&world.provider.url).await;
-    // Use a short `ttl`, because the holder only notices a lost lock after a third of that time.
+    // Use a short `ttl`, because the holder only notices that its lock is gone at the next renewal,
+    // after a third of the `ttl`.
     let customer = world
         .serve_with(&slow.url, "--ttl 3s --reconcile-every 1s")
         .await;

@@ -29,7 +29,7 @@ async fn a_payment_completes_after_the_customer_disconnects() {
     .await;
 }
 
-/// While it is unknown whether the order is being charged, no other request may charge it.
+/// No other request may charge the order while the outcome of the first charge is unknown.
 #[tokio::test]
 async fn an_in_doubt_order_is_not_charged_again() {
     let world = World::new(Kind::Local, "--delay 1h --failure-rate 0").await;

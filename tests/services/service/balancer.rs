@@ -121,8 +121,8 @@ async fn exchange(replica: &str, request: &str) -> io::Result<String> {
     let mut response = String::new();
     stream.read_to_string(&mut response).await?;
     if response.is_empty() {
-        // Wait in case the connection is still reset. The server shuts a socket down before closing
-        // it, so a reset can arrive after the end of the stream.
+        // Wait briefly for a possible connection reset. The server shuts a socket down before
+        // closing it, so a reset can arrive after the end of the stream.
         sleep(Duration::from_millis(250)).await;
         if let Some(reset) = stream.take_error()? {
             return Err(reset);

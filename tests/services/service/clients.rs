@@ -25,13 +25,13 @@ pub(crate) struct Payment {
 
 /// A payment that has received its receipt.
 pub(crate) struct Paid {
-    /// A description of the client and of the HTTP status of each attempt.
+    /// Describes the client, and lists the HTTP status of each attempt.
     pub(crate) summary: String,
     pub(crate) first_status: u16,
     pub(crate) at: Instant,
 }
 
-/// Starts each client with and without an `Idempotency-Key`.
+/// Starts two payments with each client program: one with an `Idempotency-Key` and one without.
 pub(crate) fn start(deployment: &Deployment) -> Vec<Payment> {
     let programs = [(Program::Urllib3, 100), (Program::Curl, 200)];
     let pairs = programs.map(|(program, order)| program.start_pair(deployment, order));
@@ -43,8 +43,8 @@ pub(crate) fn start(deployment: &Deployment) -> Vec<Payment> {
 pub(crate) async fn start_charges(deployment: &Deployment) -> Vec<Payment> {
     let mut payments = Vec::new();
 
-    // Start the Python client first, because it can take so long to start that curl's charge would
-    // otherwise have finished by then.
+    // Start the Python client first. Python can be so slow to start that, in the other order,
+    // curl's charge could finish before Python's had begun.
     for (program, order) in [(Program::Urllib3, 300), (Program::Curl, 400)] {
         for payment in program.start_pair(deployment, order) {
             deployment.charged(payment.order).await;

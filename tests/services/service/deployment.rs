@@ -26,9 +26,10 @@ pub(crate) struct Deployment {
 }
 
 impl Deployment {
-    /// Starts both replicas, and waits until they have created the tables. On a slow machine,
-    /// creating the tables takes so long that a webhook request would time out. With
-    /// `REPLICAS_FULL`, the machine is assumed to be idle, so this wait is skipped.
+    /// Starts both replicas, and waits until they have created the store's tables. Without the
+    /// wait, an early webhook request could time out on a slow machine while the tables are being
+    /// created. The wait is skipped if `REPLICAS_FULL` is set, because that mode assumes an idle
+    /// machine.
     pub(crate) async fn start(store: Store) -> Deployment {
         let deployment = Deployment::start_replicas(store).await;
         if !is_full() {
@@ -89,8 +90,9 @@ impl Deployment {
         println!("{} orders were charged, each once", seen.len());
     }
 
-    /// Asserts that the provider never received the same charge twice. Only an interrupted payment
-    /// is allowed to rely on the provider's idempotency keys.
+    /// Asserts that the provider never received the same charge request twice. The provider would
+    /// deduplicate the request by its idempotency key, but the service should only rely on that
+    /// after a payment was interrupted.
     pub(crate) fn assert_no_resend(&self) {
         assert!(!self.log().contains("received a repeated charge"));
     }

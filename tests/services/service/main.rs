@@ -10,7 +10,7 @@
     reason = "a panic is how a test says what broke"
 )]
 
-/// Defines a test on Redis and a test on PostgreSQL for each function.
+/// Defines two tests for each function: one on Redis and one on PostgreSQL.
 macro_rules! on_both_stores {
     ($($test:ident),+ $(,)?) => {$(
         mod $test {
@@ -44,7 +44,7 @@ fn is_full() -> bool {
     std::env::var("REPLICAS_FULL").is_ok_and(|full| full == "true")
 }
 
-/// Prints a measured time. Exceeding the limit only fails the test with `REPLICAS_FULL`.
+/// Prints a measured time. If `REPLICAS_FULL` is set, also asserts that the time is within `limit`.
 fn check_time(what: &str, time: Duration, limit: Duration) {
     println!("{what}: {time:.1?}");
     assert!(

@@ -9,8 +9,8 @@ use harness::tied::tied;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// Starts the binary in `folder`, with only these variables. It may not be listening yet when this
-/// returns.
+/// Starts the binary in `folder`, with only these environment variables. The process may not be
+/// listening yet when this function returns.
 pub(crate) async fn spawn(folder: &Path, variables: &[(&str, &str)]) -> Program {
     let log = File::options()
         .create(true)

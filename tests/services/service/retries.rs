@@ -79,8 +79,8 @@ async fn retrying_clients_succeed_after_a_crash_during_the_charge(store: Store) 
             Duration::from_secs(15),
         );
 
-        // Check that the first attempt was interrupted only if `REPLICAS_FULL` is set, because on a
-        // slow machine a charge may finish before the crash.
+        // The crash should have interrupted the first attempt. On a slow machine the charge may
+        // finish before the crash, so only check this if `REPLICAS_FULL` is set.
         assert!(
             !is_full() || paid.first_status == 502,
             "{what}: not interrupted"

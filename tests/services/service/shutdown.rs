@@ -53,8 +53,8 @@ async fn no_request_fails_during_rolling_restarts(store: Store) {
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
-/// Restarts a replica that has accepted a request. The request doesn't try to acquire its lock
-/// until the replica has received SIGTERM.
+/// Restarts a replica while it has a request open. The request's body is held back until after
+/// SIGTERM, so the handler has to acquire its lock during the shutdown.
 async fn restart(deployment: &mut Deployment, round: usize) {
     let index = round % 2;
     let address = &deployment.addresses[index];

@@ -18,8 +18,8 @@ async fn main() {
     files.openssl("x509 -req -in old.csr -signkey stranger.key -days 2 -out old.pem");
     let (_unknown, url) = redis_with_tls(&files.path("cert.pem"), &files.path("key.pem")).await;
 
-    // This connection must be the first one, so that distlock hasn't yet detected what the `redis`
-    // crate supports.
+    // This must be the first connection, so that it is made before distlock has detected what the
+    // `redis` crate supports.
     refused(LockManager::builder().url(&url), "`cacert`").await;
     refused(with_client(&url), "UnknownIssuer").await;
     let trusting = format!("{url}?cacert={}", files.path("ca.pem"));
@@ -35,7 +35,7 @@ async fn main() {
         assert_eq!(tls_finding(insecure()).await, Severity::Warning);
     }
 
-    // distlock can't read the custom certificates of a `redis` client. It must fail in this case,
+    // distlock can't read the custom certificates from a `redis` client, so it must fail here
     // rather than connect with different certificates.
     let certificates = TlsCertificates {
         client_tls: None,

@@ -18,7 +18,7 @@ pub enum Size {
     /// A short command. If the connection is busy, the caller leaves it for the reader task to
     /// write.
     Small,
-    /// The command exceeds `FLUSH_BYTES`, so the caller writes it even on a busy connection.
+    /// A command that exceeds `FLUSH_BYTES`. The caller writes it even if the connection is busy.
     Large,
 }
 
@@ -36,7 +36,7 @@ struct CallerWaker {
 }
 
 impl Size {
-    /// Returns a command of this size that no other caller sends.
+    /// Returns a command of this size that is unique to `caller`.
     pub(super) fn command(self, caller: usize) -> Command {
         let command = Command::new("CALLER").arg(&caller.to_string());
         match self {

@@ -28,7 +28,7 @@ pub enum WriteEvent {
 /// model tries each read in turn, which takes far fewer runs than giving the event its own thread.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ReadEvent {
-    /// The server replies to at most this many of the commands that it has received.
+    /// The server replies to the commands that it has received, up to this number.
     Replies(usize),
     /// The end of the stream.
     Close,
@@ -112,14 +112,14 @@ impl Server {
         }
     }
 
-    /// Makes `event` arrive after this many more reads.
+    /// Schedules `event` to arrive after the reader has made `reads` more reads.
     pub(super) fn plan(&self, event: ReadEvent, reads: usize) {
         self.replies().planned = Some((event, reads));
         self.wake_if_due();
     }
 
-    /// Wakes the reader task if its next read will see the planned event. Waking it as early as
-    /// possible misses no interleavings, because loom can still delay the poll.
+    /// Wakes the reader task if its next read will see the planned event. The model loses no
+    /// interleavings by waking the task this early, because loom can still delay the poll.
     fn wake_if_due(&self) {
         let mut replies = self.replies();
         let is_due = matches!(replies.planned, Some((_, 0)));

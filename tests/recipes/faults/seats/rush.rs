@@ -48,11 +48,11 @@ struct Sale {
     /// Ensures that only one crash happens at a time, because a restarted replica can't connect
     /// while the store is down.
     crashing: Mutex<()>,
-    /// The orders of the current round whose tickets were used, and those whose tickets were
-    /// abandoned.
+    /// The orders in the current round whose tickets were used. `abandoned` holds the orders whose
+    /// tickets were abandoned.
     used: RefCell<Vec<Order>>,
     abandoned: RefCell<Vec<Order>>,
-    /// The numbers of the orders whose buyers were told that the seat is theirs.
+    /// The order numbers for which the buyer received a confirmation.
     confirmed: RefCell<BTreeSet<usize>>,
     counts: Counts,
 }
@@ -180,8 +180,8 @@ impl Sale {
         self.used.borrow_mut().push(order);
     }
 
-    /// Crashes a replica or the store when certain numbers of tickets have been issued. Every sale
-    /// issues at least 100 tickets, so all of these crashes happen.
+    /// Crashes a replica or the store when the ticket count reaches certain values. Every sale
+    /// issues at least 100 tickets, so it reaches all of these values.
     async fn crash(&self, tickets: usize) {
         match tickets {
             15 | 43 | 71 => {
@@ -198,7 +198,8 @@ impl Sale {
         }
     }
 
-    /// Sends an order's ticket to the replica that is `offset` places after the one that issued it.
+    /// Confirms an order by sending its ticket to a replica. `offset` selects the replica, counting
+    /// from the one that issued the ticket.
     async fn confirm(&self, order: &Order, offset: usize) {
         let response = self.send(order.number + offset, &order.request).await;
         if response.is_some() {

@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use crate::provider::PayError;
 
-/// The maximum length of an idempotency key at the strictest provider. The fakes accept longer
-/// keys, so this client enforces the limit.
+/// The longest idempotency key that the strictest real provider accepts. The fakes accept longer
+/// keys, so this client enforces the limit itself.
 const MAX_KEY_LENGTH: usize = 38;
 
 thread_local! {
@@ -48,7 +48,7 @@ pub(super) async fn create(
 pub(super) fn charge_form(reference: &str, cents: i64, card: &str) -> String {
     let form = format!("amount={cents}&currency=usd&source={card}&description={reference}");
 
-    // A saved card belongs to a customer, and a one-time token doesn't.
+    // A saved card needs a customer ID, unlike a one-time token.
     if card.starts_with("card_") {
         return format!("{form}&customer=cus_1");
     }

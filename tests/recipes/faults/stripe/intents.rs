@@ -39,7 +39,8 @@ async fn confirm(intent: &str, passes_check: bool) -> bool {
     post(&format!("{path}/_authenticate"), &form).await["status"] == "succeeded"
 }
 
-/// Fails 3-D Secure in one tab and pays in another. Then the first tab tries again.
+/// Simulates a customer who fails 3-D Secure in one tab, pays in a second tab, and then tries again
+/// in the first tab.
 async fn pay_in_two_tabs(case: &str, open_tab: impl AsyncFn() -> String, expected: usize) {
     let first_tab = open_tab().await;
     assert!(!confirm(&first_tab, false).await);
@@ -92,8 +93,8 @@ async fn an_order_cannot_be_paid_until_its_cancelled_payment_intent_is_deleted_f
         assert_eq!(answer["status"], "canceled");
         assert!(!confirm(&intent_for(42, 1200).await.unwrap(), true).await);
 
-        // The second iteration simulates a late report of the same cancellation, which must not
-        // delete the new intent from the database.
+        // The second iteration simulates a late, duplicate notification that the old intent was
+        // cancelled. Handling it must not delete the new intent from the database.
         let begin = Instant::now();
         for is_first in [true, false] {
             let delete = sqlx::query(sql).bind(42_i64).bind(&cancelled);

@@ -6,7 +6,8 @@ use serde_json::{Value, json};
 
 use super::{Process, SOON, eventually};
 
-/// A customer of one instance. Dropping the customer kills the instance.
+/// A customer who sends requests to one instance of the service. Dropping the customer kills the
+/// instance.
 pub(crate) struct Customer {
     pub(crate) service: Process,
     http: reqwest::Client,
@@ -35,7 +36,7 @@ impl Customer {
         made.body["id"].as_str().unwrap().to_owned()
     }
 
-    /// Sends one payment request for an order of 12.00.
+    /// Sends one request to pay 1,200 cents for the order.
     pub(crate) async fn pay(&self, order: &str) -> Reply {
         self.try_to_pay(order).await.unwrap()
     }
@@ -60,14 +61,15 @@ impl Customer {
                 begin.elapsed() < SOON,
                 "no final answer after {SOON:?}, but {reply:?}"
             );
-            // Retry sooner than `Retry-After` asks for, because a real app might do that, and it
-            // must be harmless.
+            // Retry before the `Retry-After` delay has passed. A real app might do the same, so an
+            // early retry must be harmless.
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
     }
 
     /// Retries the payment until it fails with an error of this `kind`. Other errors are ignored,
-    /// because Redis may time out on a busy machine, and such a request does no work.
+    /// because Redis may time out on a busy machine. A request that fails in that way does no work,
+    /// so it is safe to retry.
     pub(crate) async fn pay_until(&self, order: &str, kind: &str) -> Reply {
         eventually(&format!("a payment ends as `{kind}`"), async || {
             let reply = self.pay(order).await;

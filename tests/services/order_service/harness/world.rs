@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// Starts an instance of the service with additional flags.
+    /// Starts an instance of the service, and passes it `flags` in addition to the usual arguments.
     pub(crate) async fn serve(&self, flags: &str) -> Customer {
         self.serve_with(&self.provider.url, flags).await
     }
