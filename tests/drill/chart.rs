@@ -1,4 +1,4 @@
-//! Draws the chart of how often orders were charged and how long customers waited.
+//! Draws a chart that shows how many times each order was charged, and how long customers waited.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 const SIZE: (u32, u32) = (1_360, 520);
 const FONT: &str = "sans-serif";
-/// The labels and colours for orders that were charged never, once, twice or more often.
+/// The label and color for each group of orders: charged 0, 1, 2 or more than 2 times.
 const CHARGED: [(&str, RGBColor); 4] = [
     ("never", RGBColor(160, 160, 160)),
     ("once", RGBColor(64, 145, 90)),
@@ -20,7 +20,7 @@ const CHARGED: [(&str, RGBColor); 4] = [
     ("more often", RGBColor(200, 50, 50)),
 ];
 
-/// One colour for each mode, from Okabe and Ito's colour-blind-friendly palette.
+/// One color for each protection mode, from the colorblind-friendly Okabe-Ito palette.
 const LINES: [RGBColor; 6] = [
     RGBColor(0, 0, 0),
     RGBColor(86, 180, 233),
@@ -47,7 +47,8 @@ pub(crate) fn draw(path: &Path, reports: &[Report], seed: u64) -> Result<(), Fai
     Ok(())
 }
 
-/// Draws a stacked bar for each mode, which splits the orders by how often they were charged.
+/// Draws one stacked bar for each protection mode. The bar's segments show how many orders were
+/// charged 0, 1, 2 or more than 2 times.
 fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     let orders = reports
         .iter()
@@ -106,8 +107,8 @@ fn draw_charges(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Draws a line for each mode, which shows how the percentage of devices with a receipt grows over
-/// time.
+/// Draws one line for each protection mode. The line shows the percentage of devices that have
+/// received a receipt, against the time since their first request.
 fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     let longest = reports
         .iter()
@@ -142,7 +143,7 @@ fn draw_waits(area: &Area<'_>, reports: &[Report]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the points of a step chart that rises with each receipt.
+/// Returns the points of a step chart that goes up each time a device receives its receipt.
 #[allow(clippy::cast_precision_loss, reason = "there are a few dozen")]
 fn steps(report: &Report) -> Vec<(f64, f64)> {
     let devices = (report.waits.len() + report.gave_up).max(1) as f64;

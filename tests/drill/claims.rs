@@ -1,5 +1,5 @@
-//! Checks what the drill is meant to demonstrate: that full protection charges each order exactly
-//! once, and that weaker protection lets double charges through.
+//! Checks the drill's two claims: with full protection, each order is charged exactly once, and
+//! with weaker protection, some orders are charged more than once.
 
 use crate::modes::Claim;
 use crate::report::{Bill, Report};

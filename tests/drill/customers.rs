@@ -14,10 +14,10 @@ use crate::world::World;
 
 /// How long a customer waits for a response before trying another instance.
 pub(crate) const IMPATIENCE: Duration = Duration::from_secs(3);
-/// How long a customer keeps trying before giving up. This is much longer than any fault and the
-/// recovery from it.
+/// How long a customer keeps trying before giving up. This is much longer than it takes for any
+/// fault to end and for the service to recover.
 const PATIENCE: Duration = Duration::from_secs(25);
-/// The longest that a customer waits before retrying, even if `Retry-After` asks for more.
+/// The maximum delay before a customer retries, even if `Retry-After` specifies a longer one.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// How many responses of each kind the customers received.
@@ -46,9 +46,9 @@ enum Answer {
 }
 
 impl Customer {
-    /// Sends the device's planned payment requests, one for each tap on the pay button. Then it
-    /// retries, one request at a time, until a receipt arrives. Returns the time since the first
-    /// request, or `None` if the customer gave up.
+    /// Sends the device's planned payment requests, one for each tap on the pay button, and then
+    /// retries one request at a time until a receipt arrives. Returns the time from the first
+    /// request to the receipt, or `None` if the customer gave up.
     pub(crate) async fn pay(
         self,
         device: Device,
@@ -76,7 +76,7 @@ impl Customer {
             }
         }
         while receipt.is_none() && first.elapsed() < PATIENCE {
-            // Wait for the time that the service asked for.
+            // Back off before retrying, as the service requested with `Retry-After`.
             sleep(pause).await;
             next += 1;
             match self.tap(next).await {

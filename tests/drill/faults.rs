@@ -13,8 +13,8 @@ use crate::world::World;
 /// How often we poll the payment provider. The interval is much shorter than the fastest charge.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// Waits until a payment for one of `orders` is in progress, injects the fault that is planned for
-/// this group of orders, and then heals it.
+/// Waits until one of `orders` is being charged, injects the fault that is planned for `group`, and
+/// returns once the fault is over.
 pub(crate) async fn strike(
     world: Arc<World>,
     group: Group,

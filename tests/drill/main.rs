@@ -1,11 +1,13 @@
 //! Simulates an incident. Customers repeatedly pay from two devices while the service's instances
-//! and the lock store are frozen and killed. The drill then reports how often each order was
-//! charged under each kind of protection.
+//! and the lock store are frozen and killed. The drill then reports how many times each order was
+//! charged in each protection mode.
 //!
-//! Run `cargo run -p order-service --example drill` from the root, with `-- --help` for the
-//! options. Progress goes to stderr, the final table to stdout, and the chart to `drill.svg`. The
-//! drill fails unless `recover` charges each order exactly once on a durable store, and the faults
-//! cause double charges without `recover`.
+//! Run `cargo run -p order-service --example drill` from the repository root. Add `-- --help` to
+//! list the options. Progress goes to stderr, the final table to stdout, and the chart to
+//! `drill.svg`.
+//!
+//! The drill passes if two conditions hold. With `recover` and a durable store, each order must be
+//! charged exactly once. Without `recover`, the faults must cause double charges.
 
 #![allow(
     clippy::print_stdout,
@@ -68,7 +70,7 @@ fn drill(settings: &Settings) -> Result<ExitCode, Failure> {
         .enable_all()
         .build()?;
     runtime.block_on(async {
-        // A signal drops the running drill, which also kills its processes.
+        // On a signal, `select!` drops the drill's future, which kills the child processes.
         tokio::select! {
             code = all_modes(settings) => code,
             () = told_to_end() => Err("told to end; all processes are ended".into()),

@@ -2,7 +2,7 @@
 
 use crate::store::StoreKind;
 
-/// A value of the service's `--protection` flag.
+/// A protection mode, which is passed to the service in its `--protection` flag.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mode {
     pub(crate) name: &'static str,
@@ -48,8 +48,8 @@ pub(crate) const MODES: &[Mode] = &[
 ];
 
 impl Mode {
-    /// Adjusts this protection mode's expected outcome to `store`. distlock doesn't guarantee a
-    /// single charge if the store can lose its record that an at-most-once call has started.
+    /// Returns this mode with its claim adjusted for `store`. A volatile store can lose the record
+    /// that an at-most-once call has started, so distlock doesn't guarantee a single charge there.
     pub(crate) fn on(self, store: StoreKind) -> Mode {
         match (self.claim, store) {
             (Some(Claim::Once), StoreKind::VolatileRedis) => Mode {

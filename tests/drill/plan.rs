@@ -8,7 +8,8 @@ use fastrand::Rng;
 
 use crate::world::{INSTANCES, TTL};
 
-/// Groups of orders, each with a fault that is injected while they are being paid.
+/// The schedule for a run. It consists of groups of orders, and one fault is injected while each
+/// group is being paid.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) groups: Vec<Group>,
@@ -19,9 +20,8 @@ pub(crate) struct Group {
     /// When the customers for this group of orders arrive, relative to the start of the run.
     pub(crate) begins: Duration,
     pub(crate) fault: Fault,
-    /// How long to wait before injecting the fault, once the payment provider has received the
-    /// first charge for this group of orders. The delay is short, so that the fault hits before the
-    /// provider responds.
+    /// The delay between the payment provider receiving this group's first charge and the start of
+    /// the fault. The delay is short, so that the fault hits before the provider responds.
     pub(crate) strikes_after: Duration,
     /// How long the fault lasts.
     pub(crate) lasts: Duration,
@@ -68,7 +68,8 @@ impl Plan {
             Fault::RestartStore,
         ];
         random.shuffle(&mut faults);
-        // Don't kill the instance that is frozen, because that would cut its pause short.
+        // Freeze and kill different instances, because killing the frozen instance would end its
+        // pause early.
         let frozen = random.usize(..INSTANCES);
         let killed = (frozen + random.usize(1..INSTANCES)) % INSTANCES;
         let orders = if quick { 2 } else { 3 };
@@ -122,10 +123,10 @@ impl Order {
     /// Plans the payment requests for one order: three from the first device and two from the
     /// second.
     ///
-    /// The first order in a group starts on the instance that the fault will hit. For the second
-    /// order, both devices send a request at the same moment to different instances, like two
-    /// people paying the same order. The third order is like the first, but starts on another
-    /// instance.
+    /// For the first order in a group, the first request goes to the instance that the fault will
+    /// hit. For the second order, both devices send a request at the same moment to different
+    /// instances, like two people paying the same order. The third order is like the first, except
+    /// that its first request goes to a different instance.
     fn of(random: &mut Rng, begins: Duration, instance: usize, at: u32) -> Order {
         let begins = begins + Duration::from_millis(450) * at;
         let elsewhere = (instance + at as usize) % INSTANCES;

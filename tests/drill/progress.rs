@@ -4,8 +4,8 @@ use std::io::{IsTerminal, stderr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How often to print the status if stderr isn't a terminal, in which case each update takes a new
-/// line.
+/// How often to print the status when stderr isn't a terminal. In that case, each update is printed
+/// on a new line.
 const SELDOM: Duration = Duration::from_secs(5);
 
 /// The progress reporter. On a terminal, it keeps overwriting the last line with the status of the
@@ -44,7 +44,7 @@ impl Progress {
         self.say("three instances, a provider and a store are being started");
     }
 
-    /// Prints an event.
+    /// Prints a message on its own line.
     pub(crate) fn say(&self, text: &str) {
         self.with(|state| self.write(state, text, "\n"));
     }

@@ -26,7 +26,7 @@ pub(crate) struct Bill {
 }
 
 impl Report {
-    /// Returns how many orders were charged never, once, twice, and more than twice.
+    /// Returns the number of orders that were charged 0, 1, 2 and more than 2 times.
     pub(crate) fn by_charges(&self) -> [usize; 4] {
         let with =
             |is: fn(usize) -> bool| self.bills.iter().filter(|bill| is(bill.charges)).count();

@@ -22,7 +22,7 @@ pub(crate) fn play(arguments: impl Iterator<Item = OsString>) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the kernel kill this process when the drill exits. That way, no process is left behind,
+/// Tells the kernel to kill this process when the drill exits. This prevents orphaned processes,
 /// even if the drill is killed or this process is frozen.
 #[cfg(target_os = "linux")]
 fn end_with_the_drill() -> std::io::Result<()> {

@@ -29,7 +29,8 @@ struct Stored {
     status: String,
 }
 
-/// The outcome for one device: the order that it tried to pay, and how long the receipt took.
+/// The outcome for one device: the ID of its order, and how long it waited for the receipt (`None`
+/// if it gave up).
 type Paid = (String, Option<Duration>);
 
 pub(crate) async fn run(
@@ -90,8 +91,8 @@ pub(crate) async fn run(
     report(mode, &world, &orders, &paid, answers).await
 }
 
-/// Waits until the provider has finished all pending charges, including those whose caller has gone
-/// away.
+/// Waits until the provider has finished all pending charges, even if the instance that requested a
+/// charge is no longer waiting for it.
 async fn be_quiet(world: &World) -> Result<(), Failure> {
     let mut quiet = 0;
     // Require several idle polls in a row, because a customer's last request may still be in

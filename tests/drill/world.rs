@@ -19,8 +19,8 @@ use crate::modes::Mode;
 use crate::store::{Store, StoreKind};
 
 pub(crate) const INSTANCES: usize = 3;
-/// The ttl of the service's locks. It is shorter than a typical charge, so that pausing an instance
-/// for just over a second makes its lease expire.
+/// The ttl of the service's locks. Many charges take longer than this, and pausing an instance for
+/// just over a second is enough to make its lease expire.
 pub(crate) const TTL: Duration = Duration::from_secs(1);
 
 /// The running processes, and how to reach them.
@@ -179,7 +179,8 @@ impl Instance {
     }
 }
 
-/// Starts this program as the service or the provider, and returns it with its address.
+/// Runs the current executable as the service or the provider. Returns the child process and the
+/// address that it listens on.
 async fn start_role(arguments: &[String], log: &Path) -> Result<(Program, String), Failure> {
     /// The startup timeout, which is much longer than a program needs even on a busy machine.
     const START: Duration = Duration::from_secs(20);
@@ -188,7 +189,7 @@ async fn start_role(arguments: &[String], log: &Path) -> Result<(Program, String
     command
         .arg("--role")
         .args(arguments)
-        // The caller's environment must not affect the drill.
+        // Clear the environment, so that the user's variables can't affect the drill.
         .env_clear()
         .env("PATH", std::env::var_os("PATH").unwrap_or_default())
         .env("RUST_LOG", "info,distlock=debug")

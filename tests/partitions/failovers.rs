@@ -11,7 +11,7 @@ use crate::history::{LEADER, now};
 use crate::service::Service;
 use crate::stores::Setup;
 
-/// An instance of the service makes this many payments in about five seconds.
+/// The number of payments that one instance of the service makes in about five seconds.
 const MANY_PAYMENTS: usize = 40;
 
 /// The primary is cut off and replaced, and becomes reachable again before anyone has demoted it.
@@ -36,8 +36,8 @@ async fn a_former_postgres_primary_is_not_used_after_it_comes_back(#[case] setup
         service.until_paid(replica, MANY_PAYMENTS, healed).await;
     }
 
-    // Only count double charges after the promotion, because an asynchronous standby may be missing
-    // the last results that were saved before it.
+    // Only count double charges after the promotion. The standby may be asynchronous, in which case
+    // it can be missing the last results that the old primary saved.
     assert_eq!(service.history().double_charges(promoted), 0);
     assert_eq!(service.history().overlaps(healed), []);
 
@@ -80,8 +80,8 @@ async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
     let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
     service.until_error(fresh, &[&former, &current]).await;
 
-    // Wait for the first calls to finish, because on a slow machine they can start before the other
-    // host has been checked. Then verify that all later calls fail.
+    // On a slow machine, the new instance can start a few calls before it has checked the second
+    // database host. Wait for those calls to finish, and then verify that all later calls fail.
     sleep(Duration::from_secs(2)).await;
     let reported = now();
     sleep(Duration::from_secs(3)).await;

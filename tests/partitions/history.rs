@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, UNIX_EPOCH};
 
-/// A wall-clock time, measured from 1970.
+/// A wall-clock time, as the duration since the Unix epoch.
 pub(crate) type Time = Duration;
 
-/// The key of the leader's lock.
+/// The key of the lock that the service uses for leader election.
 pub(crate) const LEADER: &str = "outbox";
 
 pub(crate) fn now() -> Time {
@@ -23,7 +23,7 @@ pub(crate) struct History {
     pub(crate) sections: Vec<Section>,
 }
 
-/// The work that one replica did under one lock.
+/// A critical section: a period during which one replica worked under a lock.
 pub(crate) struct Section {
     pub(crate) key: String,
     pub(crate) replica: usize,
@@ -32,9 +32,10 @@ pub(crate) struct Section {
 }
 
 impl History {
-    /// Adds the output of a replica. `killed` is when the replica was killed, if it was.
+    /// Adds the events in a replica's output. `killed` is the time at which the replica was killed,
+    /// or `None` if it is still running.
     pub(crate) fn add(&mut self, replica: usize, output: &str, killed: Option<Time>) {
-        // The replica may be in the middle of writing its last line.
+        // Skip an incomplete last line, because the replica may still be writing it.
         let (complete, _) = output.rsplit_once('\n').unwrap_or_default();
 
         let mut running = BTreeMap::new();
@@ -84,13 +85,14 @@ impl History {
             .collect()
     }
 
-    /// Returns whether any replica has begun to work under this lock after `since`.
+    /// Returns whether any replica started working under the lock `key` after `since`.
     pub(crate) fn has_begun(&self, key: &str, since: Time) -> bool {
         let mut sections = self.sections.iter();
         sections.any(|section| section.key == key && section.time.start > since)
     }
 
-    /// Counts the orders that were charged more than once, with the first charge after `since`.
+    /// Counts the orders that were charged more than once. Ignores any order that had already been
+    /// charged by `since`.
     pub(crate) fn double_charges(&self, since: Time) -> usize {
         let is_double = |times: &&Vec<Time>| times.len() > 1 && times.iter().all(|it| *it > since);
         self.charges.values().filter(is_double).count()
@@ -110,11 +112,11 @@ impl History {
         overlaps
     }
 
-    /// Returns the longest part of `period` in which no replica charged an order.
+    /// Returns the length of the longest gap in `period` during which no replica charged an order.
     ///
     /// This uses charges rather than successful payments, because only a charge proves that the
-    /// store has just granted a lock. A payment call that loses its connection to the store still
-    /// returns its result, once the attempt to save that result has timed out.
+    /// store has just granted a lock. A payment can succeed during an outage: if the call loses its
+    /// connection to the store, it still returns its result after the attempt to save it times out.
     pub(crate) fn longest_outage(&self, period: Range<Time>) -> Duration {
         let mut times: Vec<_> = self.charges.values().flatten().copied().collect();
         times.retain(|time| period.contains(time));

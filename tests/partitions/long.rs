@@ -1,4 +1,4 @@
-//! Tests the network faults whose scenarios take too long for CI. The tests make assertions about
+//! Tests network faults in scenarios that take too long for CI. The tests make assertions about
 //! timing, so they need an idle machine.
 
 use std::time::Duration;
@@ -27,7 +27,8 @@ const TTL: Duration = Duration::from_secs(5);
 enum Fault {
     /// The store's primary is cut off from everyone, and replaced if the setup has a standby.
     BlackHole,
-    /// Like `BlackHole`, but the leader is on the primary's side of the partition.
+    /// Like `BlackHole`, but the service's leader is on the same side of the partition as the
+    /// store's primary.
     Split,
     /// The service's leader can send packets, but doesn't receive any.
     OneWay,
@@ -98,9 +99,9 @@ async fn the_documented_guarantees_hold_under_each_network_fault(
         let longest = history.overlaps(begin).into_iter().max();
         assert!(longest < Some(TTL / 3 + Duration::from_secs(1)));
     } else if setup != Setup::Mariadb {
-        // Two instances may hold the same lock for up to 8 s after the network has healed. distlock
-        // needs up to 5 s to check the store's other hosts, and the next renewal follows within a
-        // third of the ttl.
+        // Two instances may hold the same lock for a while after the network heals. distlock needs
+        // up to 5 s to check the store's other hosts, and the next renewal follows within a third
+        // of the ttl (1.7 s). That adds up to 6.7 s, so we allow 8 s.
         assert_eq!(history.overlaps(healed + Duration::from_secs(8)), []);
     }
 }
@@ -129,8 +130,8 @@ async fn inject(service: &mut Service, fault: Fault, leader: usize) {
     sleep(FAULT_TIME.saturating_sub(PROMOTION_DELAY)).await;
 }
 
-/// Heals the network, and returns when it did so. After a failover, it also starts a new service
-/// instance while the former primary is still running.
+/// Heals the network, and returns the time at which it was healed. If the fault cut off the
+/// primary, this also starts a new service instance while that primary is still running.
 async fn heal(service: &mut Service, fault: Fault) -> Time {
     service.network.heal().await;
     let healed = now();
@@ -163,8 +164,8 @@ fn report(service: &Service, scenario: &str, begin: Time, healed: Time) {
     );
 }
 
-/// Closing these sessions matters because it releases their row locks. An interrupted request would
-/// otherwise keep its key blocked.
+/// PostgreSQL must close a vanished client's sessions to release their row locks. Otherwise, a
+/// request that was interrupted midway would keep its key blocked.
 #[ignore = "run by `cargo xtask full partitions`"]
 #[tokio::test]
 async fn postgres_closes_the_sessions_of_a_client_whose_host_has_disappeared() {

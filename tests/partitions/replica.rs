@@ -1,12 +1,13 @@
 //! This program is one replica of a service that is configured like `examples/service`. It makes
 //! payments, takes a plain lock, campaigns for leadership and runs a job.
 //!
-//! The payment provider has no idempotency keys, so the charges show what distlock prevents on its
-//! own.
+//! The payment provider doesn't support idempotency keys, so only distlock can prevent a double
+//! charge.
 //!
-//! The program's only argument is a folder that all replicas share, and that stands in for the
-//! payment provider. The program prints one line for each event, which `history.rs` reads. It uses
-//! only distlock's public API, so it also builds with earlier releases.
+//! The program's only argument is a folder that all replicas share. Files in that folder stand in
+//! for the payment provider's records. The program prints one line for each event, and `history.rs`
+//! parses this output. The program uses only distlock's public API, so it also builds with earlier
+//! releases.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use distlock::{Lease, LockError, LockManager, distributed_lock, once, scheduled};
 use tokio::time::sleep;
 
-/// All replicas receive the same new order at this interval.
+/// The interval between new orders. Every replica receives every order.
 const ORDER_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Each order is submitted a second time, once this many newer orders have arrived.
@@ -102,7 +103,7 @@ async fn relay_outbox(lease: Lease) {
     lease.stopping().await;
 }
 
-/// Reports the beginning and the end of the work under a lock, even if that work is cancelled.
+/// A guard that reports when the work under a lock begins and ends, even if the work is cancelled.
 struct Section(&'static str);
 
 impl Section {

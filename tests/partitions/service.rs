@@ -105,7 +105,8 @@ impl Service {
         replica.killed = Some(now());
     }
 
-    /// Partitions a replica and the store's primary from all other hosts.
+    /// Cuts a replica and the store's primary off from all other hosts. The two can still reach
+    /// each other.
     pub(crate) async fn isolate_with_primary(&self, replica: usize) {
         let side = [&self.replicas[replica].host, self.store.primary()];
         self.network.isolate(&side).await;

@@ -41,8 +41,8 @@ pub(crate) enum Setup {
 pub(crate) struct Store {
     setup: Setup,
     servers: Servers,
-    /// The hosts of the store's servers. The first is the one that grants the lock for the
-    /// service's leader election.
+    /// The hosts that run the store's servers. The first host initially stores the lock that the
+    /// service uses for leader election.
     pub(crate) hosts: Vec<Host>,
     _folder: TempDir,
 }
@@ -131,7 +131,8 @@ impl Store {
         }
     }
 
-    /// Promotes the standby, in the setups where an operator has to do that.
+    /// Promotes the standby, as an operator would. Does nothing in setups that fail over
+    /// automatically or have no standby.
     pub(crate) async fn promote(&self) {
         match &self.servers {
             Servers::Automatic { .. } => {}
@@ -140,7 +141,8 @@ impl Store {
         }
     }
 
-    /// Stops the former primary, in the setups where an operator has to do that.
+    /// Stops the former primary, as an operator would. Does nothing in setups that fail over
+    /// automatically or have no standby.
     pub(crate) fn stop_former_primary(&self) {
         match &self.servers {
             Servers::Automatic { .. } => {}
@@ -163,7 +165,7 @@ async fn mariadb(hosts: &[Host]) -> Servers {
     Servers::Mariadb(Box::new([primary, replica]))
 }
 
-/// Starts a cluster, and moves the host of its leader to the front.
+/// Starts an etcd cluster, and moves the etcd leader's host to the front of `hosts`.
 async fn etcd(hosts: &mut [Host], folder: &Path) -> Vec<Daemon> {
     let cluster = list(hosts, |host| format!("{0}=http://{0}:2380", host.address));
     let mut members = Vec::new();

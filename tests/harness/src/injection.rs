@@ -1,5 +1,5 @@
-//! Helpers that inject faults outside of a server: in the network, DNS, the clock, the disk or a
-//! wrapped store.
+//! Helpers that inject faults into a server's surroundings (the network, DNS, the clock or the
+//! disk), or into a wrapper around a store.
 
 pub mod network;
 pub mod proxy;

@@ -6,8 +6,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// Runs `cargo build` with `arguments` in the repository's root, and returns the compiler's flags
-/// for using the libraries of `crates`.
+/// Runs `cargo build` with `arguments` in the repository root, and returns the `rustc` flags needed
+/// to link against `crates`.
 pub fn flags(arguments: &str, crates: &[&str]) -> Vec<String> {
     let output = Command::new(env!("CARGO"))
         .args(["build", "--message-format=json-render-diagnostics"])

@@ -1,4 +1,4 @@
-//! Skips tests that need a capability that this machine doesn't have.
+//! Skips tests that can't run on this machine.
 
 use std::io::Write;
 use std::process::Command;
@@ -11,7 +11,8 @@ pub fn skip(reason: &str) {
     let _ = writeln!(std::io::stderr(), "NOTE {text}");
 }
 
-/// Returns whether this machine lets a test create namespaces, and skips the test otherwise.
+/// Returns whether tests can create namespaces on this machine. If they can't, reports the test as
+/// skipped.
 pub async fn has_namespaces() -> bool {
     let unshare = || Command::new("unshare").args(["-rmipf", "true"]).status();
     let status = tokio::task::spawn_blocking(unshare).await.unwrap();

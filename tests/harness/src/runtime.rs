@@ -1,7 +1,7 @@
 //! The harness's own runtime.
 //!
-//! Tests block, shut down and starve their own runtimes. Tasks that must keep running meanwhile,
-//! such as proxies and monitors, use this runtime, which lives as long as the test process.
+//! A test may block, shut down or starve its own runtime. Proxies, monitors and other tasks that
+//! must keep running therefore use this separate runtime, which lives as long as the test process.
 
 use std::future::Future;
 use std::sync::LazyLock;

@@ -1,4 +1,5 @@
-//! Helpers that wait for events and for spare CPU, so that tests don't fail on a slow machine.
+//! Helpers that keep tests from failing on a slow machine, by waiting for events and for spare CPU
+//! capacity.
 
 pub mod eventually;
 pub mod admission;

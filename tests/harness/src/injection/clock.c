@@ -1,5 +1,6 @@
-// A wall clock that is off by the seconds in the file that FAKETIME_TIMESTAMP_FILE names. Unlike
-// libfaketime, it allocates no memory, so a signal handler may read it.
+// Shifts the wall clock by a number of seconds, which is read from the file at
+// FAKETIME_TIMESTAMP_FILE. Unlike libfaketime, this code doesn't allocate memory, so it is safe to
+// read the clock in a signal handler.
 
 #include <errno.h>
 #include <fcntl.h>
@@ -11,7 +12,8 @@
 
 static const char *path;
 
-// PostgreSQL later moves its environment, to make room for the title of each process.
+// Copy the path at startup, because PostgreSQL later moves its environment variables to make room
+// for its process titles.
 __attribute__((constructor)) static void copy_path(void) {
     path = realpath(getenv("FAKETIME_TIMESTAMP_FILE"), NULL);
 }

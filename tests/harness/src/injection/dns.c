@@ -1,5 +1,5 @@
-// Resolves the name in FAKE_DNS_NAME to the address in the file that FAKE_DNS_FILE names. All other
-// names go to the system.
+// Resolves the host name in FAKE_DNS_NAME to the address stored in the file at FAKE_DNS_FILE. All
+// other names are passed to the system's resolver.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>

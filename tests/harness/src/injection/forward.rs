@@ -1,11 +1,11 @@
-//! A macro for tests that wrap a store. It forwards methods of `distlock::store::Store` to the
-//! wrapped store.
+//! A macro for tests that wrap a store. It generates `distlock::store::Store` methods that delegate
+//! to the wrapped store.
 
-/// In an `impl Store`, `forward_store!(inner: check, ping)` forwards the listed methods to the
-/// `inner` field.
+/// Inside an `impl Store` block, `forward_store!(inner: check, ping)` generates the listed methods
+/// and forwards them to the `inner` field.
 ///
-/// The caller must import the types used in their signatures, because this crate doesn't depend on
-/// distlock.
+/// The caller must import the types used in the methods' signatures, because this crate doesn't
+/// depend on distlock.
 #[macro_export]
 #[rustfmt::skip]
 macro_rules! forward_store {

@@ -21,7 +21,8 @@ use crate::processes::daemon::{Daemon, words};
 use crate::processes::tied;
 use crate::waiting::admission::admit;
 
-/// The subnet of all hosts. Networks are isolated from each other, so they can all use it.
+/// The subnet that all hosts are in. Each [`Network`] is isolated from the others, so they can all
+/// use the same subnet.
 pub const SUBNET: &str = "192.0.2.0/24";
 
 /// A switch and its hosts. Each injected fault is active as soon as the method that injects it
@@ -47,8 +48,8 @@ struct Namespace {
 }
 
 impl Network {
-    /// Creates an empty network. This requires root and network namespaces. If either is
-    /// unavailable, it skips the test and returns `None`.
+    /// Creates an empty network. This requires root privileges and support for network namespaces.
+    /// If either is missing, reports the test as skipped and returns `None`.
     pub async fn create() -> Option<Network> {
         admit();
 
@@ -151,8 +152,8 @@ impl Network {
 }
 
 impl Host {
-    /// Returns a command that runs the program and arguments of `command` on this host. The
-    /// environment and output settings aren't copied, so set them on the returned command.
+    /// Returns a new command that runs `command` on this host. Only the program and its arguments
+    /// are copied, so set the environment and stdio on the returned command.
     pub fn enter(&self, command: &Command) -> Command {
         let mut entered = self.namespace.nsenter();
         entered.arg(command.get_program()).args(command.get_args());
@@ -183,8 +184,8 @@ impl Namespace {
             keeper: keeper.ok()?,
         };
 
-        // Wait for the `keeper` process to print a line, because until then it may still be in the
-        // machine's own namespace.
+        // Wait for the helper process to print a line. Until it does, it may not have entered the
+        // new namespace yet.
         let output = namespace.keeper.stdout.take()?;
         BufReader::new(output).lines().next()?.ok()?;
         Some(namespace)

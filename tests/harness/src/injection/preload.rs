@@ -1,4 +1,4 @@
-//! Libraries for `LD_PRELOAD`, which replace functions of the C library in a child process.
+//! Builds `LD_PRELOAD` libraries, which override libc functions in a child process.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -4,9 +4,9 @@
 //! resets every new connection, it can't drop buffered data, and it can't tie a fault to a specific
 //! command, such as the second renewal.
 //!
-//! This proxy doesn't parse any protocol. It just searches each read from a client for a string.
-//! That works because a command is a single write and smaller than a packet, so it is never split
-//! across reads.
+//! Our proxy doesn't parse any protocol. It just searches each chunk of data from a client for a
+//! string. This works because each command is sent in a single write and fits in one packet, so it
+//! is never split across chunks.
 
 mod link;
 
@@ -32,26 +32,27 @@ pub enum Way {
 #[derive(Clone, Copy, Debug)]
 pub enum Trip {
     /// The server receives the command, but its reply is lost, and the connection is closed after
-    /// this delay. TCP never drops part of a stream, so a lost reply always means a lost
+    /// the given delay. TCP never drops part of a stream, so a lost reply always means a lost
     /// connection.
     LoseReply(Duration),
     /// The connection is reset immediately, and the server never receives the command.
     Reset,
-    /// The connection is reset immediately, but the server still receives the command after this
-    /// delay.
+    /// The connection is reset immediately, but the server still receives the command after the
+    /// given delay.
     ResetThenLate(Duration),
     /// The command is silently dropped. The connection stays open, but stops responding.
     Silence,
-    /// The command and all data after it are delayed by this time, as after packet loss.
+    /// The command and all data after it are delayed by the given duration, as if a packet had been
+    /// lost and retransmitted.
     Late(Duration),
     /// The server receives the command immediately. Its reply and all later replies are delayed by
-    /// this time.
+    /// the given duration.
     LateReply(Duration),
-    /// The command or its reply is held back until [`Proxy::pass`], along with all later data in
-    /// that direction.
+    /// The proxy holds back the command or its reply, depending on the direction, until
+    /// [`Proxy::pass`] is called. All later data in that direction is held back too.
     Hold(Way),
-    /// The server never receives the command. The proxy uses this function to build a reply from
-    /// the command, and then stops responding.
+    /// The server never receives the command. The proxy calls the given function to build a reply,
+    /// sends that reply, and then stops responding.
     Answer(fn(&[u8]) -> Vec<u8>),
 }
 
@@ -100,9 +101,9 @@ impl Proxy {
         }
     }
 
-    /// Returns a second proxy at the same address. It handles new connections whose first bytes
-    /// contain `text`, such as a user name. Faults are injected into each proxy separately, except
-    /// that [`Self::refuse`] only works on the original proxy.
+    /// Returns a second proxy that shares this proxy's address. The second proxy handles new
+    /// connections whose first bytes contain `text`, such as a user name. Each proxy has its own
+    /// faults, but [`Self::refuse`] only works on the original proxy.
     pub fn split(&self, text: &str) -> Self {
         let link = Arc::new(Link::new(self.link.server.lock().unwrap().clone()));
         self.link
@@ -134,8 +135,8 @@ impl Proxy {
         *self.link.server.lock().unwrap() = server.address();
     }
 
-    /// Silently holds back all traffic, on open and new connections. The buffered data arrives
-    /// after [`Self::pass`].
+    /// Silently buffers all traffic, on both open and new connections, until [`Self::pass`] is
+    /// called.
     pub fn blackhole(&self) {
         self.hold(Way::Requests);
         self.hold(Way::Replies);
@@ -226,8 +227,8 @@ impl Proxy {
         });
     }
 
-    /// Waits until faults have been triggered a total of `times` times. For [`Trip::LoseReply`] or
-    /// a held reply, also waits until the server has replied.
+    /// Waits until faults have been triggered a total of `times` times. [`Trip::LoseReply`] and
+    /// `Trip::Hold(Way::Replies)` only count as triggered once the server has replied.
     pub async fn tripped(&self, times: u32) {
         let mut tripped = self.link.tripped.subscribe();
         soon(

@@ -1,7 +1,7 @@
 //! Mock proxies that shard Redis by hash tag. They stop when the test's runtime shuts down.
 //!
-//! [`two_shards`] imitates the behavior that we observed in Envoy 1.40. Unlike Envoy, it never
-//! ejects a shard, which would move that shard's keys.
+//! [`two_shards`] imitates the behavior that we observed in Envoy 1.40. The difference is that
+//! Envoy can eject a shard and route its keys elsewhere, which the mock never does.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 const HELLO: &str = "%2\r\n$6\r\nserver\r\n$5\r\nproxy\r\n\
     $4\r\nmode\r\n$10\r\nstandalone\r\n";
 
-/// The key lists of all scripts that tried to access more than one shard.
+/// Records the keys of each script that tried to access more than one shard.
 pub type Misrouted = Arc<Mutex<Vec<Vec<String>>>>;
 
 /// The newest protocol that the proxy speaks.
@@ -104,7 +104,8 @@ async fn route(
     }
 }
 
-/// Sends a `SCAN` to both shards, and joins their cursors and pages in one array.
+/// Sends a `SCAN` to both shards, and returns a single array with each shard's cursor and page of
+/// keys.
 async fn scan_all(shards: &mut [Shard; 2], command: &[u8]) -> Vec<u8> {
     let mut joined = b"*4\r\n".to_vec();
     for shard in shards {
@@ -117,7 +118,8 @@ async fn scan_all(shards: &mut [Shard; 2], command: &[u8]) -> Vec<u8> {
     joined
 }
 
-/// A shard and its connection, which is `None` initially and after a failure.
+/// A Redis server behind the proxy. `connection` is `None` before the first command and after a
+/// failure.
 struct Shard {
     address: String,
     connection: Option<BufReader<TcpStream>>,
@@ -172,7 +174,8 @@ async fn forward(
         let is_script = words[0].to_ascii_uppercase().starts_with("EVAL");
         if is_script && words[2] == "0" {
             match keyless {
-                // Let the server generate the error, so that pipelined replies stay in order.
+                // Send an unknown command instead of replying from here. The server then generates
+                // the error, so pipelined replies stay in order.
                 Keyless::IsUnknownCommand => words[0] = "KEYLESS".into(),
                 Keyless::ClosesConnection => return Ok(()),
             }

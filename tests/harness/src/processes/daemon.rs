@@ -1,4 +1,4 @@
-//! A server process with a log file, which can be paused, killed and restarted.
+//! A server process that writes to a log file, and that a test can pause, kill and restart.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -46,8 +46,8 @@ impl Daemon {
         let mut command = tied::tied(&self.program);
         command
             .args(&self.arguments)
-            // Collect garbage less often, because etcd and the Kubernetes API server would
-            // otherwise spend much of their startup time on it.
+            // Make Go's garbage collector run less often. Otherwise, etcd and the Kubernetes API
+            // server spend much of their startup time collecting garbage.
             .env("GOGC", "400")
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -77,8 +77,8 @@ impl Daemon {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap()).into_owned()
     }
 
-    /// Polls until `is_ready` returns `true`. Panics with the log if the process exits or takes too
-    /// long.
+    /// Polls until `is_ready` returns `true`. If the process exits or takes too long, panics with a
+    /// message that includes its log.
     pub async fn until<F: Future<Output = bool>>(&self, mut is_ready: impl FnMut() -> F) {
         let begin = Instant::now();
         while !is_ready().await {

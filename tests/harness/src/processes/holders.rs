@@ -1,16 +1,17 @@
 //! Records who holds which lock in a log file that all processes append to, so that a checker can
 //! find overlapping holders.
 //!
-//! Each line is a single write to a file opened with `O_APPEND`, so lines never interleave. A line
-//! starts with a timestamp from `CLOCK_MONOTONIC`, which all processes on a machine share. The code
-//! that runs under a lock does its work in small units, called steps. It logs `start` for its first
-//! step, `step` for each later one, and `end` when it is dropped. The rest of the line contains the
-//! holder's token, its [`Kind`] and its key.
+//! The code that runs under a lock does its work in small units, called steps. It logs `start` for
+//! its first step, `step` for each later step, and `end` when it is dropped.
 //!
-//! A holder is considered to hold its key from its first step to its last. The `end` line is
-//! ignored, because a paused process only drops the locked function's future when it resumes, long
-//! after another process has acquired the lock. This late drop is safe as long as the function does
-//! no more work before it.
+//! Each line contains a timestamp, the event, the holder's token, the holder's [`Kind`] and the
+//! key. The timestamp comes from `CLOCK_MONOTONIC`, which all processes on a machine share. Each
+//! line is a single write to a file opened with `O_APPEND`, so lines never interleave.
+//!
+//! The checker treats a key as held from the holder's first step to its last step. It ignores the
+//! `end` line, because a paused process can't drop the locked function's future until it resumes,
+//! which may be long after another process has acquired the lock. This late drop is safe as long as
+//! the function does no more work after resuming.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns `CLOCK_MONOTONIC` in nanoseconds. All processes of a machine share that clock.
+/// Returns `CLOCK_MONOTONIC` in nanoseconds. All processes on a machine share this clock.
 pub fn now() -> u64 {
     let time = clock_gettime(ClockId::Monotonic);
     let seconds = u64::try_from(time.tv_sec).unwrap();
@@ -39,7 +40,7 @@ pub enum Kind {
     Exclusive,
     /// A read lock, which other readers may share.
     Reader,
-    /// A permit of a semaphore with this many permits.
+    /// One permit of a semaphore. The value is the semaphore's total number of permits.
     Permits(usize),
 }
 
@@ -155,10 +156,11 @@ thread_local! {
     static POLL_BEGAN: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-/// The time limit for a step (a unit of locked work), measured from the start of the current poll.
-/// A step that is logged later than this is treated as interrupted. The limit is longer than a
-/// normal step, but shorter than any injected pause and than the clock drift allowance of a 500 ms
-/// lease.
+/// The longest that a step (a unit of locked work) may take, measured from the start of the current
+/// poll. A step that takes longer is treated as interrupted by a pause.
+///
+/// This limit is longer than a normal step, but shorter than any injected pause. It is also shorter
+/// than the clock drift allowance of a 500 ms lease.
 const INTERRUPTION: Duration = Duration::from_millis(5);
 
 /// Returns whether the process was paused during the current poll, between checking the lease and
@@ -170,12 +172,12 @@ fn interrupted(stamp: u64) -> bool {
         .is_some_and(|began| Duration::from_nanos(stamp - began) > INTERRUPTION)
 }
 
-/// Returns whether the process has been paused since the current poll of the call began.
+/// Returns whether the process has been paused during the current poll of the locked call.
 pub fn is_interrupted() -> bool {
     interrupted(now())
 }
 
-/// A future that records when each poll of a locked call begins, for [`is_interrupted`].
+/// Wraps a locked call, and records the start time of each poll for [`is_interrupted`].
 pub struct NotingPolls<F>(Pin<Box<F>>);
 
 impl<F: Future> NotingPolls<F> {
@@ -195,7 +197,7 @@ impl<F: Future> Future for NotingPolls<F> {
     }
 }
 
-/// The period during which one token held its key.
+/// The period during which one holder, identified by its token, held a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold {
     pub key: String,
@@ -207,7 +209,7 @@ pub struct Hold {
     pub interrupted: usize,
 }
 
-/// Parses a log into holds, sorted by start time.
+/// Parses a log, and returns one [`Hold`] for each holder, sorted by start time.
 pub fn holds(log: &str) -> Vec<Hold> {
     let mut holds: BTreeMap<&str, Hold> = BTreeMap::new();
     for line in log.lines() {
@@ -262,8 +264,8 @@ mod tests {
         assert_eq!(found, [("a", 1, 3, 1), ("b", 6, 6, 0)]);
     }
 
-    /// Readers may overlap with other readers. Permit holders may overlap as long as their number
-    /// doesn't exceed the smallest of their limits.
+    /// Readers may overlap with other readers. Semaphore holders may overlap as long as there are
+    /// no more of them than the smallest permit count that any of them uses.
     #[test]
     fn only_compatible_lock_modes_may_overlap() {
         let go_together = |kinds: &str| {

@@ -1,9 +1,10 @@
 //! Client processes that a test can pause, resume and kill.
 //!
-//! A child re-executes the current program, with a [`role`] in its environment. A test binary then
-//! runs only the [`ENTRY`] test, which does nothing unless a role is set. Other programs check for
-//! a role before parsing their arguments. This way, a role is an ordinary function in the tests and
-//! doesn't need its own binary.
+//! Each child runs the current executable again, with an environment variable that names a [`role`]
+//! (the function that the child should run). If the executable is a test binary, the child runs
+//! only the [`ENTRY`] test, which does nothing unless a role is set. Other executables check for a
+//! role before parsing their arguments. This lets us write a role as an ordinary function in the
+//! tests, without a separate binary.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{ExitStatus, Stdio};
@@ -19,7 +20,7 @@ use crate::waiting::eventually::SOON;
 pub const ENTRY: &str = "roles::child_entry";
 const ROLE: &str = "DISTLOCK_IT_ROLE";
 const ARGUMENTS: &str = "DISTLOCK_IT_ARGUMENTS";
-/// The argument separator, which never appears in a key, path or URL.
+/// Separates a role's arguments. This character never appears in a key, path or URL.
 const SEPARATOR: char = '\u{1f}';
 /// The prefix that distinguishes events from libtest's output.
 const EVENT: char = '@';
@@ -179,7 +180,7 @@ fn collect(
 /// Sends an event from a child to its test.
 pub fn emit(name: &str, rest: impl std::fmt::Display) {
     // Write directly to stdout, which bypasses libtest's output capture and keeps the line in one
-    // piece. Stdout is a pipe that the parent test reads until EOF.
+    // piece. The write shouldn't fail, because the parent test reads this pipe until EOF.
     let line = format!("{EVENT}{name} {rest}\n");
     let mut stdout = std::io::stdout().lock();
     stdout

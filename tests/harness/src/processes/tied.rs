@@ -7,12 +7,13 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process,
 
 use crate::runtime::{on_runtime, runtime};
 
-/// Creates a command whose process the kernel kills when the test process exits for any reason.
+/// Creates a command for a process that the kernel will kill when the test process exits for any
+/// reason.
 ///
 /// `setpriv` (part of util-linux, so always present on Debian) sets the parent-death signal and
-/// then execs the program, so the process ID stays the same. Setting the signal here would need
-/// `unsafe` code between fork and exec. Without `setpriv`, the process is killed only when its
-/// owner is dropped.
+/// then execs the program, so the process ID stays the same. Setting the signal ourselves would
+/// need `unsafe` code between fork and exec. If `setpriv` isn't installed, the process is only
+/// killed when the value that owns it is dropped.
 pub fn tied(program: impl AsRef<Path>) -> Command {
     with_privileges(&["--pdeathsig", "KILL"], program.as_ref())
 }
@@ -26,7 +27,8 @@ pub fn tied_as_postgres(program: impl AsRef<Path>) -> Command {
     )
 }
 
-/// Like [`tied_as_postgres`], but the program outlives the test process, so that it can clean up.
+/// Like [`tied_as_postgres`], but the program isn't killed when the test process exits. Use this
+/// for cleanup programs.
 pub fn untied_as_postgres(program: impl AsRef<Path>) -> Command {
     with_privileges(as_postgres(), program.as_ref())
 }

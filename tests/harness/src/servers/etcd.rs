@@ -18,8 +18,8 @@ use crate::waiting::eventually::soon;
 
 pub struct Etcd {
     quorum: Quorum,
-    /// The proxies that own the listening sockets. They must stay alive, because the proxies
-    /// between members share those sockets.
+    /// The proxies that own the listening sockets. The proxies in `quorum.links` receive their
+    /// connections through these sockets, so this field keeps the sockets open.
     _listeners: Vec<Proxy>,
 }
 
@@ -199,13 +199,14 @@ impl Etcd {
             .collect()
     }
 
-    /// Returns all leases, as `etcdctl lease list` and `lease timetolive --keys` show them.
+    /// Returns all leases, with the same information as `etcdctl lease list` and
+    /// `etcdctl lease timetolive --keys`.
     pub async fn leases(&self) -> Vec<Lease> {
         let (list, mut leases) = (self.post("lease/leases", &json!({})).await, Vec::new());
         for listed in list["leases"].as_array().into_iter().flatten() {
             let request = json!({ "ID": listed["ID"], "keys": true });
             let lease = self.post("lease/timetolive", &request).await;
-            // A lease that has just expired has a ttl of -1.
+            // etcd reports a ttl of -1 for a lease that has just expired. We treat that as zero.
             let seconds = lease["TTL"].as_str().and_then(|ttl| ttl.parse().ok());
             let keys = lease["keys"].as_array().into_iter().flatten();
             leases.push(Lease {

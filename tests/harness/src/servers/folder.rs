@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::waiting::admission::admit;
 
-/// The free space that shared memory must have before we use it. Each server needs 61 MB, and many
+/// The minimum free space in `/dev/shm` for us to use it. Each server needs 61 MB, and many servers
 /// start at the same time.
 const MIN_FREE_BYTES: u64 = 1 << 30;
 
@@ -65,8 +65,8 @@ impl Folder {
             .collect()
     }
 
-    /// Lists the key of each holder, waiter and result, along with the label `holds`, `waits` or
-    /// `result`. An expired waiter is labeled `waited`.
+    /// Returns a `(key, label)` pair for each holder, waiter and saved result. The label is
+    /// `holds`, `waits` or `result`, or `waited` for a waiter that has expired.
     pub fn entries(&self, below: &str) -> Vec<(String, &'static str)> {
         let records = self
             .files(below)
@@ -104,8 +104,9 @@ impl Folder {
         contents
     }
 
-    /// Simulates the passing of `time` by moving timestamps back. Only records that would expire
-    /// within `time` are changed. No lock call may use these records while this method runs.
+    /// Simulates the passage of `time` by moving the records' timestamps back. Only records that
+    /// would expire within `time` are changed. Don't call this while a lock call is using these
+    /// records.
     pub fn age(&self, below: &str, time: Duration) {
         for path in self.files(below) {
             let text = fs::read_to_string(&path).unwrap_or_default();
@@ -126,7 +127,7 @@ impl Folder {
     }
 }
 
-/// Returns whether a timestamp in microseconds lies between now and `time` from now.
+/// Returns whether `expires`, a Unix timestamp in microseconds, falls within the next `time`.
 pub fn expires_within(expires: &str, time: Duration) -> bool {
     let now = UNIX_EPOCH.elapsed().unwrap();
     (now..now + time).contains(&Duration::from_micros(expires.parse().unwrap()))

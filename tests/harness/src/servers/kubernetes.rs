@@ -27,8 +27,8 @@ pub const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete
 pub struct Kubernetes {
     pub server: Daemon,
     pub address: String,
-    /// A `kubectl proxy`, which forwards plain HTTP requests as the administrator over a single
-    /// connection.
+    /// A `kubectl proxy` process. It accepts plain HTTP requests, and forwards them to the API
+    /// server over a single connection, authenticated as the administrator.
     _admin_proxy: Daemon,
     pub admin_address: String,
     /// The certificates. Their folder also contains a `token` file with [`APP_TOKEN`].
@@ -122,7 +122,7 @@ impl Kubernetes {
         self.ready().await;
     }
 
-    /// Returns the URL with which the user `app` connects through `address`.
+    /// Returns a URL for connecting through `address` as the user `app`.
     pub fn url_at(&self, namespace: &str, address: &str) -> String {
         let [token, authority] = ["token", "ca.pem"].map(|name| self.files.path(name));
         format!(
@@ -165,8 +165,8 @@ impl Kubernetes {
             .await;
     }
 
-    /// Waits until a new Role has taken effect, so that the user `app` may access Leases. `asked`
-    /// specifies the request's `namespace`, its `verb`, and optionally a `name`.
+    /// Waits until a new Role has taken effect and the user `app` can access Leases. `asked`
+    /// describes the access to check: a `namespace`, a `verb`, and optionally a `name`.
     pub async fn until_allowed(&self, mut asked: Value) {
         asked["group"] = json!("coordination.k8s.io");
         asked["resource"] = json!("leases");
@@ -195,7 +195,7 @@ impl Kubernetes {
             .map(|answer| serde_json::from_str(&answer).unwrap_or_default())
     }
 
-    /// Returns the sum of the server metrics whose lines contain all of these strings.
+    /// Sums the values of all server metrics whose lines contain every string in `texts`.
     pub async fn count(&self, texts: &[&str]) -> u64 {
         let metrics = self.send("GET", "/metrics", None).await.unwrap();
         let lines = metrics

@@ -127,8 +127,8 @@ impl Mysql {
             ("RESET BINARY LOGS AND GTIDS", follow)
         };
 
-        // Both servers have already created their database and user, so reset the binary logs to
-        // start replicating from this point.
+        // Reset the binary logs, so that replication starts from this point. Both servers have
+        // already created their database and user, so those statements must not be replicated.
         let grant = "CREATE USER copier; GRANT REPLICATION SLAVE ON *.* TO copier";
         primary.run(&format!("{grant}; {reset}")).await;
         self.run(&format!("{reset}; {follow}; START REPLICA")).await;

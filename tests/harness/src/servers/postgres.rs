@@ -32,7 +32,7 @@ use folder::{Folder, program};
 
 const SETTINGS: [[&str; 2]; 6] = [
     ["listen_addresses", "127.0.0.1"],
-    // Turning off fsync is safe here, because only a machine crash could then lose data.
+    // Turning off fsync is safe here, because data would only be lost if the whole machine crashed.
     ["fsync", "off"],
     ["max_connections", "500"],
     ["shared_buffers", "32MB"],
@@ -81,7 +81,7 @@ impl Options {
         self.setting("ssl", "on")
     }
 
-    /// Lets the test set the server's clock through [`Postgres::clock`].
+    /// Gives the server a fake clock, which the test can set through [`Postgres::clock`].
     pub fn own_clock(mut self) -> Self {
         self.has_own_clock = true;
         self
@@ -187,14 +187,14 @@ impl Postgres {
         Options::default()
     }
 
-    /// The IP address and the port, for proxies and URLs.
+    /// Returns the server's address as `ip:port`, for use in proxies and URLs.
     pub fn address(&self) -> String {
         let host = self.options.host.as_ref();
         let ip = host.map_or(Ipv4Addr::LOCALHOST, |host| host.address);
         format!("{ip}:{}", self.port)
     }
 
-    /// The URL of the database `postgres`, as the user `postgres`.
+    /// Returns a URL for connecting to the `postgres` database as the `postgres` user.
     pub fn url(&self) -> String {
         self.url_at(&self.address())
     }

@@ -13,7 +13,8 @@ pub struct Quorum {
     pub members: Vec<Daemon>,
     /// The client address of each member.
     pub addresses: Vec<String>,
-    /// The proxies between each pair of members. Empty unless members can be isolated.
+    /// The proxies between each pair of members. Empty unless the servers were started with the
+    /// `has_links` option.
     pub(crate) links: Vec<([usize; 2], Proxy)>,
     /// A plain-text status request, and a function that parses the reply. The function returns
     /// whether the member is the leader, or `None` if the member isn't serving clients.

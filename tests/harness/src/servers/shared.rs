@@ -1,5 +1,5 @@
-//! A server that several tests share. These tests must not disrupt it, and must only use their own
-//! keys.
+//! A server that several tests share. These tests must not inject faults into it, and must only use
+//! their own keys.
 
 use std::sync::{Arc, Weak};
 
@@ -7,8 +7,8 @@ use tokio::sync::Mutex;
 
 use crate::waiting::admission::admit;
 
-/// A shared server, for use in a `static`. It only runs while a test is using it, so that its
-/// folder is eventually removed.
+/// A shared server, for use in a `static`. The server is dropped when the last test stops using it.
+/// Otherwise, its folder would never be removed, because statics aren't dropped.
 pub struct Shared<T>(Mutex<Weak<T>>);
 
 impl<T> Shared<T> {

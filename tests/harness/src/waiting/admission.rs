@@ -1,11 +1,11 @@
 //! Admission control: a test or a heavyweight server only starts when there is spare CPU capacity.
 //!
-//! Some tests sleep for seconds while others are CPU-bound, so no fixed thread count works well.
-//! With too many threads, a server shared by several tests gets only a twentieth of a core, and
-//! their renewals all time out.
+//! Some tests sleep for seconds while others are CPU-bound, so no fixed number of test threads
+//! works well. With too many threads, a server shared by several tests gets only a twentieth of a
+//! core, and all of those tests' lease renewals time out.
 //!
-//! Every harness function that gives a test a server calls [`admit`], so tests don't have to call
-//! it themselves. The load is measured for the whole machine, so test programs that run in parallel
+//! Every harness function that provides a server calls [`admit`], so tests don't have to call it
+//! themselves. The load is measured for the whole machine, so test programs that run in parallel
 //! share the capacity.
 
 use std::cell::OnceCell;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 /// minimum is needed because the load may come from other programs.
 const MIN_TESTS: usize = 3;
 
-/// The maximum run queue length per core at which another test may start.
+/// Another test only starts if there are at most this many runnable threads per core.
 const MAX_RUNNABLE: usize = 4;
 
 /// The longest time that a heavyweight server waits for the load to drop before it starts anyway.
@@ -70,8 +70,8 @@ impl Drop for Admitted {
     }
 }
 
-/// Waits until a JVM or an API server may start. They start one at a time, because they would
-/// otherwise starve the running tests.
+/// Waits until there is capacity to start a JVM or a Kubernetes API server. These servers start one
+/// at a time, because they would otherwise starve the running tests of CPU.
 pub(crate) async fn heavy_start() -> tokio::sync::MutexGuard<'static, ()> {
     static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     admit();

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 /// A generous timeout, whose only purpose is to turn a hang into a failure.
 pub const SOON: Duration = Duration::from_secs(60);
 
-/// Polls until `check` returns `true`, and returns how long that took. Panics with `what` after
-/// [`SOON`].
+/// Polls until `check` returns `true`, and returns how long that took. Panics after [`SOON`], with
+/// `what` in the message.
 pub async fn eventually<F>(what: &str, check: impl FnMut() -> F) -> Duration
 where
     F: Future<Output = bool>,
@@ -15,8 +15,8 @@ where
     within(SOON, what, check).await
 }
 
-/// Polls until `check` returns `true`, and returns how long that took. Panics with `what` after
-/// `bound`.
+/// Polls until `check` returns `true`, and returns how long that took. Panics after `bound`, with
+/// `what` in the message.
 pub async fn within<F>(bound: Duration, what: &str, mut check: impl FnMut() -> F) -> Duration
 where
     F: Future<Output = bool>,
@@ -33,7 +33,7 @@ where
     begin.elapsed()
 }
 
-/// Awaits a future that should complete quickly. Panics with `what` after [`SOON`].
+/// Awaits a future that should complete quickly. Panics after [`SOON`], with `what` in the message.
 pub async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     let outcome = tokio::time::timeout(SOON, future).await;
     outcome.unwrap_or_else(|_| panic!("after {SOON:?}, still waiting for: {what}"))

@@ -58,8 +58,9 @@ pub(super) struct Compared {
     pub(super) exempt: usize,
 }
 
-/// Compares the fencing token of each exclusive holder with those of all holders of its key that
-/// had ended before it started. Reports at most one violation for each holder.
+/// Checks that each exclusive holder has a higher fencing token than the earlier holders of the
+/// same key. A holder counts as earlier if it finished before the current holder started. Reports
+/// at most one violation for each holder.
 pub(super) fn check(holds: &[Hold], events: &[Event], failed: &Failed) -> Compared {
     let mut compared = Compared {
         violations: Vec::new(),

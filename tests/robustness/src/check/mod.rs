@@ -140,8 +140,8 @@ pub(crate) struct Exempt {
     /// The fraction of the run's duration that was exempt from the mutual exclusion check. See
     /// [`Failed::share_of_time`].
     pub(crate) time: f64,
-    /// Two counts of pairs of consecutive holders: those that were exempt from the token-order
-    /// check, and the total.
+    /// `(exempt, total)`: how many pairs of consecutive holders the token-order check skipped, and
+    /// how many pairs there were.
     pub(crate) pairs: (usize, usize),
 }
 

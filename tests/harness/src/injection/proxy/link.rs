@@ -25,17 +25,17 @@ pub(super) struct Link {
     pub(super) tripped: watch::Sender<u32>,
     /// Whether a command delayed by [`Trip::Late`] has been delivered.
     pub(super) delivered: watch::Sender<bool>,
-    /// Whether [`Trip::Hold`] is waiting for the reply to its command.
+    /// Whether to hold back the next reply, because a command has just triggered [`Trip::Hold`].
     holds_next_reply: AtomicBool,
     pub(super) connections: AtomicU64,
     pub(super) traffic: Mutex<Traffic>,
-    /// Each open connection holds a clone of this `Arc`, so its reference count tells how many
-    /// connections are open.
+    /// Counts the open connections. Each connection holds a clone of this `Arc`.
     pub(super) open: Arc<()>,
-    /// For each direction, the time at which the data already sent will have passed through the
-    /// bandwidth limit.
+    /// For each direction, the time at which the throttled link will finish transmitting the data
+    /// that it has already accepted.
     busy: Mutex<[Instant; 2]>,
-    /// Separate links for connections whose first bytes contain a given string.
+    /// The links created by `Proxy::split`. Each handles the connections whose first bytes contain
+    /// its string.
     pub(super) branches: Mutex<Vec<(String, Arc<Link>)>>,
 }
 
@@ -45,7 +45,8 @@ pub(super) struct State {
     pub(super) replies: Flow,
     /// The number of resets so far. A connection is reset if it was opened before the latest reset.
     pub(super) resets: u64,
-    /// Whether a reset makes the affected connections stop responding instead of closing them.
+    /// If set, a reset leaves the affected connections open but unresponsive, instead of closing
+    /// them.
     pub(super) is_silent: bool,
 }
 
@@ -129,8 +130,9 @@ impl Link {
         self.state.borrow().resets
     }
 
-    /// Returns the link that was split off for this connection, if any. The choice depends on the
-    /// connection's first bytes, so the client must send first, as Redis clients do.
+    /// Returns the link from `branches` that should handle this connection, if any. This peeks at
+    /// the connection's first bytes, so it only works if the client sends data before the server
+    /// does, as Redis clients do.
     async fn branch(&self, client: &TcpStream) -> Option<Arc<Link>> {
         if self.branches.lock().unwrap().is_empty() {
             return None;
@@ -269,9 +271,11 @@ impl Link {
         delay + (*busy - now)
     }
 
-    /// Waits while the traffic in this direction is held back. Returns `true` if the connection was
-    /// reset in the meantime, which drops the buffered data. Both conditions are checked together,
-    /// so that no data gets through if traffic resumes right after a reset.
+    /// Waits for as long as the traffic in this direction is held back. Returns `true` if the
+    /// connection was reset in the meantime, in which case the caller drops the buffered data.
+    ///
+    /// The hold and the reset are checked together, so that no data slips through if a test resumes
+    /// the traffic right after a reset.
     async fn is_reset_before_it_passes(&self, way: Way, resets: u64) -> bool {
         let mut state = self.state.subscribe();
         let passes = state

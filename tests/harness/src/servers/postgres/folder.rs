@@ -12,11 +12,11 @@ use tokio::sync::OnceCell;
 
 use crate::processes::tied::{self, finish};
 
-/// The cleanup script. It waits for EOF on stdin, which comes when the folder is dropped or the
-/// test process exits. It then kills all processes running in the folder, even paused ones, and
-/// removes whatever the server left behind.
+/// The cleanup script. It waits for EOF on stdin, which happens when the [`Folder`] is dropped or
+/// the test process exits. It then kills all processes running in the data directory, even paused
+/// ones, and removes the server's shared memory segment and files.
 ///
-/// The seventh line of `postmaster.pid` ends with the ID of a shared memory segment.
+/// The script reads the segment's ID from the end of the seventh line of `postmaster.pid`.
 const CLEAN_UP: &str = r#"
 read -r _
 for process in /proc/[0-9]*; do
@@ -37,7 +37,7 @@ impl Folder {
         let path = PathBuf::from(create().await).canonicalize().unwrap();
         let mut cleaner = tied::untied_as_postgres("/bin/sh");
         cleaner.args(["-c", CLEAN_UP]).arg(&path);
-        // Give the cleaner its own process group, so that Ctrl-C doesn't kill it.
+        // Give the cleanup script its own process group, so that Ctrl-C doesn't kill it.
         cleaner.current_dir("/").process_group(0);
         cleaner
             .stdin(Stdio::piped())
@@ -156,9 +156,9 @@ async fn create() -> String {
     finish(make).await.trim().to_owned()
 }
 
-/// Returns the path of a PostgreSQL program. Tries the installation that `DISTLOCK_POSTGRES` points
-/// to, then the one on the PATH, and then the newest Debian package. Relative paths are resolved
-/// from the repository root.
+/// Returns the path of a PostgreSQL program. Uses the installation that `DISTLOCK_POSTGRES` points
+/// to, and falls back to the installation on the PATH, and then to the newest Debian package. A
+/// relative `DISTLOCK_POSTGRES` is resolved from the repository root.
 pub(super) fn program(name: &str) -> PathBuf {
     if let Some(postgres) = std::env::var_os("DISTLOCK_POSTGRES") {
         let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));

@@ -1,4 +1,4 @@
-//! A real Patroni cluster of three nodes, with its etcd and a load balancer, all on loopback.
+//! A real three-node Patroni cluster, with etcd and a load balancer, all on the loopback interface.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -16,7 +16,8 @@ use crate::servers::quorum::exchange;
 use crate::servers::redis::server::free_port;
 use crate::waiting::eventually::within;
 
-/// How long the cluster may take to assign a role. This includes `initdb` and the base backups.
+/// How long to wait for a node to take on a role. This includes the time for `initdb` and the base
+/// backups.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A primary, a synchronous standby and an asynchronous standby. All processes are killed on drop.
@@ -92,7 +93,7 @@ impl Patroni {
         found.unwrap_or_else(|_| panic!("no node has the role `{role}`"))
     }
 
-    /// Waits until each of the three roles is taken.
+    /// Waits until the cluster has a primary, a synchronous standby and an asynchronous standby.
     pub async fn until_healthy(&self) {
         for role in ["primary", "sync", "async"] {
             self.find(role).await;
@@ -106,8 +107,8 @@ impl Patroni {
         let body =
             json!({ "leader": name(leader.api_port), "candidate": name(candidate.api_port) });
 
-        // Ignore the reply, because on a slow machine Patroni only reports that the outcome is
-        // still unknown.
+        // Ignore the reply. On a slow machine, Patroni may reply before it knows whether the
+        // switchover succeeded.
         leader.request("POST /switchover", &body.to_string()).await;
         candidate.until_role("primary").await;
     }
@@ -137,7 +138,7 @@ impl Node {
         }
     }
 
-    /// Returns the URL of this server, as the user `postgres`.
+    /// Returns a URL for connecting to this server as the `postgres` user.
     pub fn url(&self) -> String {
         format!("postgres://postgres@{}/postgres", self.address)
     }

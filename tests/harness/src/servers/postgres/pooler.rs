@@ -27,7 +27,8 @@ impl Pooler {
         Pooler::with_settings(server, address, "").await
     }
 
-    /// Starts a pgbouncer in session mode, which queues all clients beyond the first `sessions`.
+    /// Starts a pgbouncer in session mode. It serves up to `sessions` clients at a time, and queues
+    /// the rest.
     pub async fn of_sessions(server: &Postgres, sessions: usize) -> Pooler {
         let settings = format!("pool_mode = session\ndefault_pool_size = {sessions}");
         Pooler::with_settings(server, &server.address(), &settings).await
@@ -90,7 +91,8 @@ impl Drop for Pooler {
 
 async fn launch(server: &Postgres, address: &str, port: u16, overrides: &str) -> Child {
     let folder = server.folder.path();
-    // Close idle connections quickly, because each test uses its own database.
+    // Close idle connections quickly. Each test uses its own database, so later tests can't reuse
+    // them.
     let settings = format!(
         "[databases]
 * = host=127.0.0.1 port={}

@@ -52,7 +52,8 @@ impl Postgres {
         self.restart().await;
     }
 
-    /// Restarts a promoted server as a standby without rewinding it, so it stays on its timeline.
+    /// Restarts a promoted server as a standby. Its data isn't rewound, so it stays on the timeline
+    /// that its promotion created.
     pub async fn demote(&self) {
         self.run("CHECKPOINT").await;
         self.folder.write("data/standby.signal", b"");
@@ -64,7 +65,8 @@ impl Postgres {
         std::fs::remove_dir_all(self.folder.path().join("data")).unwrap();
     }
 
-    /// Makes a base backup for a standby with these options, and returns the standby's name.
+    /// Copies a base backup of this server into `folder`, for a standby that will use `options`.
+    /// Returns the standby's name.
     async fn copy_to(&self, folder: &Folder, options: &Options) -> String {
         let name = format!("standby_{}", Uuid::new_v4().simple());
 
@@ -105,7 +107,8 @@ impl Postgres {
         .await;
     }
 
-    /// Starts `pg_receivewal`, which archives this server's log under the application name `name`.
+    /// Starts `pg_receivewal` to archive this server's WAL. It connects with `name` as its
+    /// application name.
     pub async fn archiver(&self, name: &str) -> Daemon {
         let archive = self.folder.path().join(format!("archive_{name}"));
         std::fs::create_dir(&archive).unwrap();
@@ -128,8 +131,8 @@ impl Postgres {
 
     /// Promotes a standby to primary, and waits until it accepts writes.
     pub async fn promote(&self) {
-        // Clear any synchronous standbys inherited from the old primary, because the new primary
-        // has none yet.
+        // Clear the `synchronous_standby_names` setting inherited from the old primary, because the
+        // new primary has no standbys yet.
         self.wait_for("").await;
         self.run("SELECT pg_promote(false)").await;
         let is_primary = || async {

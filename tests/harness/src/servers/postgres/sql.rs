@@ -17,18 +17,18 @@ pub type Rows = Vec<Vec<Option<String>>>;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
-    /// Runs a statement in the database `postgres`, and returns its rows.
+    /// Runs a statement in the `postgres` database, and returns its rows.
     pub async fn query(&self, sql: &str) -> Rows {
         let answer = query(self.socket("postgres"), sql, QUERY_TIMEOUT).await;
         answer.unwrap_or_else(|why| panic!("`{sql}` fails: {why}"))
     }
 
-    /// Runs statements in the database `postgres`.
+    /// Runs statements in the `postgres` database.
     pub async fn run(&self, sql: &str) {
         self.query(sql).await;
     }
 
-    /// Connects to the database `postgres`.
+    /// Connects to the `postgres` database.
     pub async fn session(&self) -> Session {
         Session::start(self.socket("postgres")).await
     }
@@ -40,7 +40,8 @@ impl Postgres {
             .is_ok()
     }
 
-    /// Returns the configuration for the Unix socket, which needs no password and no certificate.
+    /// Returns the settings for connecting through the Unix socket, which requires no password or
+    /// certificate.
     pub(super) fn socket(&self, database: &str) -> Config {
         let mut config = Config::new();
         config
@@ -64,8 +65,8 @@ pub(super) async fn query(config: Config, sql: &str, patience: Duration) -> Resu
     rows(on_runtime(timeout(patience, answer)).await, patience)
 }
 
-/// A reusable connection. Reuse saves time, because connecting takes longer than running most
-/// statements.
+/// A connection that stays open between queries. This saves time, because connecting takes longer
+/// than running most statements.
 pub struct Session(Arc<Client>);
 
 impl Session {
@@ -112,7 +113,7 @@ fn values(message: &SimpleQueryMessage) -> Option<Vec<Option<String>>> {
     )
 }
 
-/// Returns the server's own message if the error came from the server.
+/// Formats an error, using the server's message if there is one.
 fn text(error: &Error) -> String {
     error
         .as_db_error()

@@ -18,7 +18,8 @@ pub struct Cluster {
 }
 
 struct Bus {
-    /// One proxy for each node that sends to this bus, indexed by the sending node.
+    /// One proxy for each node that connects to this node's cluster bus, in the same order as
+    /// `Cluster::nodes`.
     links: Vec<Proxy>,
     /// The proxy that owns the listening socket, which all proxies in `links` share.
     _proxy: Proxy,
@@ -91,7 +92,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until all nodes know each other and all slots.
+    /// Waits until every node knows about all other nodes and sees all slots as assigned.
     async fn wait_until_converged(&self) {
         let count = format!("cluster_known_nodes:{}\r", self.nodes.len());
         for node in &self.nodes {
@@ -123,9 +124,9 @@ impl Cluster {
                 .contains("master_link_status:up\r")
         };
         eventually("the replica to follow", make_replica).await;
-        // Wait until replication has started, by sending a write that creates no key and waiting
-        // for the replica to apply it. Replication only starts with the replica's first
-        // acknowledgement, up to a second after the sync.
+        // Replication only starts with the replica's first acknowledgement, which can come up to a
+        // second after the initial sync. To wait for that, send a write that creates no key, and
+        // wait until the replica has applied it.
         self.nodes[primary].say(&cmd("FLUSHALL")).await;
         replica.catch_up_with(&self.nodes[primary]).await;
         for node in &self.nodes {
@@ -193,8 +194,7 @@ impl Cluster {
         keys
     }
 
-    /// Returns one lock key that is initially stored on the primary `home`. It is the first key
-    /// that [`Self::keys_at`] returns.
+    /// Returns the first key that [`Self::keys_at`] would return for the primary with index `home`.
     pub async fn key_at(&self, home: usize) -> String {
         self.keys_at(home, 1).await.remove(0)
     }
@@ -243,9 +243,12 @@ impl Cluster {
         self.wait_for_same_epoch().await;
     }
 
-    /// Waits until all nodes know about the latest slot migration. Without this wait, a node that
-    /// takes a slot back could pick the same epoch as the slot's current owner. That owner would
-    /// resolve the collision by raising its epoch, and would regain the slot.
+    /// Waits until all nodes report the same epoch, which means that they know about the latest
+    /// slot migration.
+    ///
+    /// Without this wait, moving the slot back could fail. The receiving node could pick the same
+    /// epoch as the slot's current owner. The current owner would then resolve the collision by
+    /// raising its own epoch, and would win the slot back.
     async fn wait_for_same_epoch(&self) {
         let agreed = || async {
             let mut epochs = Vec::new();
@@ -286,8 +289,8 @@ impl Cluster {
         self.nodes[to].say(&slots("ADDSLOTS")).await;
     }
 
-    /// Lowers the cluster's node timeout to 2 s. The initial timeout is 15 s, because a node that
-    /// shares two cores with a dozen tests may be unresponsive for a long time.
+    /// Lowers the cluster's node timeout to 2 s. Nodes start with a timeout of 15 s, because they
+    /// may be unresponsive for a long time when they share two cores with a dozen tests.
     pub async fn be_impatient(&self) {
         for node in &self.nodes {
             node.config("cluster-node-timeout", "2000").await;
@@ -360,7 +363,7 @@ impl Server {
         self.ask(cmd("CLUSTER").arg("MYID")).await
     }
 
-    /// Returns the port of the cluster bus, which can't be chosen in Redis 6.
+    /// Returns the port of the cluster bus. In Redis 6, this port isn't configurable.
     async fn bus_port(&self) -> u16 {
         if self.is_redis_6() {
             return self.port + 10_000;

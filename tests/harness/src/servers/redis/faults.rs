@@ -38,9 +38,9 @@ impl Server {
     /// [`Self::end_loading`], or for about ten seconds. Existing locks survive. Filler keys are
     /// added to prolong the load.
     pub async fn loading(&self) {
-        // Add 20,000 filler keys, each of which takes 0.5 ms to load. While loading, the server
-        // replies to clients after every 1,024 bytes, or about 40 keys. Redis 6 only replies after
-        // every 2 MB, so we give it large values.
+        // Add 20,000 filler keys at 0.5 ms each, so that loading takes about ten seconds. While
+        // loading, the server replies to clients after every 1,024 bytes, or about 40 keys. Redis 6
+        // only replies after every 2 MB, so we use large values there to keep it responsive.
         let mut populate = cmd("DEBUG");
         populate.arg("POPULATE").arg(20_000).arg("loading");
         if self.is_redis_6() {
@@ -62,8 +62,8 @@ impl Server {
     }
 
     pub async fn end_loading(&self) {
-        // Remove the delay, except on Redis 6. That version rejects `CONFIG SET` while loading, so
-        // it has to finish loading slowly.
+        // Remove the per-key delay, so that loading finishes quickly. Redis 6 rejects `CONFIG SET`
+        // while loading, so on that version we just have to wait.
         if !self.is_redis_6() {
             self.config("key-load-delay", "0").await;
         }

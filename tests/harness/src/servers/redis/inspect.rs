@@ -54,7 +54,8 @@ impl Server {
         self.query(cmd("PTTL").arg(key)).await.unwrap()
     }
 
-    /// Returns when a key expires, in Unix milliseconds, or a negative number like [`Self::pttl`].
+    /// Returns a key's expiry time in Unix milliseconds. Like [`Self::pttl`], returns -1 if the key
+    /// has no expiry, and -2 if it doesn't exist.
     pub async fn expiry(&self, key: &str) -> i64 {
         if !self.is_redis_6() {
             return self.query(cmd("PEXPIRETIME").arg(key)).await.unwrap();

@@ -53,9 +53,10 @@ async fn collect(stream: BufReader<TcpStream>, sink: Arc<Mutex<Vec<String>>>) {
 }
 
 impl Monitor<'_> {
-    /// Returns the lines recorded so far that contain all of these strings, ignoring case.
+    /// Returns the lines recorded so far that contain all of `texts`, ignoring case.
     ///
-    /// This sends a marker and waits for it to appear, so no earlier command is missed.
+    /// To make sure that no earlier command is missed, this first sends an `ECHO` with a unique
+    /// string, and waits for that string to appear in the output.
     pub async fn lines_with(&self, texts: &[&str]) -> Vec<String> {
         let mark = uuid::Uuid::new_v4().to_string();
         self.server

@@ -18,7 +18,7 @@ use crate::waiting::eventually::{eventually, within};
 pub const SERVICE: &str = "orders";
 
 /// The time limit for a failover. It is long, because a sentinel that gets no CPU time for 2 s
-/// enters TILT mode, and then doesn't act for 30 s.
+/// enters TILT mode, and then takes no action for 30 s.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The credentials for the servers and for the sentinels.
@@ -119,8 +119,8 @@ impl Sentinel {
             .is_some_and(|flags| flags == "master")
     }
 
-    /// Sets the intervals between the sentinel's `INFO` requests and between its hello messages, in
-    /// milliseconds. An old primary is demoted after four hello intervals.
+    /// Sets how often the sentinel sends `INFO` requests (`info`) and hello messages (`publish`),
+    /// in milliseconds. Sentinels demote an old primary after four hello intervals.
     async fn set_periods(&self, info: u32, publish: u32) {
         let mut set_periods = cmd("SENTINEL");
         set_periods
@@ -215,9 +215,9 @@ pub async fn followed(replicas: usize, options: Options) -> Vec<Server> {
         info.contains(&count) && info.matches("state=online").count() == replicas
     };
     eventually("the replicas to follow", online).await;
-    // Wait until replication has started, by publishing a message, which is replicated but creates
-    // no key. Replication only starts with the replica's first acknowledgement, up to a second
-    // after the sync.
+    // Replication only starts with a replica's first acknowledgement, which can come up to a second
+    // after the initial sync. To wait for that, publish a message (which is replicated but creates
+    // no key), and wait until the replicas have received it.
     servers[0]
         .query::<()>(cmd("PUBLISH").arg("followed").arg(""))
         .await
@@ -327,9 +327,11 @@ impl Guarded {
         }
     }
 
-    /// Waits until both a sentinel and the server itself report a new primary. The server's role
-    /// alone isn't enough, because CPU-starved sentinels may miss a promotion, abort that failover,
-    /// and promote another replica.
+    /// Waits for a failover, and returns the new primary. Both a sentinel and the server itself
+    /// must report that the server is the primary.
+    ///
+    /// Checking only the server isn't enough, because sentinels that are starved of CPU may miss
+    /// the promotion, abort the failover, and promote another replica.
     pub async fn successor(&self) -> &Server {
         let named = async {
             loop {
@@ -372,8 +374,9 @@ impl Server {
     }
 }
 
-/// Starts a mock of an outdated sentinel, and returns its address. The mock always reports the
-/// server `names` as the primary, and listens until the test process exits.
+/// Starts a mock sentinel with an outdated view of the servers, and returns its address. The mock
+/// always reports the server passed in `names` as the primary, and listens until the test process
+/// exits.
 pub async fn behind(names: &Server, epoch: u64) -> String {
     let port = names.port.to_string();
     let master = format!(
@@ -394,8 +397,8 @@ pub async fn behind(names: &Server, epoch: u64) -> String {
             runtime().spawn(async move {
                 let mut buffer = [0; 4096];
                 while let Ok(length @ 1..) = client.read(&mut buffer).await {
-                    // The client sends its two sentinel queries in one packet and nothing else, so
-                    // we can answer every read with the same reply.
+                    // The client only ever sends its two sentinel queries, together in one packet,
+                    // so we can answer every read with the same reply.
                     assert!(String::from_utf8_lossy(&buffer[..length]).contains("GET-MASTER-ADDR"));
                     client.write_all(answer.as_bytes()).await.unwrap();
                 }

@@ -1,7 +1,7 @@
-//! A real `redis-server` on a free port of the loopback interface.
+//! A real `redis-server` on a free loopback port.
 //!
-//! The harness doesn't use `redis-server-wrapper`, because that crate's servers are daemons. They
-//! outlive a test process that is killed, and stopping one takes half a second.
+//! The harness doesn't use `redis-server-wrapper`, because that crate runs its servers as daemons.
+//! They keep running if the test process is killed, and each takes half a second to stop.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -132,8 +132,8 @@ impl Options {
     pub fn clock(mut self, clock: &FakeClock) -> Self {
         for (name, mut value) in clock.environment() {
             if name == "LD_PRELOAD" {
-                // libfaketime deadlocks with Redis's jemalloc before `main`, so preload the C
-                // library's `malloc`.
+                // libfaketime and Redis's jemalloc deadlock before `main` starts. To avoid this,
+                // preload libc so that its `malloc` is used instead.
                 value.push_str(":libc.so.6");
             }
             self.environment.push((name, value));
@@ -187,8 +187,9 @@ impl Options {
         panic!("redis-server ended at once, five times; its log is above");
     }
 
-    /// Returns a free port. For Redis 6, this also checks that the cluster bus port is free. That
-    /// version always adds 10,000 to get its bus port, which can then be in the ephemeral range.
+    /// Returns a free port. For Redis 6, this also checks that the cluster bus port is free. Redis
+    /// 6 always uses the client port plus 10,000 for the bus, and that port may be in the ephemeral
+    /// range.
     fn choose_port(&self) -> u16 {
         loop {
             let port = free_port();
@@ -261,7 +262,7 @@ impl Server {
         self.options.program()
     }
 
-    /// Returns the server's address as `127.0.0.1:port`, for use by proxies.
+    /// Returns the server's address as `127.0.0.1:port`, for use as a proxy's target.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
@@ -283,7 +284,7 @@ impl Server {
             .map_or_else(|| self.address(), Proxy::address)
     }
 
-    /// The URL of database 0, as the user `default`.
+    /// Returns a URL for connecting to database 0 as the `default` user.
     pub fn url(&self) -> String {
         self.url_at(&self.address())
     }
@@ -313,7 +314,7 @@ impl Server {
     /// optional.
     pub async fn restart(&self) {
         self.kill();
-        // Delete the snapshot of an earlier `SAVE`, so that the server starts empty.
+        // Delete any snapshot left by an earlier `SAVE`, so that the server starts empty.
         let _ = std::fs::remove_file(self.folder.path().join("dump.rdb"));
         self.relaunch().await;
     }
