@@ -97,13 +97,13 @@ pub(crate) struct Setting {
     pub(crate) tls: bool,
     /// Whether the contender uses PostgreSQL.
     pub(crate) database: bool,
-    /// The one-way delay of each packet.
+    /// The network latency to add in each direction.
     pub(crate) delay: Option<Duration>,
     /// The number of additional processes that run the same contender.
     pub(crate) fellows: usize,
 }
 
-/// A contender's process, with its own fresh servers.
+/// The child processes that run one contender, and the servers that were started for them.
 pub(crate) struct Child {
     /// The contender's processes. This field comes first, so that they are dropped before their
     /// servers.

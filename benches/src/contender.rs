@@ -6,11 +6,10 @@ use harness::tied::tied;
 
 use crate::workloads::kind::Workload;
 
-/// The first command-line argument, which tells a child process to run a contender.
+/// A child process runs a contender if this is its first command-line argument.
 pub(crate) const ROLE: &str = "--party";
 
-/// The suffix added to a contender's name in the report if it comes from the build passed to
-/// `--against`.
+/// In the report, this suffix identifies the contenders from the build passed to `--against`.
 const OTHER_BUILD: &str = " (other build)";
 
 pub(crate) struct Contender {
@@ -39,7 +38,8 @@ impl Contender {
         }
     }
 
-    /// Returns the same contender in another build of this program.
+    /// Returns a copy of this contender that is run by `program`, which is another build of this
+    /// benchmark.
     pub(crate) fn in_build(&self, program: &'static str) -> Contender {
         Contender {
             name: format!("{}{OTHER_BUILD}", self.name).leak(),

@@ -24,7 +24,8 @@ pub(crate) fn of_family(id: u32) -> Result<f64, Failure> {
 }
 
 /// Returns the CPU ticks used by a process's exited children, which is the sum of `cutime` and
-/// `cstime` in `/proc/<id>/stat`. These fields follow the program name, which may contain spaces.
+/// `cstime` in `/proc/<id>/stat`. We count fields from the end of the program name, because the
+/// name may contain spaces.
 fn ticks_of_ended_children(stat: &str) -> Result<u64, Failure> {
     let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
     let times = fields.split(' ').skip(13).take(2).map(str::parse::<u64>);

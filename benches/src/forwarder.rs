@@ -54,8 +54,8 @@ pub(crate) fn before(server: String, effect: Effect) -> String {
     let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // Ignore connection errors. The server only stops after its contender has finished, and
-            // by then the client has exited too.
+            // Ignore connection errors. They only occur once the server has stopped, and by then
+            // the contender's process has exited too.
             let _ = TcpStream::connect(&server).and_then(|server| join(&client, &server, effect));
         }
     });

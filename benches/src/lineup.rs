@@ -100,8 +100,8 @@ pub(crate) const LIBRARIES: &[Contender] = &[
     Contender::new("distributed-lock", &[Shared, Held, Redlock], |urls| {
         serve(DistributedLock::connect(urls));
     }),
-    // Advisory locks skip the workload that holds 1,000 locks, because each held lock occupies a
-    // connection.
+    // The advisory lock isn't part of the workload that holds 1,000 locks, because it would need a
+    // connection for each lock.
     ADVISORY_LOCK,
 ];
 
@@ -110,10 +110,11 @@ pub(crate) const LIBRARIES: &[Contender] = &[
 pub(crate) const ADVISORY_LOCK: Contender =
     Contender::new("sqlx", &[Postgres], |urls| serve(Sqlx::connect(&urls[0])));
 
-/// distlock's modes in the build that was passed to `--against`.
+/// The distlock contenders that run in the build passed to `--against`.
 static OTHER_MODES: OnceLock<Vec<Contender>> = OnceLock::new();
 
-/// Adds each of distlock's modes a second time, to be run by another build of this program.
+/// Adds a copy of each distlock contender. The copies are run by `program`, which is another build
+/// of this benchmark.
 pub(crate) fn add_build(program: &'static str) {
     OTHER_MODES.get_or_init(|| MODES.iter().map(|mode| mode.in_build(program)).collect());
 }

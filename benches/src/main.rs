@@ -55,7 +55,8 @@ compared with that.";
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
 
-    // This program starts copies of itself, each of which runs one contender or one case.
+    // The benchmark starts copies of itself as child processes. If this is such a child, run the
+    // contender or the resilience case that the arguments name.
     if let [role, name, urls @ ..] = arguments.as_slice()
         && role == contender::ROLE
         && let Some(contender) = Contender::all().find(|known| known.name == name)
@@ -90,7 +91,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Installs the log subscriber that most services have.
+/// Installs a typical production log subscriber (`fmt` at `info` level).
 fn install_subscriber() {
     let subscriber = tracing_subscriber::fmt().with_env_filter("info");
     // Discard the log, because the parent process reads our replies from standard output.

@@ -81,7 +81,7 @@ impl Options {
         self.only.is_empty() && !self.quick || self.names(scenario)
     }
 
-    /// Returns whether `--only` names a workload or its group.
+    /// Returns whether `workload` was selected with `--only`, either directly or through its group.
     fn names(&self, workload: &str) -> bool {
         self.only.iter().any(|name| selects(name, workload))
     }

@@ -6,7 +6,7 @@
 //! | line | answer |
 //! |---|---|
 //! | `calls <tasks> <calls>` | total ns for all tasks to make `calls` calls each, and p99 in µs |
-//! | `turns <tasks> <milliseconds> <key> [<prefix of a second key>]` | each wait in µs, negative if it outlasted the round |
+//! | `turns <tasks> <milliseconds> <key> [<prefix of a second key>]` | each waiting time in µs, negated if it ended after the round |
 //! | `hold <count>` | the number of locks that are now held |
 //! | `cpu` | the CPU time used so far, in seconds |
 //! | `drop` | an empty line, once all locks are released |
@@ -169,7 +169,7 @@ impl<P: Peer> Party<P> {
     }
 }
 
-/// The keys that the tasks of one round compete for.
+/// The state shared by the tasks that compete for a hot key in one round.
 struct Contest {
     hot: String,
     /// The prefix of the second key, if there is one. Each acquisition uses a new second key.

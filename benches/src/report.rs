@@ -28,7 +28,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    /// Returns the contender's measurements for each round.
+    /// Returns the contender's measurements for each round, or the reason why there are none.
     fn rounds(&self, contender: &Contender) -> Result<&[Vec<f64>], &str> {
         let found = self
             .measured
@@ -44,7 +44,7 @@ impl Case {
         self.speed_against(self.measured.first()?.0, contender)
     }
 
-    /// Like [`speed`](Self::speed), with another baseline.
+    /// Like [`speed`](Self::speed), but relative to `baseline`.
     pub(crate) fn speed_against(
         &self,
         baseline: &Contender,
@@ -147,7 +147,8 @@ impl Section {
     }
 }
 
-/// Formats a number with about three digits. Numbers from 100 up are rounded to an integer.
+/// Formats a number with about three significant digits. Numbers of 100 or more are rounded to an
+/// integer.
 fn digits(value: f64) -> String {
     let digits = if value == 0.0 || value >= 100.0 {
         0

@@ -26,7 +26,7 @@ use crate::options::Options;
 use crate::report::table;
 use crate::{Failure, machine, write_report};
 
-/// The first command-line argument, which tells a child process to run one case.
+/// A child process runs a single benchmark case if this is its first command-line argument.
 pub(crate) const ROLE: &str = "--case";
 
 const RESILIENCE: &str = "\

@@ -8,12 +8,12 @@ use crate::child::{Child, Setting};
 use crate::contender::Contender;
 use crate::workloads::kind::Workload;
 
-/// Each contender's measurements for each round, or the reason why the contender failed. Contenders
-/// are compared by the first measurement of each round.
+/// For each contender, either its measurements from every round or the reason why it failed. A
+/// round yields several values, and the first value is used to compare speeds.
 pub(crate) type Measured = Vec<(&'static Contender, Result<Vec<Vec<f64>>, String>)>;
 
-/// Prepares each contender, and then measures it once per round. The order is shuffled, so that no
-/// contender always runs after the same one.
+/// Prepares each contender, and then measures it once per round. The order is shuffled in every
+/// round, so that a contender doesn't always follow the same predecessor.
 pub(crate) fn measure(
     workload: Workload,
     setting: Setting,
@@ -51,7 +51,8 @@ pub(crate) fn measure(
         .collect()
 }
 
-/// Determines how many calls each task needs to fill a round. This also serves as a warm-up.
+/// Determines how many calls each task must make for a round to last about as long as `round`. This
+/// also serves as a warm-up.
 pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Result<(), Failure> {
     // The first calls open connections, which is much slower than a normal call, so don't time
     // them.
@@ -74,8 +75,9 @@ pub(crate) fn calibrate(child: &mut Child, tasks: usize, round: Duration) -> Res
     }
 }
 
-/// Estimates how many calls fill a round. Returns `None` if the trial took less than a quarter of a
-/// round.
+/// Estimates how many calls fit into a round, given that a trial of `calls` calls lasted `took`.
+/// Returns `None` if the trial took less than a quarter of a round, which is too short to
+/// extrapolate from.
 #[allow(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

@@ -16,7 +16,8 @@ const RENEWING: &str = "\
 
 In this table, a speed of 1 is that of the hand-written lock that spawns a renewal task for each call, in the same rounds.";
 
-/// Returns the speed of each of distlock's modes, or `None` if the workload has only one baseline.
+/// Returns a Markdown table with the speed of each distlock mode relative to the second baseline,
+/// or `None` if the workload has only one baseline.
 pub(crate) fn to_markdown(section: &Section) -> Option<String> {
     let (baseline, introduction) = match section.workload {
         Shared => (RENEWING_LOCK, RENEWING),

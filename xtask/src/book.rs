@@ -1,7 +1,8 @@
 //! Builds the manual and the API reference into one site.
 //!
-//! The pages are written for a Git host or for rustdoc, so we give mdBook a converted copy. All
-//! links within the site are relative, so it works under any URL, and from a local folder.
+//! The pages are written to be rendered by a Git host or by rustdoc, so we convert a copy of them
+//! for mdBook. All links within the site are relative, so the site works under any URL and from a
+//! local folder.
 
 mod pages;
 mod links;
@@ -38,8 +39,8 @@ pub(crate) fn build(run: &Run) {
         return;
     };
 
-    // Skip the link check if the checker is missing and can't be installed, because it isn't needed
-    // just to read the book. The lint checks always install it.
+    // If the link checker is missing and can't be installed, skip the link check, so that anyone
+    // can still build and read the book. The lint checks always install the checker.
     let checks_links = runs("micromamba", "--version") || !needs::is_missing("links");
     if checks_links && !needs::provide(run, &["links"]) {
         return;
@@ -61,8 +62,8 @@ pub(crate) fn build(run: &Run) {
     });
 }
 
-/// Returns the mdBook on the `PATH` if it has the right version, and otherwise installs one from
-/// conda-forge.
+/// Returns the command for running mdBook. Uses the `mdbook` on the `PATH` if it has the right
+/// version, and otherwise installs mdBook from conda-forge.
 fn provide_mdbook(run: &Run) -> Option<String> {
     let wanted = format!("mdbook v{MDBOOK}.");
     let version = captured(&mut command("mdbook --version"));
@@ -78,8 +79,8 @@ fn provide_mdbook(run: &Run) -> Option<String> {
     needs::provide(run, &["book"]).then(|| tool("mdbook"))
 }
 
-/// Writes mdBook's input: `docs/`, the attributes' pages, and the other files that `docs/` links
-/// to.
+/// Writes mdBook's input: the `docs/` folder, the pages for the attribute macros, and any other
+/// files that `docs/` links to.
 fn stage() -> Result<(), String> {
     let _ = fs::remove_dir_all(Path::new(ROOT).join(STAGE));
     let staged = |path: &str| format!("{STAGE}/{}", links::chapter(path));

@@ -8,12 +8,13 @@ use crate::files::{read, write};
 
 const PAGE: &str = "docs/benchmarks.md";
 
-/// The x position that represents the baseline's speed. `DOUBLING` is the length of a bar for twice
-/// or half that speed.
+/// The x coordinate of the baseline in the speed chart. A bar of length `DOUBLING` means twice or
+/// half the baseline's speed.
 const BASELINE_X: f64 = 265.0;
 const DOUBLING: f64 = 70.0;
 
-/// The x position where the bars for size and time start. `LONGEST_BAR` is their maximum length.
+/// The x coordinate of the left edge of the bars in the contention and build cost charts. The bars
+/// are at most `LONGEST_BAR` long.
 const ZERO_X: f64 = 190.0;
 const LONGEST_BAR: f64 = 190.0;
 
@@ -143,7 +144,7 @@ fn table<const N: usize>(
     Ok((header, rows.skip(1).collect::<Result<_, _>>()?))
 }
 
-/// Strips backticks, and the markup of a link at the end of the cell.
+/// Converts a cell to plain text. Removes backticks, and replaces a trailing link with its text.
 fn plain(cell: &str) -> String {
     let text = cell.split_once("](").map_or(cell, |(text, _)| text);
     text.trim().replace(['[', '`'], "")

@@ -21,8 +21,8 @@ const DEFAULTS: [(&str, &str); 2] = [
 /// The Cargo variable that sets the folder for intermediate files. `.ci/run` sets it.
 pub(crate) const BUILD_DIR: &str = "CARGO_BUILD_BUILD_DIR";
 
-/// A test program that runs for longer than this is assumed to hang. We kill it, so that the run
-/// can continue and show its log.
+/// The time limit for a test program. After this long we assume that the program is stuck and kill
+/// it, so that the run can show its log and continue.
 const MAX_TEST_MINUTES: u64 = 45;
 
 /// Parses a command line that consists of environment variables, a program and its arguments. The
@@ -71,7 +71,7 @@ pub(crate) fn build_variables() -> [(&'static str, String); 2] {
     DEFAULTS.map(|(name, value)| (name, std::env::var(name).unwrap_or_else(|_| value.into())))
 }
 
-/// Returns the path of a program that Cargo built next to this one, for use in a command line.
+/// Returns the path of a binary in the same build folder as xtask, for use in a command line.
 pub(crate) fn built(name: &str) -> String {
     let this = std::env::current_exe().unwrap_or_default();
     relative(&this.with_file_name(name))

@@ -40,8 +40,8 @@ pub(crate) fn command_in(copy: &Path, line: &str) -> Command {
 }
 
 /// Returns whether the entry `name` in `folder` belongs to Git or Cargo. Such entries are neither
-/// copied nor removed from the copy. A `target` directory only belongs to Cargo if there is a
-/// manifest next to it. Otherwise it is a Rust module.
+/// copied nor removed from the copy. A `target` directory with no `Cargo.toml` next to it is one of
+/// our Rust modules, so it is copied as usual.
 fn is_left_out(folder: &Path, name: &OsStr) -> bool {
     name == ".git" || name == "target" && folder.join("Cargo.toml").exists()
 }

@@ -25,8 +25,8 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
         as_root(&["apt-get", "install", "--yes", "--no-install-recommends"]).args(packages),
     );
 
-    // Disable every new service, even if the installation failed. Dependencies can add services,
-    // and so can an installation that fails halfway.
+    // Disable every service that has appeared, because dependencies can add services too. Do this
+    // even if the installation failed, because a partial installation may have added some.
     for file in services().difference(&before) {
         let name = &*file.file_name().unwrap_or_default().to_string_lossy();
         println!("==> stopping and disabling {name}");

@@ -59,7 +59,7 @@ const FEATURES: &[&str] = &[
     "kubernetes",
 ];
 
-/// The bugs that `tests/robustness` can deliberately add to a store, and must then detect.
+/// The bugs that `tests/robustness` can inject into a store, to verify that its checks detect them.
 const FAULTY_STORES: &[&str] = &[
     "release-without-check",
     "short-lease",
@@ -130,7 +130,7 @@ fn orms(run: &Run) {
     }
 }
 
-/// Runs Clippy and the tests for the workspace in another folder.
+/// Runs Clippy and the tests for the separate Cargo workspace in `folder`.
 fn lint_and_test(run: &Run, folder: &str) {
     let workspace = format!("--manifest-path {folder}/Cargo.toml --target-dir target");
     run.command(
@@ -161,7 +161,8 @@ fn applications(run: &Run) {
     }
 }
 
-/// Compiles every entry point with the client libraries that CI leaves out.
+/// Checks that each of distlock's entry points compiles with the client libraries that CI doesn't
+/// build.
 fn clients(run: &Run) {
     run.command(
         "Clippy: tests/clients/more",
@@ -171,7 +172,8 @@ fn clients(run: &Run) {
     test_selection(run, "more clients", &line);
 }
 
-/// Runs the tests in one module of `tests/macro_parity` that need llvm-cov or rust-analyzer.
+/// Runs the ignored tests in one module of `tests/macro_parity`, after installing the tool that
+/// they need (llvm-cov or rust-analyzer).
 fn with_tool(run: &Run, module: &str) {
     if needs::provide(run, &[module]) {
         let line = format!("{DEFAULT_FEATURES} --test macro_parity -- --ignored {module}::");
@@ -196,7 +198,7 @@ fn mysql(run: &Run) {
     );
 
     for program in programs.iter().flatten() {
-        // Skip the tests that use settings that only MariaDB has.
+        // Skip the tests that rely on MariaDB-only settings.
         program.test(run, |test| {
             test.contains("mysql") && !test.contains("galera") && !test.contains("mariadb")
         });

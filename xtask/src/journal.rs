@@ -1,5 +1,5 @@
-//! Records the steps of a run, such as builds and test programs. `.ci/run` consists of several
-//! xtask commands, which share this record through a file with one line of JSON for each step.
+//! Records the steps of a run, such as builds and test programs, in a journal file with one line of
+//! JSON per step. The file lets the separate xtask commands in `.ci/run` share their results.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -11,13 +11,12 @@ use serde_json::{Value, json};
 pub(crate) struct Step {
     pub(crate) name: String,
     pub(crate) seconds: f64,
-    /// The commands that reproduce this build or test step's failures. The list is empty if the
-    /// step passed.
+    /// The commands that reproduce this step's failures. Empty if the step passed.
     pub(crate) repeats: Vec<String>,
     pub(crate) tested: Vec<Tested>,
 }
 
-/// The tests that one target has run.
+/// The test results for one Cargo target.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Tested {
     /// The target's root file, or the name that [`doc_target`] returns.

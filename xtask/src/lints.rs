@@ -18,8 +18,8 @@ const WORKSPACES: &[&str] = &[
     "tests/interleavings/Cargo.toml",
 ];
 
-/// The Clippy command. `--cfg fuzzing` makes it also check the runtime's entry points for the
-/// fuzzers.
+/// The Clippy command. We pass `--cfg fuzzing` so that Clippy also checks the fuzzing entry points
+/// in the runtime crate.
 pub(crate) const CLIPPY: &str = "cargo clippy --workspace --all-features --all-targets --keep-going -- --cfg fuzzing --deny warnings --deny deprecated";
 
 pub(crate) fn all(run: &Run) {

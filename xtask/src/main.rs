@@ -1,5 +1,5 @@
-//! The project's development tasks. `.ci/run` consists of these commands, so if they pass locally,
-//! they pass in CI.
+//! The project's development tasks. `.ci/run` just calls these commands, so you can run the same
+//! checks locally as in CI.
 
 mod tiers;
 mod lints;

@@ -20,20 +20,20 @@ pub(crate) const STORES: &[&str] = &[
 
 pub(crate) const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 
-/// The oldest Redis that the tests work with. The harness has the same limit.
+/// The oldest major version of Redis that the tests support. The harness enforces the same minimum.
 pub(crate) const MIN_REDIS_VERSION: u32 = 7;
 
 /// The Rust version for the macOS check. conda-forge has no macOS standard library for our oldest
 /// supported version.
 pub(crate) const MACOS_RUST: &str = "1.94";
 
-/// The compiler that builds the standard library for the tests under Wine.
+/// The Rust version for the Windows tests under Wine. It also builds their standard library.
 pub(crate) const WINDOWS_RUST: &str = "1.95";
 
 /// The mdBook version that the settings and scripts in `xtask/book` are written for.
 pub(crate) const MDBOOK: &str = "0.5";
 
-/// The folder below `target` in which `tests/macro_parity` looks for its tools.
+/// The subfolder of `target` where `tests/macro_parity` looks for its tools.
 const UNPACKED: &str = "tools/debian";
 
 const WITH_FILE: &[&str] = &[
@@ -50,17 +50,19 @@ enum Source {
     /// A Debian package, with a function that checks whether the program is already installed from
     /// any source.
     Debian(fn() -> bool),
-    /// A file from Debian packages. The packages are only unpacked into [`UNPACKED`], because
-    /// Debian's Rust tools conflict with its `rustup`.
+    /// Debian packages that we unpack into [`UNPACKED`] instead of installing them, because
+    /// Debian's Rust tools conflict with its `rustup` package. The field is the path of a file that
+    /// they provide.
     Unpacked(&'static str),
-    /// A conda-forge package, which is installed under `target/tools`. The first field is a version
-    /// that Debian doesn't provide, and the second is the name of a program in the package.
+    /// A conda-forge package, used when Debian doesn't have the version that we need. It is
+    /// installed under `target/tools`. The fields are the version and the name of a program in the
+    /// package.
     Conda(&'static str, &'static str),
-    /// The version of a program that is installed with `cargo install`.
+    /// A program that is installed with `cargo install`. The field is its version.
     Cargo(&'static str),
-    /// The major and minor version of an npm package. It is installed under `target/tools`.
+    /// An npm package, installed under `target/tools`. The field is its major and minor version.
     Npm(&'static str),
-    /// The major and minor version of a Python package. It is installed under `target/tools`.
+    /// A Python package, installed under `target/tools`. The field is its major and minor version.
     Pip(&'static str),
 }
 
@@ -68,8 +70,8 @@ enum Source {
 type Need = (&'static str, &'static [&'static str], Source);
 
 const NEEDS: &[Need] = &[
-    // The random fault injection tests need Redis and libfaketime for every store, because they
-    // keep their counters in Redis and change clocks.
+    // Whichever store they test, the random fault injection tests need Redis for their counters and
+    // libfaketime to manipulate clocks.
     ("redis-server", WITH_FILE, Debian(has_redis)),
     ("redis-server", &["quick", "windows"], Debian(has_redis)),
     (
@@ -278,7 +280,8 @@ const NEEDS: &[Need] = &[
     ("cargo-semver-checks", &["promises"], Cargo("0.44.0")),
 ];
 
-/// Runs [`install`] as a step, if anything is missing. Returns whether the tests can proceed.
+/// Installs any missing programs with [`install`], and records that as a step of the run. Returns
+/// whether the tests can proceed.
 pub(crate) fn provide(run: &Run, users: &[&str]) -> bool {
     missing(users).is_empty()
         || run
@@ -380,8 +383,8 @@ fn install_one(package: &str, source: &Source) -> Result<(), String> {
                 .arg(prefix(package, version))
                 .arg(format!("{package}=={version}.*")),
         )?,
-        // Use a debug build, because an optimized build would take more time than it could ever
-        // save.
+        // Use a debug build, because optimizing would add more compile time than it would save at
+        // run time.
         Cargo(version) => {
             let install = [
                 "install",
@@ -467,8 +470,8 @@ pub(crate) fn tool(name: &str) -> String {
     relative(&program(name))
 }
 
-/// Returns the path of a program from conda-forge or cargo. Any other name is returned unchanged,
-/// to be looked up on the `PATH`.
+/// Returns the path of a program that we install from conda-forge or with Cargo. For any other
+/// program, returns just the name, so that it is looked up on the `PATH`.
 pub(crate) fn program(name: &str) -> PathBuf {
     let path = |(package, _, source): &Need| match source {
         Conda(version, program) if *program == name => {
@@ -487,8 +490,8 @@ pub(crate) fn prefix(packages: &str, version: &str) -> PathBuf {
     Path::new(TARGET).join(format!("tools/{package}-{version}"))
 }
 
-/// Returns the folder of a program that cargo builds. The build takes minutes, so all clones share
-/// this folder.
+/// Returns the installation folder for a program from `cargo install`. The build takes minutes, so
+/// all clones of the repository share this folder.
 fn cache(version: &str) -> PathBuf {
     std::env::home_dir()
         .unwrap_or_else(|| TARGET.into())

@@ -40,7 +40,7 @@ pub(crate) fn test(run: &Run) {
         return;
     };
 
-    // Run xtask inside the copy. It treats the copy as its repository, and prints its own summary.
+    // Run the copy's own xtask, which works on the copied files and prints a separate summary.
     run.step("newest: the quick tier", REPEAT, || {
         succeed(command_in(&copy, "cargo xtask test").env_remove(JOURNAL))
             .map_err(|why| format!("{why}; the commands above repeat that in target/newest"))
@@ -79,8 +79,9 @@ fn list_majors(copy: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the direct dependencies that an update's `report` lists as outdated. `tree` contains one
-/// paragraph for each of our packages.
+/// Returns the direct dependencies that have a newer major version. `report` is the output of
+/// `cargo update`. `tree` is the output of `cargo tree`, with one paragraph for each of our
+/// packages.
 fn newer_majors(tree: &str, report: &str) -> Vec<String> {
     let mut majors = Vec::new();
     for (name, used, newest) in report.lines().filter_map(outdated) {
@@ -88,8 +89,8 @@ fn newer_majors(tree: &str, report: &str) -> Vec<String> {
             let mut dependencies = paragraph.lines().filter_map(package);
             let has_used = dependencies.clone().any(|it| it == (name, used));
 
-            // A dependency isn't outdated if another feature already supports its newest version
-            // alongside the older one.
+            // Don't report a dependency if the package already depends on its newest major version
+            // as well, through another feature.
             let is_newest = |(other, version)| other == name && major(version) == major(newest);
             has_used && !dependencies.any(is_newest)
         };
@@ -116,7 +117,8 @@ fn outdated(line: &str) -> Option<(&str, &str, &str)> {
     Some((name, used, available.split([',', ')']).next()?))
 }
 
-/// Returns the part that compatible versions share: `1` of `1.2.3`, and `0.24` of `0.24.1`.
+/// Returns the prefix that semver-compatible versions share: `1` for `1.2.3`, or `0.24` for
+/// `0.24.1`.
 fn major(version: &str) -> Vec<&str> {
     let zeros = version.split('.').take_while(|number| *number == "0");
     version.split('.').take(zeros.count() + 1).collect()

@@ -61,7 +61,7 @@ pub(crate) fn test(run: &Run) {
     }
 }
 
-/// Returns Cargo's descriptions of the libraries and the tests.
+/// Returns the `cargo metadata` entries for the library and test packages.
 fn packages() -> Result<Vec<Value>, String> {
     let mut packages = Vec::new();
     for manifest in TESTS {

@@ -16,8 +16,8 @@ const FAULTS: &str = include_str!("faults.txt");
 
 type Fault = [&'static str; 4];
 
-/// Tries each fault whose block contains `filter`. If the fault's test still passes, that is
-/// reported as a failure.
+/// Injects each fault whose entry in `faults.txt` contains `filter`. Reports a failure if the
+/// fault's test doesn't detect it.
 pub(crate) fn all(run: &Run, filter: &str) {
     let Some((faults, copy)) = run.step("copy for planted faults", &run.invocation, || {
         prepare(filter)
@@ -53,8 +53,8 @@ fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
         return Err(format!("no fault contains `{filter}`"));
     }
 
-    // Only install all servers if one of the selected tests needs them. The other tests need Redis
-    // at most.
+    // Install all servers only if a selected test is built with `--all-features`. The other tests
+    // need no server other than Redis.
     let needs_all = faults
         .iter()
         .any(|[.., test]| test.contains("--all-features"));

@@ -43,8 +43,8 @@ pub(crate) fn build(
     cargo_test: &str,
     targets: &str,
 ) -> Option<Vec<Program>> {
-    // Unlike `cargo test --no-run`, this also builds the binaries and examples that later steps
-    // run.
+    // Use `cargo build` rather than `cargo test --no-run`, so that we also get the binaries and
+    // examples that later steps run.
     let line = format!(
         "{} {targets}",
         cargo_test.replace("cargo test", "cargo build")
@@ -109,7 +109,8 @@ pub(crate) fn test_docs(run: &Run, cargo_test: &str) {
 }
 
 impl Program {
-    /// Parses a message from Cargo. Returns `None` unless it announces a test program.
+    /// Parses one of Cargo's JSON messages. Returns `None` unless it describes a compiled test
+    /// program.
     fn of(message: &Value, tier: &str, cargo_test: &str) -> Option<Program> {
         let text = |pointer| message.pointer(pointer)?.as_str();
         if message.pointer("/profile/test")? != true {
@@ -137,14 +138,15 @@ impl Program {
         })
     }
 
-    /// Returns the tests that another build of this target has run, regardless of their outcome.
+    /// Returns the names of this target's tests that already ran in an earlier step, whether they
+    /// passed or failed.
     pub(crate) fn done(&self, run: &Run) -> BTreeSet<String> {
         let tested = run.tested();
         let ours = tested.iter().filter(|tested| tested.target == self.source);
         ours.flat_map(Tested::names).cloned().collect()
     }
 
-    /// Runs the tests for whose names `is_wanted` returns `true`, and records them as one step.
+    /// Runs the tests whose names match `is_wanted`, and records them as one step.
     pub(crate) fn test(&self, run: &Run, is_wanted: impl Fn(&str) -> bool) {
         let name = format!("{}: {}", self.tier, self.source);
         run.detailed_step(&name, &self.repeat, |step| {
@@ -167,7 +169,8 @@ impl Program {
         });
     }
 
-    /// Runs the wanted tests. Returns whether they passed, their output, and their names.
+    /// Runs the tests that match `is_wanted`. Returns whether they all passed, their output, and
+    /// the result of each test.
     fn execute(
         &self,
         step: &str,
@@ -194,8 +197,8 @@ impl Program {
             is_success && output.contains(&format!(". {} passed; 0 failed", wanted.len()));
         let mut tested = results(self.source.clone(), &output);
         if has_passed {
-            // Record all wanted tests as passed, because output from a test's child process may
-            // have garbled some of the result lines.
+            // Record all selected tests as passed instead of relying on the individual result
+            // lines, which output from a test's child process may have garbled.
             tested.passed = wanted;
         }
 
@@ -234,7 +237,8 @@ impl Program {
         command
     }
 
-    /// Reads the compiler's dep-info file, which has a line `<path>:` for each source.
+    /// Returns this program's source files. They are listed in the compiler's dep-info file, which
+    /// has a `<path>:` line for each one.
     fn sources(&self) -> Result<Vec<String>, String> {
         let path = self.executable.with_extension("d");
         let text = fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
@@ -252,7 +256,7 @@ impl Program {
     }
 }
 
-/// Finds the tests that have passed or failed in the output of a test program.
+/// Parses a test program's output into lists of passed and failed tests.
 fn results(target: String, output: &str) -> Tested {
     // Stop before the failure details, because they may quote the output of another test program.
     let lines = output.lines().take_while(|line| *line != "failures:");

@@ -63,8 +63,9 @@ pub(crate) fn all(run: &Run) {
 
 /// Runs `cargo check` with another version of Rust. `target` is either empty or a `--target` flag.
 fn check(version: &str, target: &str) -> Result<(), String> {
-    // Clean our crates first, because the build folder may contain their output from a release or
-    // from another clone. If our files are older, Cargo would treat that output as up to date.
+    // Clean our crates first, because the build folder may contain artifacts built from a released
+    // version or from another clone. Cargo would reuse those artifacts if they are newer than our
+    // source files.
     let root = Path::new(ROOT);
     old_cargo(version, root, CLEAN)?;
     old_cargo(version, root, &format!("{CLEAN} {target}"))?;
@@ -73,7 +74,8 @@ fn check(version: &str, target: &str) -> Result<(), String> {
 }
 
 /// Compares the rustdoc JSON of the current API with that of the last release. We generate both
-/// here, so that they reuse the dependencies built by the check on the oldest Rust.
+/// files ourselves, so that we can reuse the dependencies that were already built for the oldest
+/// supported Rust.
 fn semver() -> Result<(), String> {
     let new = build_folder(OLDEST_RUST).join("api");
     describe(Path::new(ROOT), &new)?;
@@ -146,7 +148,7 @@ fn old_cargo(version: &str, workspace: &Path, arguments: &str) -> Result<(), Str
         .env("CARGO_TARGET_DIR", build_folder(version))
         .env_remove(BUILD_DIR)
         .env("CARGO_INCREMENTAL", "0");
-    // Set the linker, because conda-forge's build of Rust would otherwise look for conda's own.
+    // Set the linker explicitly, because conda-forge's build of Rust defaults to conda's linker.
     cargo.env(
         format!(
             "CARGO_TARGET_{}_UNKNOWN_LINUX_GNU_LINKER",

@@ -23,8 +23,8 @@ pub(crate) const REDIS_TOPOLOGIES: &[&str] = &["cluster", "sentinel", "redlock",
 
 pub(crate) const FIXED_SEED: &str = "--minutes 0.25 --seed 1";
 
-/// Runs the most recently built robustness program. Its leases are only 800 ms, so nothing else may
-/// run at the same time.
+/// Runs the robustness program, which must already be built. Its leases are only 800 ms, so don't
+/// run builds or other tests at the same time.
 pub(crate) fn test(run: &Run, topologies: &[&str], options: &str) {
     let test_one = |topology: &&str| test_topology(run, topology, options);
 
@@ -66,8 +66,8 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
             return Ok(());
         }
 
-        // Quote the causes of the failure in the summary, because a seed reproduces the faults but
-        // not their timing.
+        // Include the causes of the failure in the summary. A rerun may not fail in the same way,
+        // because the seed reproduces the faults but not their timing.
         let is_cause = |line: &&str| line.contains("NOT PASSED:") || line.contains("IN THE END:");
         let causes = output.lines().filter(is_cause);
         step.repeats.push(line.clone());

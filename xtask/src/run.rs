@@ -129,9 +129,9 @@ impl Run {
     }
 }
 
-/// Processes two items at a time, one from each end of the list. If the list is sorted by load, a
-/// heavy item runs alongside a light one. We only have two cores, so more items would starve each
-/// other.
+/// Processes two items at a time, one from each end of the list. If the list is sorted by CPU load,
+/// a heavy item runs alongside a light one. We don't run more than two, because our test machines
+/// only have two cores.
 pub(crate) fn two_at_a_time<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
     let queue = Mutex::new(items.iter().collect::<VecDeque<_>>());
     let from_front = std::iter::from_fn(|| lock(&queue).pop_front());

@@ -26,8 +26,8 @@ pub(crate) fn record_and_compare(run: &Run, commits: &[&str]) {
     run.command("set-ups of today", TABLE);
 }
 
-/// Returns the abbreviated hash that names a commit's recording. A tag or a branch wouldn't be a
-/// stable name.
+/// Returns a commit's abbreviated hash. Recordings are named after the hash, because a tag or a
+/// branch can move.
 fn abbreviated(commit: &str) -> Result<String, String> {
     let mut git = Command::new("git");
     git.args(["log", "-1", "--format=%H", commit, "--"]);

@@ -1,11 +1,11 @@
-//! Finds the tests that a run has silently skipped. There are three rules:
+//! Finds the tests that a run has silently skipped, by checking three rules:
 //!
-//! 1. Each test target of each manifest has run at least one test.
-//! 2. Each file with a test was compiled into a program that has run. This finds tests that no
-//!    manifest or `mod` refers to any more, or whose features no build enables.
-//! 3. Each test that one step has filtered out or ignored has run in another step.
+//! 1. Every test target in every manifest must have run at least one test.
+//! 2. Every file that contains a test must be compiled into a program that ran. This catches files
+//!    that no manifest or `mod` refers to, and files behind a feature that no build enables.
+//! 3. A test that was filtered out or ignored in one step must have run in another step.
 //!
-//! [`EXCEPTIONS`] lists what CI leaves out on purpose.
+//! [`EXCEPTIONS`] lists the tests that CI skips on purpose.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,7 +21,7 @@ pub(crate) struct Exception {
     /// A path prefix, or `<root file of the target> <name of the test>`.
     path: &'static str,
     reason: &'static str,
-    /// The arguments of `cargo xtask` that run these tests.
+    /// The `cargo xtask` subcommand that runs these tests.
     pub(crate) tier: &'static str,
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn check(run: &Run) {
     });
 }
 
-/// The test targets of the repository, and its files with tests.
+/// All test targets in the repository, and all source files that contain tests.
 #[derive(Default)]
 struct Expected {
     targets: BTreeSet<String>,
@@ -146,7 +146,7 @@ impl Expected {
     }
 }
 
-/// Returns the test targets in the workspace of a manifest.
+/// Returns the test targets in the workspace that `manifest` belongs to.
 fn test_targets(manifest: &str) -> Result<Vec<String>, String> {
     let line = format!("cargo metadata --no-deps --format-version 1 --manifest-path {manifest}");
     let metadata: Value =

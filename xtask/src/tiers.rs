@@ -1,7 +1,8 @@
-//! The tiers of tests: `cargo xtask check`, `test`, `test stores` and `test <store>`.
+//! The test tiers: `cargo xtask check`, `test`, `test stores` and `test <store>`.
 //!
-//! A tier first builds everything that it needs. It then runs the CPU-bound tests, followed by the
-//! tests with real leases. That way, neither a compiler nor a simulation can delay a renewal.
+//! A tier first builds everything that it needs. It then runs the CPU-bound tests, and finally the
+//! tests whose leases expire in real time. This order prevents a compiler or a simulation from
+//! starving those tests and delaying their lease renewals.
 
 mod lists;
 
@@ -18,7 +19,7 @@ use crate::run::{Run, two_at_a_time};
 pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
-/// The integration tests in the quick tier, which also runs the unit tests.
+/// The integration test programs that the quick tier runs in addition to the unit tests.
 const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable", "recipes"];
 
 const LEFT_OUT: &str = "\
@@ -29,8 +30,8 @@ This was the quick tier, and its whole output is in target/logs. It left out:
   all of those, the command, the example services, clock faults, the macros' shapes
   and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
 
-/// Each entry lists a store, the module in `it` that needs servers from conda-forge, and the names
-/// of those servers.
+/// The tests that need servers from conda-forge. Each entry is a store, a test module in the `it`
+/// program, and the names of the servers.
 const OF_CONDA: [[&str; 3]; 3] = [
     ["redis", "stores::redis::native::", "Valkey 9 and Redis 8"],
     ["redis", "stores::redis::redis_6::", "Redis 6.2"],
@@ -94,7 +95,7 @@ fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool
     });
 }
 
-/// Whether the variants of a store run the whole behaviour suite or only a sample of it.
+/// Whether to run the whole behaviour suite on every variant of a store, or only a sample.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Suite {
     Sample,
@@ -141,7 +142,8 @@ fn interleavings(run: &Run) {
     }
 }
 
-/// Runs all tests that need no server. The simulation replaces the random fault injection tests.
+/// Runs all tests that need no server. There are no random fault injection tests for the in-memory
+/// store, because the simulation serves that purpose.
 pub(crate) fn memory(run: &Run) {
     if let Some(programs) = programs::build(run, "memory", DEFAULT_FEATURES, "--tests") {
         in_phases(programs, |program| {
@@ -153,8 +155,8 @@ pub(crate) fn memory(run: &Run) {
 /// Runs the tests for one store, with only that store's features enabled. `store` is either `file`
 /// or one of [`STORES`].
 pub(crate) fn store(run: &Run, store: &str) {
-    // `words` selects the store's tests in the `it` program by name. For Redis it matches all
-    // tests, because most of them can use Redis.
+    // `words` holds the name filters that select this store's tests in the `it` program. The Redis
+    // filter matches every test, because most of them can use Redis.
     let (features, words, topologies): (&str, &[&str], &[&str]) = match store {
         "file" => (store, &["file::"], &[store]),
         "redis" => ("redis,tls,new-servers", &[""], REDIS_TOPOLOGIES),

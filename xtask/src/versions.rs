@@ -1,5 +1,5 @@
-//! `cargo xtask full versions`: runs the behavior suite and the main error paths on the oldest
-//! servers that we support, and on newer ones than CI uses.
+//! `cargo xtask full versions`: runs the behavior suite and the main error handling tests against
+//! the oldest server versions that we support, and against versions newer than those in CI.
 
 use crate::command::relative;
 use crate::needs::{self, STORES};
@@ -63,8 +63,8 @@ pub(crate) fn test(run: &Run) {
     test_on(run, "Kubernetes 1.25", &variable, &KUBERNETES);
 }
 
-/// Runs a store's tests on `server`. `variable` is the environment variable that makes the harness
-/// start that server.
+/// Runs a store's tests on `server`. `variable` is a `NAME=value` environment setting that tells
+/// the harness to start that server.
 fn test_on(run: &Run, server: &str, variable: &str, tests: &Tests) {
     let cargo_test = format!("{variable} {ALL_FEATURES}");
     let targets = "--bins --test behavior --test it";
@@ -88,7 +88,7 @@ fn test_on(run: &Run, server: &str, variable: &str, tests: &Tests) {
     }
 }
 
-/// Returns the path of a program in one version of a package from conda-forge.
+/// Returns the path of `program` in the given version of a conda-forge package.
 pub(crate) fn binary(package: &str, version: &str, program: &str) -> String {
     relative(&needs::prefix(package, version).join("bin").join(program))
 }

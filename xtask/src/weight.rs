@@ -1,4 +1,5 @@
-//! Measures what distlock adds to a service's build, and keeps the runtime within its budget.
+//! Measures how much distlock adds to a service's compile time and binary size, and checks that the
+//! runtime crate stays within its code size budget.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -11,8 +12,9 @@ use crate::run::Run;
 /// features. The count depends only on the source, the lock file and the compiler.
 const BUDGET: usize = 1_669_924;
 
-/// These flags produce the IR that a release build passes to LLVM, including the duplicates in each
-/// codegen unit. The last two skip LLVM's own work, which would take minutes.
+/// These flags emit the same IR that a release build passes to LLVM, including code that is
+/// duplicated across codegen units. The last two flags skip LLVM's optimization and code
+/// generation, which would take minutes.
 const IR_FLAGS: &str = "--emit=llvm-ir -Copt-level=3 -Ccodegen-units=16 -Cdebuginfo=0 \
     -Cdebug-assertions=off -Cno-prepopulate-passes -Clinker-plugin-lto";
 
@@ -101,7 +103,8 @@ fn take_ir(folder: &Path) -> io::Result<usize> {
     Ok(instructions)
 }
 
-/// Builds the service of `benches/weight` with each lock, and prints what the lock adds.
+/// Builds the service in `benches/weight` with each lock library, and prints how much the library
+/// adds to its binary size and compile time.
 pub(crate) fn compare() -> Result<(), String> {
     // Delete the build folder, or Cargo would reuse the crates whose compile time we want to
     // measure.
@@ -130,7 +133,8 @@ pub(crate) fn compare() -> Result<(), String> {
     Ok(())
 }
 
-/// Prints what distlock adds to a release build for each entry in [`SIZE_SETTINGS`].
+/// Prints the binary size and compile time that distlock adds to a release build, for each entry in
+/// [`SIZE_SETTINGS`].
 pub(crate) fn compare_settings() -> Result<(), String> {
     // Delete the build folder, or Cargo would reuse the crates whose compile time we want to
     // measure.
@@ -180,7 +184,7 @@ fn build_service(
     fs::create_dir_all(&folder).map_err(failed)?;
     fs::write(&times, "").map_err(failed)?;
 
-    // Incremental compilation stays off, as it is for a crate from a registry.
+    // Leave incremental compilation off, because Cargo doesn't use it for crates.io dependencies.
     let cargo = |arguments: &str| {
         let mut cargo = command(&format!("cargo {arguments} --quiet --profile {profile}"));
         cargo.args(options);

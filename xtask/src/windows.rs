@@ -103,7 +103,8 @@ fn cargo(arguments: &str) -> Command {
         .env_remove("LD_LIBRARY_PATH")
         .env("CARGO_TARGET_DIR", folder())
         .env_remove(BUILD_DIR)
-        // Set the linker, because conda-forge's build of Rust would otherwise look for conda's own.
+        // Set the linker explicitly, because conda-forge's build of Rust defaults to conda's
+        // linker.
         .env(
             format!("CARGO_TARGET_{host}_UNKNOWN_LINUX_GNU_LINKER"),
             "cc",

@@ -132,8 +132,8 @@ async fn idempotency_layer(runtime: &Runtime, bare: SocketAddr, empty: SocketAdd
     }
 }
 
-/// Makes each customer send the same key eight times concurrently, and returns how often the
-/// handler ran. The replay benchmark reuses these keys afterwards.
+/// Sends eight concurrent requests with the same idempotency key for each customer, and returns how
+/// many times the handler ran. The replay benchmark reuses these keys afterwards.
 async fn runs_of_duplicates(address: SocketAddr, cookies: &[String]) -> usize {
     let (mut connections, before) = (
         Connection::open(address, 8).await,

@@ -75,9 +75,9 @@ pub(crate) async fn distlock(url: String) -> SocketAddr {
     serve(routes().route_layer(layer)).await
 }
 
-/// Starts a server with `axum-idempotent`. That crate stores responses in a session, so `/login`
-/// creates one. The crate is configured to use the header as the key, so it doesn't hash the
-/// request.
+/// Starts a server with `axum-idempotent`. That crate stores responses in a session, so we add a
+/// `/login` route that creates a session. We configure the crate to take the key from the header
+/// instead of hashing the request.
 pub(crate) async fn axum_idempotent(url: String) -> SocketAddr {
     let client = Client::new(
         Config::from_url(&url).unwrap(),

@@ -28,8 +28,8 @@ const SAVE: &str = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SE
 /// How a call acquires its lock and sets its in-progress marker.
 #[derive(Clone, Copy)]
 pub(crate) enum Begin {
-    /// Uses two round trips: one to acquire the lock and read the result, and one to set the
-    /// in-progress marker.
+    /// Uses two round trips: one to acquire the lock and check for a saved result, and one to set
+    /// the in-progress marker.
     InSteps,
     /// Uses a script, which takes one round trip.
     ByScript,

@@ -139,7 +139,8 @@ impl Peer for ByHand {
         assert!(hand.try_release(&key, &token).await.unwrap(), "it was ours");
     }
 
-    /// Keeps the overhead to a minimum, so that each call only has to create a key and a token.
+    /// Overrides the default implementation to minimize overhead. Each call only has to create a
+    /// key and a token.
     async fn calls(&self, orders: &mut Calls) {
         let mut hand = self.clone();
         for id in orders {

@@ -100,7 +100,7 @@ pub(crate) const MODES: &[Contender] = &[
     }),
 ];
 
-/// A contender that locks two keys with two nested calls. The inner call locks the contended key.
+/// A contender that locks two keys with two nested calls. The inner call locks the hot key.
 pub(crate) const NESTED: Contender = Contender::new(
     "distlock, `wait`, nested",
     &[Transfers, PostgresTransfers],
@@ -195,7 +195,7 @@ async fn held_with_mark(id: u64, stay: Stay) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Serves the benchmark's commands, using `call` as the locked function.
+/// Runs the contender's command loop, with `call` as the locked function to measure.
 fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     urls: &[String],
     call: impl Fn(u64) -> F + Copy + Send + Sync + 'static,
@@ -203,8 +203,8 @@ fn run<F: Future<Output = Result<u64, LockError>> + Send>(
     serve(Distlock::connect(urls, calls(move |_, id| call(id))));
 }
 
-/// A closure that calls a locked function for each order. It is boxed, so that the code that serves
-/// the benchmark's commands is compiled only once for all modes.
+/// A closure that calls a locked function once for each order ID. Its type is erased, so that the
+/// command loop is compiled once rather than once per mode.
 type Function = Arc<dyn Fn(&mut Calls) -> BoxFuture<'_, ()> + Send + Sync>;
 
 /// Wraps `call` in a boxed closure. `call` receives the task's number and a new order ID.
@@ -225,7 +225,7 @@ fn calls<F: Future<Output = Result<u64, LockError>> + Send>(
 struct Distlock {
     locks: LockManager,
     calls: Function,
-    /// Whether the calls that hold a lock for a long time also use `at_most_once`.
+    /// Whether `hold` uses an at-most-once call, which also writes an in-progress marker.
     has_marks: bool,
     /// Whether a pair of keys is locked by two calls instead of one.
     is_nested: bool,
@@ -296,7 +296,7 @@ impl Peer for Distlock {
     }
 
     async fn hold(&self, id: usize, stay: Stay) {
-        // Ignore errors, because lost locks are counted on the server.
+        // Ignore errors, because the benchmark counts lost locks by querying the server.
         let _ = if self.has_marks {
             // Use a new key, because an old one would replay its saved result.
             held_with_mark(fastrand::u64(..), stay).await

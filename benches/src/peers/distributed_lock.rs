@@ -13,7 +13,8 @@ pub(crate) struct DistributedLock(Arc<RedisLockProvider>);
 
 impl DistributedLock {
     pub(crate) async fn connect(urls: &[String]) -> DistributedLock {
-        // Use the same fractions of the ttl as the crate's defaults.
+        // Scale the renewal interval and the minimum validity to our ttl, in the same proportions
+        // as the crate's defaults.
         let provider = RedisLockProvider::builder()
             .expiry(TTL)
             .extension_cadence(TTL / 3)

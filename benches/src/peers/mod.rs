@@ -23,8 +23,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-/// The ttl of the locks. The same value is hard-coded in the attributes of the distlock functions
-/// that hold a lock for a long time.
+/// The ttl of the locks. The attributes on `held` and `held_with_mark` in `distlock.rs` hard-code
+/// the same value.
 pub(crate) const TTL: Duration = Duration::from_secs(3);
 
 /// A connected lock client. Its clones share the connection.
@@ -47,7 +47,7 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     /// Releases the lock, and waits for the server's reply.
     fn release(held: Self::Held) -> impl Future<Output = ()> + Send;
 
-    /// Acquires and releases the lock for each order.
+    /// Acquires and releases one lock for each order ID that `orders` yields.
     fn calls(&self, orders: &mut Calls) -> impl Future<Output = ()> + Send {
         async move {
             for id in orders {
@@ -66,8 +66,8 @@ pub(crate) trait Peer: Clone + Send + Sync + 'static {
     }
 }
 
-/// Yields a new order ID for each of a task's calls. The time between two IDs is recorded as the
-/// call's latency.
+/// An iterator that yields a new order ID for each call that a task makes. It records the time
+/// between consecutive calls to `next` as the latency of the lock call.
 pub(crate) struct Calls {
     pub(crate) task: u64,
     count: usize,

@@ -19,7 +19,7 @@ const ACQUIRE: &str = "INSERT INTO locks (key, token, expires) VALUES ($1, $2, c
                        ON CONFLICT (key) DO UPDATE SET token = excluded.token, expires = excluded.expires \
                        WHERE locks.expires <= clock_timestamp() RETURNING key";
 
-/// How many locks one statement renews, as in the hand-written code for Redis.
+/// How many locks one statement renews. The hand-written Redis lock uses the same batch size.
 const BATCH: usize = 256;
 
 /// Renews locks, and returns the tokens of those that it renewed. An expired lock isn't revived.
@@ -28,7 +28,7 @@ const RENEW: &str = "UPDATE locks SET expires = clock_timestamp() + interval '3 
                      WHERE locks.key = held.key AND locks.token = held.token \
                      AND locks.expires > clock_timestamp() RETURNING locks.token";
 
-/// Releases a lock. Like distlock's release, this statement doesn't wait for the disk.
+/// Releases a lock. Like distlock, it doesn't wait for the release to be flushed to disk.
 const RELEASE: &str = "DELETE FROM locks WHERE key = $1 AND token = $2 \
                        RETURNING set_config('synchronous_commit', 'off', true)";
 
@@ -197,7 +197,8 @@ impl Peer for PostgresByHand {
             .insert(held.token.clone(), renewal);
         let end = pin!(stay.until_the_end());
         if let Either::Right(_) = select(end, was_lost).await {
-            // Don't report the lost lock here, because lost locks are counted on the server.
+            // Don't report the lost lock here, because the benchmark counts lost locks by querying
+            // the server.
             return;
         }
         self.renewals.lock().unwrap().remove(&held.token);

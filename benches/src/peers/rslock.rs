@@ -22,9 +22,9 @@ impl Rslock {
     }
 
     async fn with(mut locks: LockManager) -> Rslock {
-        // Retry without a delay. rslock picks a whole number of milliseconds below this limit, so a
-        // 1 ms limit always gives zero. Under contention, this is the fastest setting, although it
-        // sends the most commands.
+        // Retry without a delay. rslock's delay is a random whole number of milliseconds below this
+        // limit, so a 1 ms limit always gives zero. Under contention, this is the fastest setting,
+        // although it sends the most commands.
         locks.set_retry(3, Duration::from_millis(1));
         // rslock connects lazily, so acquire one lock to open its connections.
         locks.acquire("first", TTL).await.unwrap().release().await;
@@ -44,7 +44,7 @@ impl Peer for Rslock {
     }
 
     async fn hold(&self, id: usize, stay: Stay) {
-        // Ignore errors, because lost locks are counted in Redis.
+        // Ignore errors, because the benchmark counts lost locks by querying Redis.
         let _ = self
             .0
             .using(format!("held:{id}").as_bytes(), TTL, async || {

@@ -77,8 +77,8 @@ async fn run(case: &str) -> String {
 
 /// Schedules a job that never finishes, and waits until one service instance has started it.
 async fn start_long_job(replicas: &[LockManager]) {
-    // A job runs at multiples of its period. Choose a period that makes this job run in a few
-    // seconds, and then not again for an hour.
+    // A job runs whenever the Unix time is a multiple of its period. Choose a period that makes
+    // this job run in a few seconds, and then not again for at least an hour.
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     let period = (3_600..now).find(|period| (6..=10).contains(&(period - now % period)));
     let period = seconds(period.unwrap());

@@ -30,9 +30,9 @@ impl Floor {
         }
     }
 
-    /// Makes calls on OS threads for `time`, and returns the number of calls. Plain locks use two
-    /// threads, one for each core. Calls that save results use 32 threads, which matches distlock's
-    /// limit on concurrent waits for the disk.
+    /// Acquires and releases locks on OS threads for `time`, and returns the number of calls. Plain
+    /// locks use up to two threads, one per core. Calls that save results use up to 32, because
+    /// distlock allows that many concurrent disk syncs.
     pub(super) fn load(&self, tasks: usize, time: Duration) -> f64 {
         let (begin, threads) = (Instant::now(), if self.saves_results { 32 } else { 2 });
         let calls = || {
@@ -54,16 +54,16 @@ impl Floor {
         })
     }
 
-    /// Makes one call on Tokio's blocking threads, as async code must. In real code, the locked
-    /// function would run between the acquisition and the release.
+    /// Acquires and releases one lock with `spawn_blocking`, as async code would have to. These are
+    /// two separate tasks, because real code would run the locked function between them.
     pub(super) async fn call_async(self: Arc<Self>) {
         let floor = self.clone();
         let record = spawn_blocking(move || floor.acquire()).await.unwrap();
         spawn_blocking(move || self.release(&record)).await.unwrap();
     }
 
-    /// Like [`call_async`](Self::call_async), with a plain `flock` in place of distlock's format.
-    /// The file is deleted afterwards, because every call has a new key.
+    /// Like [`call_async`](Self::call_async), but uses a plain `flock` instead of distlock's file
+    /// format. The file is deleted afterwards, because every call has a new key.
     pub(super) async fn flock_async(&self) {
         let path = self.new_path();
         let acquire = move || {

@@ -85,7 +85,7 @@ impl Starts {
         runs
     }
 
-    /// Returns the runs for each of the last `rounds` scheduled times, ending with `last`.
+    /// Returns the runs for `rounds` consecutive scheduled times, the latest of which is `last`.
     fn rounds(&self, last: SystemTime, period: Duration, rounds: u32) -> Vec<Round> {
         let dues = (0..rounds).rev().map(|round| last - period * round);
         dues.map(|due| self.round(due)).collect()
@@ -209,7 +209,7 @@ async fn fill_histories(locks: &LockManager, jobs: usize, period: Duration) {
     stream::iter(0..jobs).for_each_concurrent(64, save).await;
 }
 
-/// Returns the next multiple of the period.
+/// Returns the next time at which the Unix time is a multiple of `period`.
 fn next_due(period: Duration) -> SystemTime {
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     UNIX_EPOCH + seconds((now / period.as_secs() + 1) * period.as_secs())

@@ -93,7 +93,7 @@ async fn pay_with_mark(locks: LockManager, id: u64, work: Duration) -> Result<u6
     Ok(id)
 }
 
-/// Pays a new order.
+/// Simulates a payment for a new order ID, with or without `at_most_once`.
 async fn pay(locks: LockManager, has_mark: bool, work: Duration) -> Result<u64, LockError> {
     let id = fastrand::u64(..);
     if has_mark {

@@ -27,8 +27,8 @@ pub(super) struct Cost {
 }
 
 impl Meter {
-    /// Starts the store whose name `case` begins with. The store is configured not to wait for disk
-    /// writes.
+    /// Starts the store named at the beginning of `case`. The store is configured not to wait for
+    /// disk writes.
     pub(super) async fn start(case: &str) -> Meter {
         let (store, effect) = if case.starts_with("Redis") {
             (Store::Redis(Server::start().await), forwarder::REDIS)

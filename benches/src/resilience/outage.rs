@@ -1,4 +1,4 @@
-//! Measures a ten-second store outage under steady load.
+//! Measures how distlock handles a ten-second store outage under steady load.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -134,7 +134,7 @@ async fn load(store: &Store, rate: f64, time: Duration) -> Vec<Call> {
 /// Returns the highest rate, up to 1,000 calls per second, at which no call fails or is slow.
 async fn borne_rate(store: &Store) -> f64 {
     let mut rate = 250.0_f64;
-    // Warm up first, so that the JVMs can compile their code.
+    // Warm up first, so that the JIT compilers in ZooKeeper's JVMs have time to run.
     load(store, rate, seconds(10)).await;
     while rate < 1_000.0 {
         let next = (1.25 * rate).min(1_000.0);

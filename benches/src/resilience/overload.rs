@@ -58,8 +58,7 @@ async fn run(case: &str) -> String {
     for tasks in [16, 64, 256] {
         trials.push((rate_during(closed_loop(tasks, seconds(2))).await, tasks));
     }
-    // Take the number of tasks that was fastest and measure it again for longer, because the result
-    // of a short trial is noisy.
+    // Measure the fastest task count again for longer, because short trials are noisy.
     let (_, tasks) = trials
         .into_iter()
         .max_by(|a, b| a.0.total_cmp(&b.0))

@@ -38,8 +38,9 @@ async fn run(case: &str) -> String {
     let mut rounds = [[0.0; 3]; 5];
     for round in &mut rounds {
         for (rate, address) in round.iter_mut().zip(&routes) {
-            // Create new lock managers each time, because every listener slows down the
-            // notifications for all others.
+            // Create new lock managers for each measurement and drop them afterwards. Idle ones
+            // would keep listening for notifications, which slows down delivery to all other
+            // listeners.
             let managers = (0..count)
                 .map(|_| connect(server.url_at(address)))
                 .collect::<JoinSet<_>>()

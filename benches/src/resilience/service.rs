@@ -24,7 +24,7 @@ pub(super) enum Store {
 }
 
 impl Store {
-    /// Starts the store whose name `case` begins with.
+    /// Starts the store named at the beginning of `case`.
     pub(super) async fn start(case: &str) -> Store {
         match case.split(',').next() {
             Some("Redis") => Store::Redis(
@@ -44,8 +44,8 @@ impl Store {
                 .await,
             ),
             Some("ZooKeeper") => {
-                // The test harness turns off the optimizing compiler and `fsync`, so we turn them
-                // back on.
+                // The test harness turns off the JVM's optimizing JIT compiler and `fsync`, so we
+                // turn them back on.
                 let flags = "-XX:TieredStopAtLevel=4".to_owned();
                 let config = "maxSessionTimeout=4000000\nforceSync=yes".to_owned();
                 Store::ZooKeeper(
@@ -126,7 +126,8 @@ pub(super) async fn connect(url: String) -> LockManager {
     locks
 }
 
-/// Starts lock managers, one after the other, on a store that needs no migration.
+/// Creates `count` lock managers, one at a time. Unlike [`connect`], this doesn't run migrations,
+/// so any tables must already exist.
 pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
     let mut replicas = Vec::new();
     for number in 0..count {
@@ -138,7 +139,7 @@ pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
     replicas
 }
 
-/// Pays an order with a new ID, so the lock is uncontended.
+/// Simulates a payment for a new order ID, so the lock is uncontended.
 pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
     pay(fastrand::u64(..), work).await
 }

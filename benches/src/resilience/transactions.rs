@@ -1,4 +1,4 @@
-//! Compares a lock in the caller's transaction with `pg_advisory_xact_lock`.
+//! Compares a distlock lock that is tied to the caller's transaction with `pg_advisory_xact_lock`.
 
 use std::time::{Duration, Instant};
 

@@ -23,7 +23,8 @@ struct Load {
     tasks: usize,
     /// Whether to add 1 ms of latency to each round trip to the store.
     is_remote: bool,
-    /// The prefix of each call's second key, if it has one. The hot key starts with `merchant`.
+    /// The prefix of each call's second key, if it has one. The prefix determines whether that key
+    /// sorts before or after the hot key, which starts with `merchant`.
     other: Option<&'static str>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A *path* is relative to the repository's root, and a *chapter* is relative to the book's root.
 
-/// Each attribute's name, and the path of its page.
+/// The name of each attribute macro, and the path of its documentation page.
 pub(super) const ATTRIBUTES: [(&str, &str); 3] = [
     ("distributed_lock", "distlock-macros/src/attribute.md"),
     ("once", "distlock-macros/src/once.md"),

@@ -11,7 +11,7 @@ use crate::files::extension;
 /// don't match inside code.
 const FENCED: &str = r"(?ms:^(?<indent> *)```(?<tags>[^\n]*)(?<code>.*?^ *```))";
 
-/// Matches a link or an image. Its text may contain brackets, as attribute names do.
+/// Matches a Markdown link or image. The link text may contain brackets, as in `#[once]`.
 const LINK: &str =
     r"(?<label>!?\[(?<text>(?:[^\[\]]|\[[^\]]*\])*)\])\((?<target>[^)#\s]*)(?<anchor>[^)\s]*)\)";
 
@@ -50,7 +50,7 @@ pub(super) fn markdown(path: &str, text: &str, is_in_book: impl Fn(&str) -> bool
     })
 }
 
-/// Translates an attribute's page from rustdoc's dialect of Markdown.
+/// Converts an attribute macro's page from rustdoc's Markdown dialect to mdBook's.
 pub(super) fn attribute(name: &str, path: &str, text: &str) -> String {
     let text = regex(FENCED).replace_all(text, |block: &Captures<'_>| {
         let tag = block["tags"].split(',').next().unwrap_or_default();
@@ -71,8 +71,8 @@ pub(super) fn attribute(name: &str, path: &str, text: &str) -> String {
     format!("# `#[{name}]`\n\n{}", markdown(path, &text, |_| true))
 }
 
-/// Turns a file outside the manual, such as an example, into a chapter. Its links aren't followed
-/// to create more chapters, because that would pull in the whole repository.
+/// Turns a file outside the manual, such as an example, into a chapter. We don't also create
+/// chapters for the files that it links to, because that would pull in the whole repository.
 pub(super) fn linked_file(path: &str, text: &str, linked: &BTreeSet<String>) -> String {
     match extension(path) {
         "md" => markdown(path, text, |file| {

@@ -13,7 +13,7 @@ const MAX_LINE_CHARS: usize = 64;
 pub(super) struct Chart {
     title: &'static str,
     elements: Vec<String>,
-    /// The baseline of the last line of text.
+    /// The y coordinate of the baseline of the last line of text.
     y: f64,
 }
 

@@ -1,5 +1,5 @@
-//! Turns the output of `cargo metadata` into the manifests of the workspace with the oldest
-//! dependencies. JSON strings and arrays are valid TOML, so they are copied unchanged.
+//! Generates the manifests for the oldest-dependencies workspace from the output of
+//! `cargo metadata`. JSON strings and arrays are valid TOML, so they are copied unchanged.
 
 use serde_json::{Value, json};
 

@@ -70,7 +70,7 @@ pub(super) fn is_long(test: &str) -> bool {
     entries.any(|entry| selects(entry, test))
 }
 
-/// Checks that each entry for this program still matches one of its tests.
+/// Checks that every list entry for `program` still matches at least one test.
 pub(super) fn check(run: &Run, program: &Program) {
     let entries = match &*program.name {
         "distlock_runtime" => [LONG_SIMULATIONS, DEPEND_ON_FEATURES].concat(),

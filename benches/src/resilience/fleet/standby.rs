@@ -49,8 +49,8 @@ async fn run(case: &str) -> String {
     sleep(seconds(15)).await;
     let idle = packet_rate(&store, 20).await;
 
-    // Find the threads with new names. This excludes the forwarder's threads, which have the same
-    // name as this process.
+    // Find the threads that distlock has started by looking for new thread names. This excludes the
+    // forwarder's threads, which have the same name as this process.
     let mut added = thread_names();
     added.retain(|name| !before.contains(name));
 

@@ -84,8 +84,8 @@ async fn listings(case: &str) -> String {
         .join(" | ")
 }
 
-/// Creates in-doubt keys and jobs. It then shuts the lock manager down, so that its polling for
-/// triggers isn't counted.
+/// Creates in-doubt keys and scheduled jobs, and then shuts the lock manager down. Otherwise it
+/// would keep polling for job triggers, and those requests would be included in the measurement.
 async fn leave_doubts_and_jobs(locks: &LockManager) {
     let day = seconds(86_400);
     for number in 0..ENTRIES {

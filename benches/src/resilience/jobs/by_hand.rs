@@ -20,8 +20,8 @@ const LOCK_AT_MOST: Duration = Duration::from_mins(10);
 const LOCK_AT_LEAST: Duration = Duration::from_mins(5);
 
 /// Runs every job once as a warm-up and then `rounds` more times, and returns the measured runs.
-/// Each round is scheduled once all service instances have finished the previous one. This deletes
-/// all keys in Redis.
+/// Each round is scheduled after all service instances have finished the previous one. On Redis,
+/// the database is flushed after each round.
 pub(super) async fn measure(url: &str, jobs: usize, replicas: usize, rounds: u32) -> Vec<Round> {
     let mut connections = Vec::new();
     for _ in 0..replicas {
@@ -78,7 +78,7 @@ impl ByHand {
         ByHand::Postgres(pool)
     }
 
-    /// Runs one job at `due`, unless another service instance runs it.
+    /// Runs one job at `due`, unless another service instance acquires its lock first.
     async fn run(mut self, job: usize, due: SystemTime, starts: Starts) {
         sleep_until(due).await;
         if self.set(job, true, LOCK_AT_MOST).await {
@@ -101,8 +101,8 @@ impl ByHand {
         }
     }
 
-    /// Sets the job's lock to expire after `time`, and returns whether that succeeded. With
-    /// `is_new`, the lock must be free. Otherwise it must already be held.
+    /// Sets the job's lock to expire after `time`, and returns whether that succeeded. If `is_new`
+    /// is true, this only succeeds on a free lock. Otherwise it only succeeds on a held lock.
     async fn set(&mut self, job: usize, is_new: bool, time: Duration) -> bool {
         match self {
             ByHand::Redis(connection) => {

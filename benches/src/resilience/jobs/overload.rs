@@ -40,7 +40,7 @@ const PERIOD: Duration = seconds(2);
 
 const ROUNDS: u32 = 10;
 
-/// The time between starting the service instance and the first scheduled run that is measured.
+/// How long to wait after starting the service instance before the measurement begins.
 const WARM_UP: Duration = seconds(8);
 
 async fn run(case: &str) -> String {
