@@ -5,21 +5,21 @@ use std::sync::OnceLock;
 
 use serde_json::Value;
 
-/// The Cargo arguments that build the command. They include a test target, so that Cargo selects
-/// the same features as for `cargo xtask test stores` and builds nothing twice.
+/// The Cargo arguments for building the binary. They include a test target so that Cargo resolves
+/// the same features as `cargo xtask test stores` does, which avoids compiling anything twice.
 const BUILD: &str = "build --workspace --all-features --bin distlock --test behavior \
                      --message-format json-render-diagnostics";
 
 static PATH: OnceLock<String> = OnceLock::new();
 
-/// Returns the path of the command. This never builds it, because a build could exceed a test's
-/// timeout.
+/// Returns the path of the binary. [`prepare`] must have been called first, because building the
+/// binary during a test could exceed the test's timeout.
 pub(crate) fn path() -> &'static str {
     PATH.get().expect("`main` must call `prepare` first")
 }
 
-/// Builds the command, unless `cargo xtask` has already built it. In that case it must not be
-/// rebuilt, because other test programs may already be running it.
+/// Builds the binary, unless `cargo xtask` has already done so. Rebuilding it would be unsafe,
+/// because other test programs may already be running it.
 pub(crate) fn prepare() {
     PATH.get_or_init(|| std::env::var("BEHAVIOR_COMMAND").unwrap_or_else(|_| build()));
 }

@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 
 use crate::context::{LONG, TTL};
 
-/// The code that runs under a lock, which the tests call the call's *body*. All bodies have this
-/// type, so that the library's generic code is compiled only once.
+/// A call's *body*, which is the code that runs under the lock. All bodies use this boxed type, so
+/// that the library's generic code is compiled only once.
 pub(crate) type Work<'a> = BoxFuture<'a, Outcome>;
 pub(crate) type Outcome = Result<u32, LockError>;
 
@@ -20,7 +20,7 @@ pub(crate) fn returns(value: u32) -> Work<'static> {
     tokio::task::yield_now().map(move |()| Ok(value)).boxed()
 }
 
-/// Makes an idempotent call.
+/// Runs `work` as an idempotent call, the way an application would run a payment.
 pub(crate) fn pay(request: LockRequest, work: Work<'_>) -> Work<'_> {
     request.idempotent(TTL).run(work).boxed()
 }
@@ -38,7 +38,8 @@ pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     request.acquire().boxed().await.unwrap()
 }
 
-/// Starts a waiter. When this returns, the waiter is in its lock manager's local queue.
+/// Spawns a task that waits for the lock. By the time this function returns, the task has joined
+/// its lock manager's in-process queue.
 pub(crate) async fn waiter(request: LockRequest) -> JoinHandle<LockGuard> {
     start(hold(request.wait(LONG)).boxed()).await
 }
@@ -110,8 +111,8 @@ impl Body {
     }
 }
 
-/// A call that runs in its own task. It holds the lock, and its function has started and will
-/// return 7.
+/// A call that is running in its own task and holds its lock. Its body has started, and returns 7
+/// once the test lets it finish.
 pub(crate) struct Call {
     pub(crate) body: Body,
     task: JoinHandle<Outcome>,
@@ -177,7 +178,8 @@ impl Mode {
     }
 }
 
-/// Configures a request to wait if `turn` is even, and to retry if it is odd.
+/// Configures how a request handles a busy lock: with `wait` if `turn` is even, and with `retry` if
+/// it is odd.
 pub(crate) fn wait_or_retry(request: LockRequest, turn: usize) -> LockRequest {
     if turn.is_multiple_of(2) {
         request.wait(LONG)

@@ -11,8 +11,8 @@ use crate::call::Mode;
 use crate::fixture::{Capability, Entry, Fixture, Route, Servers, Start, unshared};
 use crate::spy::Spy;
 
-/// The default ttl. It is longer than any test, so if a lock is free, it must have been released
-/// rather than have expired.
+/// The default ttl. It is longer than any test takes, so a lock that becomes free must have been
+/// released, because it can't have expired.
 pub(crate) const TTL: Duration = Duration::from_secs(600);
 
 /// The ttl in tests that wait for a real renewal.
@@ -34,8 +34,8 @@ pub(crate) struct Context {
     managers: RefCell<Vec<LockManager>>,
     pub(crate) fixture: Arc<dyn Fixture>,
     start: Arc<Start>,
-    /// The time after which the test is considered hung. This is `None` while the test starts
-    /// servers, because starting them has its own timeout.
+    /// The time after which the test is considered hung. This is `None` while servers are starting,
+    /// because server startup has its own timeout.
     deadline: Cell<Option<Instant>>,
 }
 
@@ -49,8 +49,8 @@ impl Context {
         Context::of(namespace, fixture, capabilities, start).await
     }
 
-    /// Starts a separate set of servers for this store, and returns a context with the same
-    /// namespace on them.
+    /// Starts a second, independent set of servers of the same kind. Returns a context that
+    /// connects to the new servers and uses the same namespace name.
     pub(crate) async fn on_other_servers(&self) -> Context {
         self.deadline.set(None);
         let fixture = (self.start)(Route::Direct).await;
@@ -213,8 +213,9 @@ impl Context {
         })
         .await;
         assert!(!left.iter().any(is_lock), "locks are left: {left:?}");
-        // Queue entries expire quickly, so polling until they are gone would prove nothing.
-        // Instead, shut the managers down, which waits for their pending releases.
+        // Don't poll for the queue entries to disappear, because even a leaked entry would soon
+        // expire. Instead, shut down the managers, which waits for their pending releases, and then
+        // check once.
         join_all(
             self.managers
                 .take()

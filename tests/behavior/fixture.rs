@@ -44,8 +44,8 @@ pub(crate) enum Capability {
     /// The store has servers that a test can disrupt through the [`Servers`] trait. A test that
     /// requires this capability runs on dedicated servers.
     Servers,
-    /// The test only needs the parts of [`Servers`] that don't affect other tests: network faults,
-    /// and changes inside its own namespace. It can therefore run on shared servers.
+    /// A test can inject network faults through proxies, and change data in its own namespace. This
+    /// subset of [`Servers`] doesn't affect other tests, so it doesn't need dedicated servers.
     Proxies,
     /// Other processes can connect to the store by URL.
     Url,
@@ -84,7 +84,8 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     /// Prepares a namespace.
     async fn create(&self, _namespace: &str) {}
 
-    /// The URL of a namespace, and its prefix if it has one.
+    /// Returns the URL and the optional key prefix for a namespace, or `None` if the store has no
+    /// URL.
     fn address(&self, namespace: &str) -> Option<(String, Option<String>)>;
 
     fn builder(&self, namespace: &str) -> LockManagerBuilder {
@@ -99,13 +100,13 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     /// Expires the leases of all holders of a key, without notifying anyone.
     async fn expire(&self, namespace: &str, key: &str);
 
-    /// Expires everything that is due to expire within [`AGE`]. Not needed for servers that delete
-    /// expired objects automatically.
+    /// Simulates the passage of [`AGE`] by expiring everything that would expire in that time. A
+    /// fixture doesn't need to implement this if its servers delete expired objects automatically.
     async fn age(&self, _namespace: &str) {}
 
-    /// Lists everything stored on the servers, using their native tools. Skips objects that a
-    /// server deletes automatically within [`AGE`], and kinds of objects that can't grow without
-    /// bound. The servers must not be shared with other tests.
+    /// Lists the objects on the servers, using the servers' own APIs. Omits objects that a server
+    /// would delete automatically within [`AGE`], and object types whose number is bounded. The
+    /// servers must not be shared with other tests.
     async fn inventory(&self, namespace: &str) -> Vec<Object>;
 
     fn servers(&self) -> Option<&dyn Servers>;
@@ -119,7 +120,8 @@ pub(crate) trait Fixture: Send + Sync + 'static {
     }
 }
 
-/// Returns `servers` so that a fault can be injected. Panics if other tests share them.
+/// Asserts that no other test is using `servers`, and returns them. Call this before injecting a
+/// fault that would affect other tests.
 pub(crate) fn unshared<T: ?Sized>(servers: &Arc<T>) -> &T {
     assert_eq!(
         Arc::strong_count(servers),
@@ -167,16 +169,16 @@ impl Entry {
     fn named(name: &str) -> Entry {
         match name {
             "holds" => Entry::Holder,
-            // Count expired waiters too. Otherwise, a leaked waiter would only be visible for a
-            // second.
+            // Count expired waiters too. A leaked waiter expires after a second, so the tests could
+            // otherwise miss it.
             "waits" | "waited" => Entry::Waiter,
             "result" => Entry::Result,
             _ => Entry::Unknown,
         }
     }
 
-    /// Parses an etcd, ZooKeeper or Kubernetes node. Returns `None` for a reservation, which is a
-    /// node whose wait time equals its ttl.
+    /// Parses the JSON data of an etcd, ZooKeeper or Kubernetes entry. Returns `None` for a
+    /// reservation, which is stored as a waiter whose `waits` field equals its `ttl`.
     fn of_node(data: &[u8]) -> Option<Entry> {
         let Ok(node) = serde_json::from_slice::<serde_json::Value>(data) else {
             return Some(Entry::Unknown);
@@ -222,9 +224,9 @@ pub(crate) trait Servers: Sync {
 
     async fn set_last_fencing_token(&self, namespace: &str, key: &str, token: u64);
 
-    /// Returns a list of permissions, each paired with a URL that has every permission except that
-    /// one. The first entry omits a permission that the store doesn't need, so its URL must work.
-    /// Tests that use these URLs must use keys that start with `k`.
+    /// Returns `(permission, url)` pairs, where each URL grants everything except that permission.
+    /// The permission in the first pair is one that distlock doesn't need, so the first URL must
+    /// work. Lock keys used with these URLs must start with `k`.
     async fn restrict(&self, namespace: &str) -> Vec<(String, String)>;
 
     /// Reverts any effect that [`restrict`](Self::restrict) had on other users.

@@ -103,8 +103,8 @@ fn stores() -> Vec<Store> {
     stores
 }
 
-/// With `BEHAVIOR_SAMPLE=true`, store variants run only these tests. They cover each kind of
-/// request, an outage and a restart.
+/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests.
+/// Together, the tests cover every request type, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::declared_capabilities_match_what_the_store_supports",
@@ -180,8 +180,8 @@ const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::a
 /// override `getaddrinfo`.
 const NEEDS_LINUX: &str = "names::";
 
-/// Tests spend most of their time waiting, so we can run far more in parallel than there are cores.
-/// [`admission`] limits the load.
+/// The number of tests to run in parallel. This can far exceed the number of cores, because tests
+/// spend most of their time waiting. [`admission`] keeps the machine from being overloaded.
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
@@ -238,9 +238,9 @@ fn is_set(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|value| value == "true")
 }
 
-/// Balances the load by spreading each store's tests evenly over the run, and by starting each
-/// store at a different test. Tests with long waits start early, so that they don't hold up the end
-/// of the run.
+/// Orders the tests to balance the load. Each store's tests are spread evenly over the run, and
+/// each store begins at a different point in the test list. Tests with long waits are moved
+/// earlier, so that they don't hold up the end of the run.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
@@ -334,8 +334,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        // In CI, a missing server fails the tests instead of skipping them. The exception is Redis
-        // in a build without the `redis` feature, because that build doesn't need a server.
+        // In CI, tests fail instead of being skipped if their server is missing. The exception is
+        // the Redis server, which is optional in a build without the `redis` feature.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored = self.is_missing && !is_required
             || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)

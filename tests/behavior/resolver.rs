@@ -81,7 +81,7 @@ unsafe extern "C" fn getaddrinfo(
     hints: *const addrinfo,
     found: *mut *mut addrinfo,
 ) -> c_int {
-    // SAFETY: the next `getaddrinfo` symbol is the one in the C library, which has this signature.
+    // SAFETY: `RTLD_NEXT` finds the C library's `getaddrinfo`, which has this signature.
     let system = unsafe {
         let symbol = libc::dlsym(libc::RTLD_NEXT, c"getaddrinfo".as_ptr());
         std::mem::transmute::<*mut c_void, Getaddrinfo>(symbol)

@@ -20,7 +20,8 @@ pub(crate) struct Spy {
     pub(crate) inner: Arc<dyn Store>,
     requests: Mutex<Vec<&'static str>>,
     callers: Mutex<Callers>,
-    /// The key of each poll that a waiter has sent to the store.
+    /// A log of the polls that waiters have sent to the store. Each entry is the key that was
+    /// polled.
     asks: Mutex<Vec<String>>,
     fault: watch::Sender<Option<Fault>>,
 }
@@ -93,8 +94,8 @@ impl Spy {
         self.callers.lock().unwrap().clone()
     }
 
-    /// Waits until a caller is queued and has no request in flight, because the store could still
-    /// answer such a request by granting a full lease.
+    /// Waits until a caller is in the queue for `key` and has no request in flight. While a request
+    /// is in flight, the store could still grant the caller a full lease.
     pub(crate) async fn until_queued(&self, key: &str) {
         let is_queued = |(id, caller): (&(String, String), &Caller)| {
             id.0 == key && *caller == Caller::Waits { is_asking: false }

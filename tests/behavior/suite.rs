@@ -33,7 +33,8 @@ pub(crate) struct Test {
     pub(crate) run: fn(&Context) -> LocalBoxFuture<'_, ()>,
 }
 
-/// Lists the tests of a module. A test that isn't listed is dead code, which the compiler reports.
+/// Registers a module's tests. If a test is missing from the list, the compiler reports it as dead
+/// code.
 macro_rules! tests {
     ($($test:ident $(($($need:ident),+))?),+ $(,)?) => {
         pub(super) const TESTS: &[Test] = &[$(Test {

@@ -42,7 +42,8 @@ fn quoted<'a>(advice: &'a str, start: &str) -> &'a str {
         .expect(advice)
 }
 
-/// Pays for an order, and returns whether the customer was charged.
+/// Runs an idempotent command that simulates a payment. Returns `true` if the command ran, and
+/// `false` if a saved result caused it to be skipped.
 async fn charges(url: &str) -> bool {
     let ended = output(&mut distlock(url, "run order --idempotent 1h echo charged")).await;
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -202,8 +203,9 @@ async fn doctor_does_not_mistake_a_backup_tool_for_a_standby() {
     let url = format!("postgres://app@{}/postgres", server.address());
     migrate(&url).await;
 
-    // The `app` role can recognize a backup tool only by its name. An administrator can also see
-    // that a tool doesn't replay the WAL, and can therefore recognize it under any name.
+    // When `doctor` connects as `app`, it can recognize a backup tool only by name. As an
+    // administrator, it can also see that the tool doesn't replay the WAL, so the name no longer
+    // matters.
     let _receivewal = server.archiver("pg_receivewal").await;
     let _barman = server.archiver("barman_receive_wal").await;
     says(&url, "replicas", "ok: no replicas").await;

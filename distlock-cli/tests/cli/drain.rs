@@ -177,7 +177,7 @@ async fn a_run_is_skipped_if_sigterm_arrives_while_its_start_is_being_recorded()
 }
 
 /// Schedules a script and waits for its first run to start. Returns the `distlock` process and the
-/// time for which that run was scheduled.
+/// run's scheduled time.
 async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, String) {
     let mut child = distlock(&server.url(), &format!("{SCHEDULE} {options} sh -c"))
         .arg(format!("echo $DISTLOCK_DUE; {script}"))

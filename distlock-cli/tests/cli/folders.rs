@@ -1,4 +1,5 @@
-//! Tests a folder that several users share. Switching between those users requires root.
+//! Tests the file store in a folder that is shared by several Unix users. These tests need root to
+//! switch between users.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -11,7 +12,8 @@ const BEN: &str = "--reuid=7002 --regid=7002 --groups=7000";
 const OUTSIDER: &str = "--reuid=7003 --regid=7003 --clear-groups";
 const ROOT_WITHOUT_CAPABILITIES: &str = "--groups=7000 --bounding-set=-all --inh-caps=-all";
 
-/// A folder that all users can access. It contains the binary and the store's folder.
+/// A temporary folder that simulates a multi-user machine. It is accessible to all users, and
+/// contains a copy of the binary and the folders used by the file store.
 struct Machine(Folder);
 
 impl Machine {

@@ -183,7 +183,8 @@ async fn unexpanded_variables_and_stray_characters_are_rejected_unless_percent_e
     assert!(folder.0.join("locks\"").is_dir());
 }
 
-/// Each path or prefix must refer to the same records as its percent-encoded form.
+/// Each case runs twice, the second time with the path or prefix percent-encoded. The second run
+/// must find the result that the first run saved.
 #[tokio::test]
 async fn a_suspicious_path_or_prefix_triggers_a_warning_but_still_works() {
     let folder = Folder::new();
@@ -230,7 +231,7 @@ async fn a_suspicious_path_or_prefix_triggers_a_warning_but_still_works() {
     }
 }
 
-/// The URL that the error suggests must still find the results that were saved earlier.
+/// After the URL is changed as the error suggests, previously saved results must still be found.
 #[tokio::test]
 async fn the_error_for_a_wrong_query_separator_suggests_a_fix_that_keeps_saved_results() {
     let folder = Folder::new();

@@ -79,10 +79,10 @@ async fn an_interruption_is_detected_even_if_the_script_exits_immediately() {
     assert!(!is_done(&server, "k").await);
 }
 
-/// Imitates `pkill -f`, which signals `distlock` and the script, but not the helper processes that
-/// normally detect signals. If the script exits before the helpers hear of the signal, `distlock`
-/// itself has to notice it. It can occasionally miss a signal that another of its threads is still
-/// handling, so the test only requires that most runs aren't saved as successes.
+/// Simulates `pkill -f`, which signals `distlock` and the script but misses the helper processes
+/// that normally detect signals. If the script exits before the signal is forwarded to them,
+/// `distlock` has to detect the interruption itself. This occasionally fails when another thread is
+/// still handling the signal, so the test only requires most interruptions to be detected.
 #[tokio::test]
 async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
     let server = Server::start().await;
@@ -107,7 +107,8 @@ async fn distlock_notices_a_signal_that_the_supervisor_has_missed() {
     assert!(saved < 10, "{saved} of 20 interrupted runs were saved");
 }
 
-/// The key must stay in doubt, even though `--definite` lists the script's exit code.
+/// `--definite` lists the exit codes which mean that the command had no effect. An interrupted
+/// script may have done part of its work, so its exit code can't be trusted.
 #[tokio::test]
 async fn an_interrupted_run_stays_in_doubt_even_if_the_definite_flag_lists_its_exit_code() {
     let server = Server::start().await;
@@ -343,7 +344,8 @@ async fn a_scheduled_run_that_starts_during_the_shutdown_succeeds() {
     assert_eq!(outcomes(&server).await, [JobOutcome::Succeeded]);
 }
 
-/// Returns whether the key has a saved success, which makes another run skip its command.
+/// Returns whether a successful result is saved for `key`, by checking whether a new run is
+/// skipped.
 pub(super) async fn is_done(server: &Server, key: &str) -> bool {
     let line = format!("run {key} {IDEMPOTENT} echo ran");
     let again = output(&mut distlock(&server.url(), &line)).await;

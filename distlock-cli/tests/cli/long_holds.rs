@@ -51,7 +51,7 @@ async fn status_when(server: &Server, line: &str, check: impl Fn(&str) -> bool) 
     soon("the expected status", found).await
 }
 
-/// Returns the keys in the table that has this title.
+/// Returns the keys listed in the table under `title`.
 fn keys_under<'a>(screen: &'a str, title: &str) -> Vec<&'a str> {
     let table = screen.lines().skip_while(|line| !line.starts_with(title));
     let rows = table.skip(1).take_while(|line| line.contains("  web-1"));

@@ -1,4 +1,4 @@
-//! Tests the real binary. The tests that run on every store are in
+//! End-to-end tests of the `distlock` binary. The CLI tests that run against every store are in
 //! `tests/behavior/suite/command.rs`.
 
 #![cfg(target_os = "linux")]
@@ -47,7 +47,8 @@ const BINARY: &str = env!("CARGO_BIN_EXE_distlock");
 
 const MEMORY: &str = "memory://";
 
-/// Prints the PID of a grandchild. Both the grandchild and the shell ignore SIGTERM.
+/// A script that starts a background process and prints its PID. Both the script and the background
+/// process ignore SIGTERM.
 const STUBBORN: &str = "trap '' TERM; sleep 600 & echo $!; wait";
 
 fn distlock(url: &str, line: &str) -> Command {
@@ -148,7 +149,8 @@ fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// Waits until the supervisor has left the process group of `distlock`, and returns its PID.
+/// Returns the PID of the supervisor, the helper process that `distlock` starts to manage the
+/// command. Waits until the supervisor has left `distlock`'s process group.
 async fn supervisor(child: &Child) -> Pid {
     let id = children(pid(child))[0];
     // Read the session ID from `/proc` instead of calling `rustix::process::getsid`, which panics

@@ -241,7 +241,7 @@ async fn forget_can_remove_a_job_from_the_job_list() {
     assert!(connect(&server).await.jobs("").await.unwrap().is_empty());
 }
 
-/// A key that was in use before the job was scheduled is still accepted.
+/// If the colliding key was already in use before the job was scheduled, it is still accepted.
 #[tokio::test]
 async fn a_new_key_that_collides_with_a_future_cron_run_is_rejected() {
     let server = Server::start().await;
@@ -250,7 +250,7 @@ async fn a_new_key_that_collides_with_a_future_cron_run_is_rejected() {
         assert_eq!(ended.code, Some(code), "{line}: {}", ended.stderr);
     };
 
-    // The year 2100 begins at 4102441200 in Berlin, and at 4102444800 in UTC.
+    // As Unix timestamps, the start of the year 2100 is 4102441200 in Berlin and 4102444800 in UTC.
     let fail = "run pay@4102441200 --idempotent 1h --at-most-once false";
     expect(fail, 1).await;
 
@@ -357,7 +357,8 @@ async fn status_tells_similar_keys_apart_on_a_narrow_screen() {
 async fn trigger_can_repeat_a_run_that_was_scheduled_in_the_past() {
     let server = Server::start().await;
     let _job = yearly_job(&server, "report", Ok(())).await;
-    // The job is scheduled every 365 days, counting from 1970, so its first run was due in 1971.
+    // The job runs every 365 days, counted from the Unix epoch, so 1971-01-01 is one of its
+    // scheduled times.
     for due in [
         "1971-01-01T00:00:00Z",
         "1971-01-01T01:00:00+01:00[Europe/Berlin]",

@@ -109,7 +109,8 @@ async fn the_name_option_lets_a_command_share_a_saved_result_with_rust_code() {
 #[tokio::test]
 async fn max_hold_sends_sigterm_and_holds_the_lock_until_the_command_exits() {
     let server = Server::start().await;
-    // The script inherits an ignored SIGTERM, so only its `sleep` exits on that signal.
+    // The script starts with SIGTERM ignored. Only its `sleep` restores the default handling, so
+    // the signal terminates `sleep` and the script continues.
     let text = "echo; env --default-signal=TERM sleep 600; echo asked; cat";
     let mut command = Command::new("env");
     command.args([
@@ -173,7 +174,7 @@ async fn max_hold_reports_when_it_leaves_a_key_in_doubt() {
         "{shown}"
     );
 
-    // The error message that is saved in the store must not include the advice about in-doubt keys.
+    // The advice about in-doubt keys must not be part of the error message saved in the store.
     let saved = shown.split_once("the attempt's error: ").unwrap().1;
     assert!(
         saved.contains("`--max-hold`") && !saved.contains("in doubt"),

@@ -127,7 +127,7 @@ async fn a_truncated_key_in_the_status_output_causes_a_syntax_error_if_pasted_in
     }
 }
 
-/// Finds the table rows that contain `next_cell`, and returns the text before that cell in each.
+/// For each table row that contains `next_cell`, returns the text that comes before `next_cell`.
 fn first_column<'a>(table: &'a str, next_cell: &str) -> Vec<&'a str> {
     let rows = table.lines().filter_map(|row| row.split_once(next_cell));
     rows.map(|(cell, _)| cell.trim_end()).collect()

@@ -112,7 +112,8 @@ async fn postgres_sessions_are_closed_cleanly() {
     ] {
         assert_eq!(output(&mut distlock(&url, line)).await.code, Some(0));
     }
-    // A waiting command also opens a connection for notifications.
+    // Also test a command that waits for its lock, because it opens an extra connection for
+    // notifications.
     let _holder = script(&url, "held", "echo; sleep 2").await;
     let waiter = output(&mut distlock(&url, "run held --wait 60 true")).await;
     assert_eq!((waiter.code, &*waiter.stderr), (Some(0), ""));

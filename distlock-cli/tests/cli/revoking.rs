@@ -10,7 +10,7 @@ use super::*;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Copies the holders' tokens from the table that `show` prints.
+/// Runs `show`, and returns the holders' tokens from its output.
 async fn shown_tokens(server: &Server, key: &str) -> Vec<String> {
     let shown = run(server, &format!("show {key}")).await.stdout;
     let table = shown.lines().skip_while(|line| !line.ends_with("TOKEN"));
@@ -40,8 +40,8 @@ async fn revoking_by_token_waits_for_that_holder_and_leaves_the_others_alone() {
     assert!(said.contains("Only the holder below"), "{said}");
     assert_eq!(revoked_tokens(&locks, "k").await, [token]);
 
-    // Check that `revoke` is still waiting. Running another command first gives it time to exit if
-    // it isn't.
+    // Check that `revoke` is still waiting. Run `show` first, so that a `revoke` that wrongly
+    // stopped waiting has time to exit.
     assert_eq!(shown_tokens(&server, "k").await.len(), 2);
     assert!(child.try_wait().unwrap().is_none());
 

@@ -238,8 +238,8 @@ async fn a_run_fails_if_its_background_process_is_interrupted() {
     assert_eq!(ended(child).await.signal, Some(Signal::TERM));
 }
 
-/// The script starts its work in a new session, as `su -c` does. SIGTERM terminates the script's
-/// shell, but the work keeps running.
+/// The script starts a worker process in a new session, as `su -c` does. SIGTERM terminates the
+/// script's shell, but the worker keeps running.
 #[tokio::test]
 async fn distlock_waits_for_a_detached_process_that_keeps_running_after_sigterm() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
@@ -447,8 +447,8 @@ async fn a_run_that_succeeds_during_an_outage_is_saved_once_the_store_is_back() 
     .await;
     server.shut_down().await;
     drop(child.stdin.take());
-    // Keep the store down for longer than `distlock` would keep trying to release a lock if it had
-    // no result to save.
+    // Without a result to save, `distlock` soon gives up on releasing its lock. Keep the store down
+    // for longer than that, to check that it keeps retrying when it does have a result.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));

@@ -11,7 +11,7 @@ use super::*;
 async fn a_rust_job_can_take_over_an_interrupted_run_from_the_cli() {
     let server = Server::start().await;
     let mut command = distlock(&server.url(), "schedule job --every 1s --ttl 60 -- sh -c");
-    // The SIGTERM that we send below will terminate this script.
+    // This script doesn't trap SIGTERM, so the signal below terminates it.
     let mut child = command
         .arg("echo $DISTLOCK_DUE; sleep 600")
         .spawn()

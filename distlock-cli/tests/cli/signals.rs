@@ -28,8 +28,8 @@ async fn the_command_receives_a_signal_exactly_once_no_matter_how_it_is_sent() {
     for sender in ["kill", "kill %1", "timeout", "systemd", "pkill -P", "pidof"] {
         let (mut child, _) = script(MEMORY, "k", LISTENER).await;
         let (distlock, supervisor) = (pid(&child), supervisor(&child).await);
-        // Wait for startup to finish, because a signal sent during startup may be delivered twice.
-        // Startup is over once this SIGWINCH has been forwarded.
+        // A signal sent during startup may be delivered twice, so wait for startup to finish. To
+        // detect that, send SIGWINCH and wait for the script to receive it.
         signal(&child, Signal::WINCH);
         assert_eq!(next_line(&mut child).await, "WINCH", "{sender}");
         let (processes, groups) = match sender {
@@ -146,7 +146,7 @@ async fn ctrl_c_during_the_release_terminates_distlock_with_sigint() {
     );
 }
 
-/// `distlock` must release the lock first, and must not write a core dump.
+/// Before it exits, `distlock` must release the lock. It must not write a core dump.
 #[tokio::test]
 async fn distlock_exits_with_the_signal_that_killed_the_command() {
     let (server, folder) = (Server::start().await, Folder::new());

@@ -135,7 +135,8 @@ async fn connecting(command: fn(&str, &str) -> Command, line: &str) -> (Child, T
     (child, connection)
 }
 
-/// Returns a command that runs `distlock` in a new PID namespace, and exits with its exit code.
+/// Returns a command that runs `distlock` as PID 1 in a new PID namespace. The command passes on
+/// `distlock`'s exit code.
 fn as_pid_1(url: &str, line: &str) -> Command {
     let mut command = Command::new("unshare");
     command

@@ -53,8 +53,8 @@ async fn the_command_runs_via_the_dynamic_loader_and_without_procfs() {
 #[tokio::test]
 async fn distlock_warns_but_runs_the_command_if_subreapers_are_unsupported() {
     let mut command = distlock(MEMORY, "run k echo ran");
-    // QEMU's user mode returns this error.
-    // SAFETY: between fork and exec, this only makes system calls.
+    // Make `PR_SET_CHILD_SUBREAPER` fail with `EINVAL`, as it does under QEMU user-mode emulation.
+    // SAFETY: the closure runs between fork and exec, and only makes system calls.
     unsafe {
         command.pre_exec(|| {
             answer(
@@ -91,7 +91,7 @@ async fn the_command_is_not_run_if_the_file_system_does_not_support_a_required_s
             let folder = Folder::new();
             let url = format!("file://{}/locks", folder.0.display());
             let mut command = distlock(&url, &format!("run k{options} echo ran"));
-            // SAFETY: between fork and exec, this only makes system calls.
+            // SAFETY: the closure runs between fork and exec, and only makes system calls.
             unsafe { command.pre_exec(move || answer(call, None, error)) };
             let Ended {
                 code,
@@ -176,7 +176,8 @@ fn answer(call: libc::c_long, first: Option<i32>, error: i32) -> std::io::Result
         len: filter.len().try_into().unwrap(),
         filter: filter.as_mut_ptr(),
     };
-    // SAFETY: the kernel copies the program, which lives until the end of this function.
+    // SAFETY: `program` and `filter` live until the end of this function, and the kernel makes its
+    // own copy of them.
     let is_installed = unsafe {
         libc::prctl(
             libc::PR_SET_NO_NEW_PRIVS,

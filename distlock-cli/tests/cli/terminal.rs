@@ -1,6 +1,6 @@
-//! Tests that `distlock run` behaves like `flock` on a terminal. The tests type the same command
-//! lines into bash with each of the two, and compare the output. The pseudo-terminal comes from
-//! util-linux's `script`.
+//! Tests that `distlock run` behaves like `flock` on a terminal. The tests type each command line
+//! into bash twice, once with `flock` and once with `distlock run`, and compare the output. They
+//! use util-linux's `script` to create the pseudo-terminal.
 
 use std::path::Path;
 
@@ -99,7 +99,8 @@ async fn ctrl_z_suspends_the_command_and_fg_resumes_it() {
     .await;
 }
 
-/// A command has no job control when it runs under `ssh -t` or `docker run -it`.
+/// Simulates running under `ssh -t` or `docker run -it`, where there is a terminal but no job
+/// control.
 #[tokio::test]
 async fn ctrl_z_does_nothing_without_job_control() {
     let keys = [("name? ", "\u{1a}Ada\n")];

@@ -1,9 +1,9 @@
 //! Checks that a store's size depends on its live data, and not on how long the service has run.
 //!
-//! The test runs two *periods*, each of which exercises every feature on new keys. Once everything
-//! from a period has expired, no object on the server may be named after one of that period's keys.
-//! Objects that aren't named after a key, such as watches, are counted instead: the second period
-//! must not leave more of any kind than the first.
+//! The test runs a workload twice, and calls each run a *period*. A period exercises every feature
+//! on new keys. Once a period's data has expired, the server must have no object whose name
+//! contains one of those keys. Objects without a key in their name, such as watches, are counted
+//! instead, and their counts must not grow from the first period to the second.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ tests![expired_objects_do_not_accumulate(Url)];
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The key of the scheduled job. All periods share it, because a job's state is retained for a
-/// year. Each run of the job still creates a new key.
+/// The key of the scheduled job. Both periods use the same key, because a job's state is retained
+/// for a year and so wouldn't expire during the test. Each run of the job still creates a new key.
 const JOB: &str = "job";
 
 async fn expired_objects_do_not_accumulate(test: &Context) {
@@ -47,7 +47,8 @@ async fn expired_objects_do_not_accumulate(test: &Context) {
         );
 
         // Simulate more time passing, so that the next process starts another cleanup. PostgreSQL
-        // may need two, because it deletes a lock's row only after the rows of the lock's waiters.
+        // may need two cleanups, because it deletes a lock's row only after the waiters' rows are
+        // gone.
         cx.fixture.age(&cx.namespace).await;
     }
     if cx.has(Capability::Results) {
@@ -84,7 +85,8 @@ async fn run_period(cx: &Context, period: &str) {
     polite.shutdown(LONG).await;
 }
 
-/// Connects a lock manager that the context doesn't retain, so it stops when it is dropped.
+/// Connects a lock manager that simulates a separate process. The context doesn't keep a clone of
+/// it, so dropping it stops it.
 async fn process(cx: &Context) -> LockManager {
     cx.builder().build().await.unwrap()
 }
@@ -114,8 +116,9 @@ async fn use_locks(cx: &Context, locks: &LockManager, prefix: &str) {
     revoked.release().await.unwrap();
 }
 
-/// Makes idempotent and at-most-once calls. The in-progress markers of the at-most-once calls have
-/// a one-year expiry, but they must disappear sooner, because no key is left in doubt.
+/// Makes idempotent and at-most-once calls. The at-most-once calls write in-progress markers that
+/// expire after a year. None of the keys stays in doubt, so the markers must be removed long before
+/// that.
 async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
     let key = |name: &str| format!("{prefix}-{name}");
     let charge = async |name, work| {
@@ -193,8 +196,8 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
             return;
         }
 
-        // Extend the time limits while the cleanup makes progress. Each process sweeps for a
-        // limited time, so a slow machine needs more processes.
+        // Extend the time limits as long as the cleanup is making progress. Each process only
+        // spends a limited time on cleanup, so a slow machine needs more iterations.
         if left.len() < fewest {
             (fewest, fell) = (left.len(), Instant::now());
             test.restart_deadline();
@@ -207,8 +210,8 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
 
 type Counts = BTreeMap<&'static str, usize>;
 
-/// Returns the object counts once they have stopped decreasing for a while. Returning too early
-/// can't fail the test, and only makes it less strict.
+/// Returns the object counts once they haven't decreased for four seconds. If the cleanup hasn't
+/// finished by then, the baseline is too high, which makes the test less strict but can't fail it.
 async fn settled_counts(cx: &Context) -> Counts {
     let (mut last, mut fell) = (counts(cx).await, Instant::now());
     while fell.elapsed() < 4 * SECOND {
@@ -224,7 +227,7 @@ async fn settled_counts(cx: &Context) -> Counts {
 /// Lets a new process clean up, and then counts the objects of each kind.
 async fn counts(cx: &Context) -> Counts {
     let locks = process(cx).await;
-    // The cleanup runs in the background, and there is no event to wait for.
+    // Sleep, because the cleanup runs in the background and doesn't signal when it has finished.
     sleep(SECOND).await;
     locks.shutdown(LONG).await;
     let mut counts = Counts::new();

@@ -42,8 +42,8 @@ tests![
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 
-/// The error that stands for a declined card, which is a definite failure. In these tests, any
-/// other error stands for a timeout, whose outcome is unknown.
+/// The error that represents a declined card, where the payment definitely didn't happen. Every
+/// other error in these tests represents a timeout, where the outcome is unknown.
 pub(super) const DECLINED: LockError = LockError::AlreadyInstalled;
 
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
@@ -70,7 +70,8 @@ pub(super) async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
-/// Asserts that the key is in doubt, and returns the owner of the attempt that caused it.
+/// Asserts that the key is in doubt, and returns the owner name of the process that left it in
+/// doubt.
 async fn doubted(request: LockRequest) -> String {
     match charge(request, must_not_run()).await {
         Err(LockError::InDoubt {
@@ -274,7 +275,8 @@ async fn a_result_found_by_the_recover_callback_is_saved(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-/// A lookup that finds nothing is only trusted after the `settle` time has passed.
+/// If the `recover` callback finds no result, its answer is only trusted once the `settle` time has
+/// passed.
 async fn the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(cx: &Context) {
     const SETTLE: Duration = Duration::from_secs(2);
     let begin = Instant::now();
@@ -342,8 +344,8 @@ async fn renewing_the_lock_does_not_rewrite_the_in_progress_marker(cx: &Context)
     assert_eq!(first.finish().await.unwrap(), 7);
 }
 
-/// Covers each way to save a result: with the release, after queueing, with several keys, under an
-/// outer lock, and from `recover`.
+/// Covers every path that saves a result: a plain call, a call that waited in the queue, a
+/// multi-key call, a nested call, and a call whose `recover` callback finds the result.
 async fn a_successful_call_leaves_no_in_progress_marker_behind(cx: &Context) {
     let assert_no_mark = async |case: &str| {
         assert_mark_ends_with_result(cx, case).await;
@@ -440,8 +442,8 @@ async fn a_call_deletes_its_in_progress_marker_before_returning(cx: &Context) {
         spy.inject(Fault::HoldRequestsTo("replace_result"));
         body.finish();
         cx.until_saved("k").await;
-        // The request that deletes the marker is being held back, so the call only returns within
-        // this timeout if it doesn't wait for that request.
+        // The spy is holding back any separate request to delete the marker. If the call returns
+        // anyway, it must already have cleaned up the marker along with the release.
         if let Ok(returned) = tokio::time::timeout(Duration::from_millis(200), &mut first).await {
             returned.unwrap().unwrap();
             assert_mark_ends_with_result(cx, "after an early return").await;
@@ -536,7 +538,7 @@ async fn many_concurrent_calls_do_not_lose_their_locks(cx: &Context) {
     bystander.finish().await.unwrap();
 }
 
-/// Returns a ttl within which the store can serve this many concurrent calls.
+/// Returns a ttl that is long enough for the store to serve `calls` concurrent calls.
 async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     let is_zookeeper = cx
         .fixture
@@ -563,7 +565,7 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     (begin.elapsed() * 2).clamp(SHORT_TTL, LONG)
 }
 
-/// Delays the store's replies so much that only a few round trips fit into each renewal.
+/// Adds so much latency that each renewal only has time for a few round trips.
 async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
     // Use a shorter delay on MySQL, where every renewal takes several round trips. This limitation
     // is documented in `docs/guarantees.md`.
@@ -625,8 +627,8 @@ async fn result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_th
     );
 }
 
-/// Wraps a store without forwarding `replace_result`, so that in-progress markers are updated the
-/// same way as in earlier versions.
+/// Wraps a store without forwarding `replace_result`. In-progress markers are therefore updated by
+/// the trait's default implementation, which works the same way as earlier versions of distlock.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,

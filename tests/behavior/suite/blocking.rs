@@ -53,11 +53,13 @@ async fn blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime(c
                 assert!(other.lock("k").acquire_blocking().unwrap_err().is_busy());
                 Ok(7)
             };
-            // Make enough calls to exhaust Tokio's cooperative scheduling budget for one poll.
+            // Make enough calls within a single poll to exhaust Tokio's cooperative scheduling
+            // budget.
             (0..20).for_each(|_| assert_eq!(locked(&locks, &mut body).unwrap(), 7));
         };
         let caller = on_plain_thread(move || match &mut runtime {
-            // This runtime has neither I/O nor timers.
+            // The runtime is built without I/O or timer drivers, because a blocking call must not
+            // depend on them.
             Some(runtime) => runtime
                 .build()
                 .unwrap()

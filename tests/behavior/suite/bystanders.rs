@@ -28,8 +28,8 @@ const BYSTANDER_TTL: Duration = Duration::from_secs(5);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Holds one lock in each lock manager until `trouble` has finished and at least one ttl has
-/// passed. Panics if either lock is lost.
+/// Runs `trouble` while `cx.locks` and `cx.other` each hold an unrelated lock, and panics if either
+/// lock is lost. The locks are held for at least one ttl.
 async fn beside(cx: &Context, trouble: impl Future<Output = ()>) {
     let ours = hold(cx.locks.lock("ours").ttl(BYSTANDER_TTL)).await;
     let theirs = hold(cx.other.lock("theirs").ttl(BYSTANDER_TTL)).await;
@@ -44,8 +44,8 @@ async fn plain_call(locks: &LockManager) {
     under(locks.lock("plain"), yield_now()).await;
 }
 
-/// Makes an idempotent call with a 500 kB result. Only the first call for a key uses `letter`,
-/// because later calls replay the saved result.
+/// Makes an idempotent call that returns `letter` repeated 500,000 times. Later calls for the same
+/// key ignore `letter`, because they return the saved result.
 async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<String, LockError> {
     let work = async { Ok::<_, LockError>(letter.repeat(500_000)) };
     locks
@@ -60,10 +60,10 @@ async fn long_call(locks: &LockManager, key: usize, letter: &str) -> Result<Stri
 /// runs to completion, or is polled once more and stalls forever.
 async fn stalled_calls_do_not_leak_locks(cx: &Context) {
     let unconnected = cx.builder().build_lazy().unwrap();
-    // On the memory store, start the watchdog in advance by making one call. Otherwise the stalled
-    // call would spend its first poll waiting for the watchdog. Because this store replies
-    // immediately, its last poll would then start the function, and it would rightly keep its lock,
-    // which would fail the test.
+    // On the memory store, make one call first to start the watchdog. Otherwise, the stalled call
+    // would spend its first poll waiting for the watchdog. The memory store replies immediately, so
+    // the call's last poll would then acquire the lock and start the function. A running function
+    // is supposed to keep its lock, but the test would report that as a leak.
     if cx.fixture.address("").is_none() {
         plain_call(&unconnected).await;
     }
@@ -121,10 +121,10 @@ async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
                     result.unwrap();
                 }
                 let new_key = locks.lock("new").ttl(SECOND).watchdog(false).acquire();
-                // Poll briefly, so that the requests are sent. If a slow machine doesn't send them
-                // in time, the test is merely less strict. Ignore the outcomes, because a call may
-                // finish early, and on Kubernetes it fails because its result was too large to
-                // save.
+                // Poll the calls briefly, so that they send their requests. If a slow machine
+                // doesn't send them in time, the test is just less strict. Ignore the outcomes,
+                // because a call may already finish here. On Kubernetes, such a call fails because
+                // its result was too large to save.
                 let mut calls = Box::pin(futures_util::future::join(calls(), new_key));
                 let _ = timeout(Duration::from_millis(2), &mut calls).await;
                 is_blocked.send(()).unwrap();
@@ -169,10 +169,10 @@ async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
             while let Some(result) = calls.next().await {
                 assert!(result.unwrap().starts_with('a'));
                 ended.set(ended.get() + 1);
-                // Yield, so that the other call doesn't have to wait while this loop parses
-                // results. On a slow machine they arrive faster than they can be parsed, and that
-                // backlog is the test's own fault. Yielding makes the test less strict on such
-                // machines.
+                // Yield, so that parsing the results doesn't starve `other_call`. On a slow
+                // machine, results arrive faster than this loop can parse them, and that delay
+                // shouldn't be blamed on distlock. The trade-off is that the test is less strict on
+                // such machines.
                 yield_now().await;
             }
         };
@@ -210,8 +210,9 @@ async fn many_distinct_ttls_do_not_affect_other_locks(cx: &Context) {
     beside(cx, calls).await;
 }
 
-/// The server blocks all requests for one key. Calls repeatedly try to acquire that key: on its
-/// own, together with an unrelated key, and with a timeout that cancels them.
+/// The server blocks all requests for one key. Three callers keep trying to acquire that key: one
+/// requests only that key, one also requests an unrelated key, and one is repeatedly cancelled by a
+/// timeout.
 async fn requests_that_hang_on_one_key_do_not_affect_other_locks(cx: &Context) {
     let holder = hold(cx.other.lock("z")).await;
     let blocker = cx.servers().block(&cx.namespace, "z").await;
@@ -355,8 +356,9 @@ async fn calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(cx: &Co
     assert!(failures.is_empty(), "{failures:?}");
     assert!(closed <= 2, "{closed} connections were closed");
 
-    // Allow more requests on Redlock, which is the only store that can't save results. Redlock
-    // returns from a release as soon as a quorum has replied, so each release is sent again.
+    // Allow more requests on Redlock, which we detect as the only store without `Results`. A
+    // Redlock release returns as soon as a quorum has replied, and is then repeated for the
+    // remaining servers.
     let per_call = if cx.has(Capability::Results) { 4 } else { 8 };
     let max_requests = (per_call * CALLS_PER_ROUND * ROUNDS) as usize;
     assert!(requests <= max_requests, "{requests} requests");

@@ -34,8 +34,8 @@ async fn a_call_that_is_dropped_before_its_first_poll_sends_no_requests(cx: &Con
     assert_eq!(spy.requests(), [""; 0]);
 }
 
-/// Drops a call after the given number of steps, and returns whether it had already finished. Each
-/// poll is one step, and so is each wake-up.
+/// Drops a call after `steps` steps, and returns whether the call had already finished. Being
+/// polled counts as one step, and being woken counts as another.
 async fn drop_after(steps: usize, mut call: Work<'_>) -> bool {
     let mut left = steps;
     poll_fn(|context| {

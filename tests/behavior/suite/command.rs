@@ -1,4 +1,5 @@
-//! Tests for the real `distlock` binary. Tests that need no store are in the binary's own package.
+//! Tests the `distlock` binary against each store. Store-independent tests of the binary are in the
+//! `distlock-cli` package.
 
 use std::process::{Output, Stdio};
 

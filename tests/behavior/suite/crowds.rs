@@ -1,4 +1,5 @@
-//! Tests a process that waits for so many keys that its waiters' heartbeats are sent in batches.
+//! Tests a process that is waiting for many keys at the same time, which makes it batch its
+//! waiters' heartbeats.
 
 use super::idempotent::replay;
 use super::*;
@@ -51,8 +52,8 @@ async fn idle_waiters_stop_polling_but_still_notice_when_the_lock_becomes_free(c
     })
     .await;
     let keeps_readers_out = async || {
-        // Stay idle for longer than a queue entry lasts without a heartbeat on Redis and
-        // PostgreSQL.
+        // On Redis and PostgreSQL, a queue entry expires unless it receives heartbeats. Stay idle
+        // long enough for that to happen if the heartbeats had stopped.
         until_idle(&spy, Some("0"), 5_500).await;
         Read.of(cx.other.lock("0"))
             .acquire()

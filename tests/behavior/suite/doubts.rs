@@ -1,5 +1,6 @@
-//! Tests how an operator lists the keys that are in doubt, and resolves or clears them. A key is in
-//! doubt if an at-most-once attempt left its *mark*, the record that it started, without a result.
+//! Tests how an operator lists, resolves and clears in-doubt keys. An at-most-once call writes an
+//! in-progress marker (or *mark*) before it starts its work. If the call stops and leaves the
+//! marker behind without a result, the key is in doubt.
 
 use super::at_most_once::{
     KEEP, assert_mark_ends_with_result, charge, fails, leave_in_doubt, must_not_run, once,
@@ -264,8 +265,9 @@ async fn an_in_doubt_key_records_when_and_why_the_call_failed(cx: &Context) {
     assert!(ended("lost").await.unwrap().contains("lock `lost`"));
 }
 
-/// A nested attempt uses the same lock token as its outer call. After it has failed, it must not be
-/// mistaken for a running attempt just because the outer call still holds the lock.
+/// A nested call shares its lock token with the outer call. After the nested call fails, the outer
+/// call still holds the lock, but that must not make the failed call look as if it is still
+/// running.
 async fn an_in_doubt_key_is_listed_even_while_an_outer_call_holds_the_lock(cx: &Context) {
     under(cx.locks.lock("k"), async {
         leave_in_doubt(cx.locks.lock("k")).await;

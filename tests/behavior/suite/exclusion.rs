@@ -75,7 +75,7 @@ async fn concurrent_callers_never_hold_a_lock_in_conflicting_modes_at_the_same_t
 }
 
 /// Asserts that a short wait for the lock times out with an error that names `owner` as the holder.
-/// Retries if it doesn't, because a slow store may not reply in time.
+/// The check is retried, because a slow store may not report the holder before the wait times out.
 pub(super) async fn times_out(request: impl Fn() -> LockRequest, owner: &str) {
     let wait = Duration::from_millis(300);
     until("a wait that names the holder", async || {

@@ -23,8 +23,8 @@ async fn is_reserved(request: LockRequest) -> bool {
     matches!(request.run(returns(1)).await, Err(LockError::Busy { holder, .. }) if holder == RESERVED)
 }
 
-/// Releases each read lock only after acquiring the next, so the lock is never free unless new
-/// readers are rejected. Never returns.
+/// Keeps a shared lock held forever by acquiring each new guard before releasing the previous one.
+/// The lock only becomes free if the store rejects a new reader.
 async fn relay(mut current: LockGuard, reader: impl Fn() -> LockRequest) {
     loop {
         let next = reader().acquire().await;
@@ -54,8 +54,8 @@ async fn readers_do_not_starve_writers(cx: &Context) {
 }
 
 /// Readers start using the second key after the writer has reserved the first. The writer must
-/// reserve both keys together, because reservations that start and expire independently would never
-/// leave both keys free at the same time.
+/// reserve both keys together. If the two reservations started and expired at different times, the
+/// keys would never be free at the same moment.
 async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
     let every = |millis| {
         let pause = Duration::from_millis(millis);
@@ -115,8 +115,8 @@ async fn a_retrying_multi_key_call_does_not_block_the_keys_that_are_free(cx: &Co
     .await;
 }
 
-/// Makes `request` leave a reservation: the request is rejected once, and is then dropped during a
-/// backoff that is longer than the test. Returns whether `newcomer` saw the reservation.
+/// Creates a reservation by letting `request` be rejected once, and then dropping it during its
+/// very long backoff. Returns whether the reservation blocked a request from `newcomer`.
 async fn reserve(request: LockRequest, newcomer: impl Fn() -> LockRequest) -> bool {
     let call = request
         .retry(1)

@@ -96,8 +96,8 @@ async fn tokens_increase_when_the_lock_is_handed_to_a_waiter_in_the_same_process
     }
 }
 
-/// A multi-key waiter must not inherit the fencing token from the previous holder of its first key,
-/// because that token may be lower than the last one issued for its second key.
+/// A call that waits for `a` and `b` must not inherit the fencing token of the previous holder of
+/// `a`, because that token may be lower than the last token issued for `b`.
 async fn a_waiter_does_not_inherit_a_fencing_token_that_it_did_not_request(cx: &Context) {
     let first = hold(cx.locks.lock("a").fencing_token(true).wait(LONG)).await;
     let both = waiter(cx.locks.lock_all(["a", "b"])).await;

@@ -103,8 +103,8 @@ async fn waiter_receives_a_result_saved_by_a_nested_call(cx: &Context) {
     .await;
 }
 
-/// Makes 20 local callers repeat an idempotent call, until each of them receives a new result
-/// instead of the saved value 1.
+/// Runs 20 concurrent callers on one lock manager. Each repeats an idempotent call until it returns
+/// something other than 1, which is the result that was saved originally.
 async fn replay_until_rerun(cx: &Context) {
     let caller = async |_| {
         while pay(cx.locks.lock("k").wait(LONG), returns(2))

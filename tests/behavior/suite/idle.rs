@@ -22,14 +22,14 @@ async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
         return;
     }
 
-    // This check may take two attempts, because a subscription stays open for a few seconds after
-    // its last waiter has left.
+    // This check may take two attempts, because a subscription for lock notifications stays open
+    // for a few seconds after its last waiter has left.
     until("closed connections to stay closed", async || {
         let before = until_silent(cx).await;
         for proxy in cx.servers().proxies() {
             proxy.reset();
         }
-        // There is no event to wait for when checking that nothing happens.
+        // Use a fixed sleep, because we're checking that nothing happens.
         sleep(SILENCE).await;
         activity(cx) == before
     })
@@ -39,7 +39,8 @@ async fn an_idle_manager_sends_nothing_until_its_next_call(cx: &Context) {
     hand_over(cx).await;
 }
 
-/// Passes a lock from the other process to a waiter.
+/// Makes `cx.locks` wait for a lock that `cx.other` holds, then lets it acquire and release the
+/// lock.
 async fn hand_over(cx: &Context) {
     let holder = hold(cx.other.lock("k")).await;
     let next = waiter(cx.locks.lock("k")).await;
@@ -64,7 +65,7 @@ async fn until_silent(cx: &Context) -> u64 {
     last
 }
 
-/// Returns the sum of all requests and connections so far.
+/// Returns the total number of requests and connections that the proxies have seen so far.
 fn activity(cx: &Context) -> u64 {
     let proxies = cx.servers().proxies().into_iter();
     proxies

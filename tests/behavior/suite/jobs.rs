@@ -26,7 +26,7 @@ tests![
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The name of the file that makes one run hang. That run deletes the file.
+/// The name of a flag file. The next run that finds this file deletes it and then hangs.
 const HANG: &str = "hang";
 
 fn has_jobs(cx: &Context) -> bool {
@@ -162,8 +162,8 @@ fn all_events(replicas: &[Child], event: &str) -> Vec<(u128, u128)> {
         .collect()
 }
 
-/// Returns two values for each occurrence of `event`: the run's scheduled time in seconds, and the
-/// event's timestamp in microseconds.
+/// Returns a `(due, time)` pair for each time that the replica logged `event`. `due` is the run's
+/// scheduled time in seconds, and `time` is the event's timestamp in microseconds.
 fn events(replica: &Child, event: &str) -> Vec<(u128, u128)> {
     let numbers = |line: &str| {
         let (due, time) = line.strip_prefix(event)?.trim().split_once(' ')?;
@@ -234,7 +234,7 @@ async fn a_failed_run_is_recorded(cx: &Context) {
     ended.unwrap();
 }
 
-/// Starts a job that is due once a year. Returns the counter of its runs.
+/// Starts a yearly job, and returns a counter of how many times it has run.
 fn yearly_job(locks: &LockManager, key: &str) -> Arc<AtomicU32> {
     let runs = Arc::new(AtomicU32::new(0));
     let counted = runs.clone();
@@ -397,7 +397,8 @@ async fn shutdown_does_not_release_a_lock_before_min_hold_has_passed(cx: &Contex
     let is_released = spy.requests().contains(&"release");
     assert!(!is_released || begin.elapsed() >= 4 * SECOND);
 
-    // This wait is shorter than the lock's ttl, so it only succeeds if the lease was shortened.
+    // This wait is shorter than the lock's ttl, so it only succeeds if the lease was shortened to
+    // expire when `min_hold` ends.
     under(cx.other.lock("k").wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 4 * SECOND);
 }
@@ -414,7 +415,8 @@ async fn the_permit_of_a_dead_process_expires_soon_after_min_hold(cx: &Context) 
         spy.inject(Fault::DropRequests);
     }
 
-    // This wait is shorter than the permit's ttl, so it only succeeds if the lease was shortened.
+    // This wait is shorter than the permit's ttl, so it only succeeds if the lease was shortened to
+    // expire soon after `min_hold` ends.
     under(cx.locks.lock("k").permits(2).wait(LONG), yield_now()).await;
     assert!(begin.elapsed() >= 2 * SECOND);
     still_running.release().await.unwrap();

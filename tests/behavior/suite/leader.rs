@@ -46,7 +46,7 @@ async fn there_is_never_more_than_one_leader_even_when_candidates_fail(cx: &Cont
     );
 }
 
-/// Waits for a leader whose fencing token is higher than `token`, and returns it with its token.
+/// Waits for a leader whose fencing token is higher than `token`. Returns the leader and its token.
 async fn next_leader(candidates: &[Child], token: u128) -> (&Child, u128) {
     let latest = || {
         candidates
@@ -152,7 +152,8 @@ async fn a_leader_that_loses_its_lock_in_an_outage_is_re_elected_afterwards(cx: 
         let first = lease.borrow().clone().unwrap();
         cx.servers().begin(Outage::Refusal).await;
         first.lost().await;
-        // Keep the outage going until the next campaign has started, which takes at most 1.5 s.
+        // Keep the outage going until the former leader tries to acquire the lock again, which
+        // takes at most 1.5 s.
         sleep(Duration::from_secs(2)).await;
         cx.servers().end(Outage::Refusal).await;
     };

@@ -120,7 +120,8 @@ async fn a_nested_function_is_cancelled_when_the_lock_is_lost(cx: &Context) {
     );
 }
 
-/// With `OnLost::Finish`, the call returns the function's result instead.
+/// Also checks that with `OnLost::Finish`, the call returns the function's result instead of
+/// failing.
 async fn a_call_fails_if_its_release_finds_that_the_lock_was_lost(cx: &Context) {
     for mode in cx.modes() {
         let end = async |on_lost, outcome: Outcome| {
@@ -184,7 +185,8 @@ async fn expired_holder_does_not_release_the_next_holders_lock(cx: &Context) {
     );
     assert_eq!(succeeds.finish().await.unwrap(), 7);
     assert!(matches!(fails.finish().await, Err(LockError::NotInstalled)));
-    // The guard of a lost lock doesn't block other callers on the same lock manager.
+    // `kept` has expired, but its guard still exists. That guard must not stop the same lock
+    // manager from acquiring the key again.
     drop((hold(cx.locks.lock("kept").wait(LONG)).await, kept, dropped));
     cx.locks.shutdown(LONG).await;
     successor.release().await.unwrap();

@@ -68,8 +68,8 @@ async fn a_multi_key_call_leaves_its_other_keys_free_if_one_key_is_busy(cx: &Con
     }
 }
 
-/// When some stores reject a request, they release all of its keys, including those that the caller
-/// already held. The waiter must still end up holding those keys.
+/// On some stores, a rejected multi-key request releases all of its keys, even those that the
+/// caller already held. The waiter must end up holding those keys anyway.
 async fn a_multi_key_waiter_keeps_the_keys_that_it_has_already_acquired(cx: &Context) {
     for mode in cx.modes() {
         let (locks, spy) = cx.spied().await;

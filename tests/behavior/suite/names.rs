@@ -37,8 +37,8 @@ fn hosts(url: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Exposes the servers of each URL at one of [`ADDRESSES`], using the same ports for all of them.
-/// Returns the first URL with its hosts replaced by `name`.
+/// Starts proxies that make the servers in `urls[i]` reachable at `ADDRESSES[i]`. Every address
+/// uses the same ports. Returns the proxies, and the first URL with its hosts replaced by `name`.
 async fn by_name(name: &Name, urls: &[String]) -> (String, Vec<Proxy>) {
     let (mut named, mut proxies) = (urls[0].clone(), Vec::new());
     for (index, host) in hosts(&urls[0]).into_iter().enumerate() {
@@ -66,8 +66,8 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
     Some(file)
 }
 
-/// The process must switch to the new servers even though the old ones keep running, and its
-/// connections to them stay open.
+/// The old servers keep running and the connections to them stay open, but the process must still
+/// switch to the new servers.
 async fn a_process_switches_to_the_new_server_after_a_dns_change(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
@@ -120,7 +120,7 @@ async fn an_idle_process_switches_to_the_new_cluster_after_a_dns_change(cx: &Con
 async fn swing(name: &Name, addresses: [Ipv4Addr; 2]) {
     for address in addresses.into_iter().cycle().take(4) {
         name.answer(&[address]);
-        // This sleep is part of the scenario: it sets the length of each phase.
+        // Keep returning this address for longer than the interval between lookups.
         sleep(LOOKUP_PERIOD * 3 / 2).await;
     }
 }
@@ -155,8 +155,8 @@ async fn a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_r
     let locks = cx.builder_at(&url).build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
     replica.servers().demote().await;
-    // Give the process time to connect to its sentinels. It connects when it first polls them,
-    // which takes a second.
+    // Give the process time to connect to the sentinels. It only connects on its first poll, which
+    // happens after a second.
     name.answer(&ADDRESSES[..1]);
     until("a lookup", async || name.lookups() > 0).await;
     sleep(LOOKUP_PERIOD / 2).await;
@@ -191,8 +191,8 @@ async fn a_process_finds_the_new_primary_while_dns_flaps(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// Some calls are in flight whenever the address changes, and they must succeed without the `retry`
-/// option.
+/// Every address change happens while calls are in flight. Those calls must succeed without the
+/// `retry` option.
 async fn calls_succeed_when_dns_moves_to_another_address_of_the_same_server(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
@@ -265,8 +265,8 @@ async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Contex
     // uses that server. A success is allowed, because Sentinel and Cluster use the name only for
     // discovery and may still reach the original servers.
     for _ in 0..5 {
-        // Use a new runtime, because a call on the test's runtime would discard its dead connection
-        // first.
+        // Use a new runtime to force a new connection. A call on the test's runtime would first
+        // have to discard that runtime's dead connection.
         let request = locks.lock("k").ttl(SHORT_TTL);
         let on_new_runtime = || {
             let runtime = tokio::runtime::Runtime::new().unwrap();

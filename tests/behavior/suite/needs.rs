@@ -45,8 +45,8 @@ async fn work_does_not_start_if_a_required_permission_is_missing(cx: &Context) {
     );
 }
 
-/// Makes a call and returns whether its function started. If it did, checks that the lock was
-/// renewed and released, and that the result was saved.
+/// Makes a call and returns whether its function started. If the function started, also checks that
+/// the lock was renewed and released, and that any idempotent result was saved.
 async fn works_or_never_starts(request: impl Fn() -> LockRequest, kind: Kind, right: &str) -> bool {
     let body = Body::default();
     let call = |work: Work<'static>| match kind {

@@ -133,7 +133,7 @@ async fn two_readers_that_upgrade_to_a_write_lock_both_fail(cx: &Context) {
         let (one, other) = tokio::join!(upgrade("k", &both), second.scope(upgrade("k", &both)));
         assert_eq!([one, other].map(verdict), ["upgrade"; 2]);
     }
-    // A read lock nested between two write locks doesn't deadlock.
+    // Nesting a write lock, a read lock and another write lock must not be reported as a deadlock.
     let reader = Read.of(cx.locks.lock("k")).run(write("k").boxed());
     assert_ne!(
         verdict(cx.locks.lock("k").run(reader.boxed()).await),

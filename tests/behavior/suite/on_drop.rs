@@ -73,7 +73,8 @@ async fn outer_call_does_not_wait_for_a_nested_call_that_is_finishing_in_the_bac
 
 async fn shutdown_waits_for_a_call_that_is_finishing_in_the_background(cx: &Context) {
     let body = Body::default();
-    // After it has been dropped, this call acquires a second lock, which must still be allowed.
+    // This call acquires a second lock after it has been dropped and the shutdown has begun. That
+    // must still be allowed.
     poll_until(
         charge(
             "k",
@@ -97,7 +98,7 @@ async fn shutdown_waits_for_a_call_that_is_finishing_in_the_background(cx: &Cont
 }
 
 /// Runs `work` in a blocking closure under `lease`. The closure has a timeout, because the runtime
-/// waits for it even after an assertion has failed.
+/// waits for blocking closures when it shuts down, so a failed test would otherwise hang.
 fn block(lease: &Lease, work: Work<'static>) -> Work<'static> {
     let runtime = tokio::runtime::Handle::current();
     lease

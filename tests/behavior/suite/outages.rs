@@ -77,8 +77,8 @@ async fn unresponsive_connections_are_all_replaced_together(cx: &Context) {
     .await;
 }
 
-/// Resets each connection just as the next request is sent, because that is when a process that was
-/// suspended would first notice the reset.
+/// Simulates a process that wakes from suspension, and only discovers that its connection was reset
+/// when it sends its next request.
 async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
     cx.other.shutdown(LONG).await;
     let calls = if cx.has(Capability::Results) { 8 } else { 5 };
@@ -88,7 +88,8 @@ async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
             under(cx.locks.lock("before").wait(LONG), yield_now()).await;
             proxy.arm("", 0, Trip::Reset);
             let key = format!("{call}:{server}");
-            // On etcd, the first use of a new ttl starts with a request to create a lease.
+            // Also cover a ttl that hasn't been used yet, because on etcd the call's first request
+            // is then a request to create a lease.
             let new_ttl = SHORT_TTL * (1 + u32::try_from(server).unwrap());
             match call {
                 0 => under(cx.locks.lock(key), yield_now()).await,
@@ -100,8 +101,8 @@ async fn calls_succeed_after_an_idle_connection_is_reset(cx: &Context) {
                 6 => assert_eq!(charge(cx.locks.lock(key), returns(1)).await.unwrap(), 1),
                 _ => assert!(!cx.locks.forget(key).await.unwrap()),
             }
-            // Disarm the proxy, so that the next call can't hit two resets in a row, which would be
-            // a valid reason to fail.
+            // Cancel the reset if it wasn't triggered. Otherwise the next call could hit two resets
+            // in a row, and would then be allowed to fail.
             proxy.arm("", u32::MAX, Trip::Reset);
         }
     }
@@ -256,8 +257,9 @@ async fn release_and_shutdown_wait_until_the_result_is_saved(cx: &Context) {
         [7, 7]
     );
     let mut shutdown = locks.shutdown(LONG).boxed();
-    // Wait until the second result has expired, and for longer than the two seconds that a shutdown
-    // allows for a plain release.
+    // Check that the shutdown keeps waiting. This sleep is longer than the one-second lifetime of
+    // the `expiring` result, and longer than the two seconds that a shutdown waits for a release
+    // with no result to save.
     poll_until(&mut shutdown, sleep(Duration::from_millis(2_500))).await;
     assert!(replay(cx.other.lock("k")).await.unwrap_err().is_busy());
     spy.heal();

@@ -95,8 +95,8 @@ async fn a_briefly_stalled_waiter_keeps_its_place_in_the_queue(cx: &Context) {
     poll_until(&mut first, spy.until_queued("k")).await;
     let second = waiter(cx.locks.lock("k")).await;
     cx.until_waiters("k", 2).await;
-    // Stall the first waiter for longer than the default command timeout, but not for as long as
-    // the timeout that it was configured with.
+    // Stall the first waiter for longer than the default command timeout, but for less than its own
+    // configured timeout.
     sleep(Duration::from_millis(1_500)).await;
     let (asks, first) = (spy.asks(None), start(first).await);
     until("two heartbeats", async || spy.asks(None) >= asks + 2).await;
@@ -124,8 +124,8 @@ async fn a_lock_held_for_a_long_time_is_not_handed_directly_to_a_waiter_in_the_s
         waiter(cx.locks.lock("k")).await,
     );
     let token = first.lease().token().to_owned();
-    // A process only hands a lock to its own waiters for 250 ms. After that, other processes get a
-    // turn.
+    // A process passes a lock directly to its own waiters only within 250 ms of acquiring it. Wait
+    // longer than that, so that the lock has to be released and other processes get a turn.
     sleep(Duration::from_millis(300)).await;
     drop(first);
     assert_ne!(next.await.unwrap().lease().token(), token);
@@ -174,8 +174,8 @@ async fn releasing_an_exclusive_lock_lets_semaphore_waiters_acquire_all_of_the_p
     let work = async || {
         assert!(running.replace(running.get() + 1) < 3, "a fourth holder");
         together.wait().await;
-        // On etcd and ZooKeeper, a caller that loses a race still appears as a holder until its
-        // next request.
+        // Poll for the count, because on etcd and ZooKeeper a caller that loses a race still
+        // appears as a holder until its next request.
         cx.until_holders("k", 3).await;
         together.wait().await;
         running.set(running.get() - 1);

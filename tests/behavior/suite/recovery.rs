@@ -1,5 +1,5 @@
-//! Tests that `LockManager::recover` resolves in-doubt keys whose work nobody retries. The caller
-//! provides a *lookup*, which searches for the result of the earlier attempt.
+//! Tests that `LockManager::recover` resolves in-doubt keys even if the original call is never
+//! retried. The caller provides a *lookup*, which searches for the result of the earlier attempt.
 
 use distlock::{Doubt, Recovery};
 
@@ -123,8 +123,8 @@ async fn resolve_can_still_save_a_result_after_a_recovery_lookup_has_found_nothi
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 9);
 }
 
-/// The retry must run even though its parameters differ from those of the first call, and its own
-/// `settle` time hasn't passed.
+/// The retry must run the work again, even though its fingerprint differs from the first call's and
+/// its own `settle` time hasn't passed.
 async fn a_retry_repeats_the_recovery_lookup_once_before_running_the_work_again(cx: &Context) {
     let request = |cents: u64| {
         let request = cx.locks.lock("k").idempotent(TTL);
@@ -211,8 +211,8 @@ async fn recover_leaves_a_running_attempt_alone_even_if_it_has_lost_its_lock(cx:
     assert_eq!(retry.await.unwrap(), 7);
 }
 
-/// Each attempt uses a new lock manager, which hasn't seen the at-most-once call's in-progress
-/// marker before. This mimics a recovery command that runs on a schedule.
+/// Each attempt uses a new lock manager that has never seen the in-progress marker. This simulates
+/// a recovery command that runs on a schedule.
 async fn a_new_process_can_recover_an_in_doubt_key_after_the_settle_time(cx: &Context) {
     let doubt = doubt_with(cx, Duration::from_secs(1)).await;
 

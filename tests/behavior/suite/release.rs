@@ -56,7 +56,7 @@ async fn lock_is_released_once_on_every_exit_path(cx: &Context) {
     }
 }
 
-/// Panics when it is dropped, and prints nothing.
+/// A value that panics when it is dropped, without printing a panic message.
 struct Bomb;
 
 impl Drop for Bomb {

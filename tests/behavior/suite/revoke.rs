@@ -145,8 +145,8 @@ async fn result_is_saved_even_if_the_lock_was_revoked(cx: &Context) {
 async fn a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process(
     cx: &Context,
 ) {
-    // Retry the scenario, because a local handover only happens within 250 ms, and a slow machine
-    // may miss that window.
+    // Retry the scenario, because a lock is only handed to a waiter in the same process within 250
+    // ms of being acquired, and a slow machine may miss that window.
     until("a hand-over", async || {
         let request = || cx.locks.lock("k").ttl(SHORT_TTL);
         let first = hold(request().wait(LONG)).await;

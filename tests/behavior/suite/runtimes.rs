@@ -162,7 +162,8 @@ async fn the_number_of_connections_stays_within_limits_when_many_runtimes_share_
             "{}: {workers} workers, {most} connections",
             store.name().unwrap()
         );
-        // Redis uses one connection per runtime, and opens more if a slow machine causes retries.
+        // The Redis store uses one connection per runtime, and opens more if a slow machine causes
+        // retries.
         let limit = if is_redis {
             cx.servers().proxies().len() * (2 * workers + 12)
         } else {
@@ -172,7 +173,8 @@ async fn the_number_of_connections_stays_within_limits_when_many_runtimes_share_
     }
 }
 
-/// Concurrently acquires several uncontended locks, and one that another worker also wants.
+/// Runs four calls concurrently. Three use keys that belong to this worker, and the fourth competes
+/// for its key with another worker.
 async fn work_of(locks: LockManager, worker: usize, all_done: Arc<Barrier>) {
     let keys = (0..3).map(|task| format!("{worker}:{task}"));
     let keys = keys.chain([format!("pair:{}", worker / 2)]);

@@ -17,8 +17,8 @@ tests![
 /// machine.
 const RENEWED_TTL: Duration = Duration::from_secs(12);
 
-/// A reply delay that is long enough for batches to overlap, but shorter than the command timeout
-/// of the lock manager that `Context::impatient` returns.
+/// The reply delay to pass to `fill_pool`. It is long enough for requests to overlap, but shorter
+/// than the command timeout that `Context::impatient` sets.
 const SHORT_DELAY: Duration = Duration::from_millis(120);
 
 async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
@@ -34,7 +34,7 @@ async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
     assert_is_renewed(guard.lease()).await;
 }
 
-/// A connection pool is harder to recover than a single connection, because each retry could pick
+/// Recovering is harder with a pool than with a single connection, because each retry could pick
 /// another dead connection, and the unanswered requests could exhaust the pool.
 async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;

@@ -11,7 +11,7 @@ tests![
     a_standby_polls_about_once_a_second(Proxies),
 ];
 
-/// Enough time for a candidate to be rejected and start polling.
+/// How long to wait for a candidate to find the lock busy and start polling.
 const SETTLING: Duration = Duration::from_millis(1_500);
 
 /// The ttl is longer than the test, so each standby can only take over by noticing a release.
@@ -45,9 +45,8 @@ async fn a_standby_becomes_a_leader_when_a_semaphore_permit_is_released(cx: &Con
 }
 
 async fn a_standby_polls_about_once_a_second(cx: &Context) {
-    // The allowed packet rate depends on the store, because the proxy counts all packets and not
-    // just the standby's polls. Once startup is over, each limit holds no matter when the
-    // measurement begins.
+    // The allowed packet rate depends on the store, because the proxy counts all packets, not just
+    // the standby's polls. Each limit is high enough for any measurement window after startup.
     let packets_a_second = match cx.url().split_once("://").unwrap().0 {
         // Skip this store, because Sentinel traffic goes through the same proxies and can't be told
         // apart from the standby's.

@@ -197,8 +197,9 @@ async fn list_treats_the_prefix_as_a_literal_string(cx: &Context) {
 }
 
 async fn list_returns_keys_from_every_page(cx: &Context) {
-    // Create more locks than fit on one page. Kubernetes, which is slow and has no queue, has 500
-    // locks per page. The largest page size of any store is 2,000.
+    // Create more locks than fit on one page. The largest page size of any store is 2,000.
+    // Kubernetes is slow, but its page size is only 500, so it can use fewer locks. We detect it by
+    // its missing `Queue` capability.
     let count = if cx.has(Capability::Queue) {
         2_100
     } else {

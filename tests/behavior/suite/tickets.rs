@@ -38,8 +38,8 @@ fn redeem(request: LockRequest, ticket: impl AsRef<str>) -> Work<'static> {
     request.resume(ticket).run(returns(7)).boxed()
 }
 
-/// Returns the HTTP status with which a ticket for `k` is refused. If the call waited for the lock,
-/// the test would hang.
+/// Asserts that resuming `k` with `ticket` is rejected, and returns the error's HTTP status. The
+/// request has a very long `wait`, so the test hangs unless the rejection is immediate.
 async fn refusal(cx: &Context, ticket: impl AsRef<str>) -> u16 {
     let request = cx.other.lock("k").wait(TTL).retry(u32::MAX);
     match redeem(request, ticket).await {
@@ -247,8 +247,9 @@ async fn acquire_from_the_queue(cx: &Context, key: &str) -> LockGuard {
     second.await.unwrap()
 }
 
-/// Acquires `key` through a local handover. This retries, because a lock is only handed over within
-/// a quarter of a second, and a slow machine may miss that window.
+/// Acquires `key` by having another caller in the same process hand it over. That only happens
+/// within 250 ms of the first acquisition, so this retries in case a slow machine misses the
+/// window.
 async fn acquire_by_hand_over(cx: &Context, key: &str) -> LockGuard {
     loop {
         let first = hold(cx.locks.lock(key).wait(LONG)).await;
