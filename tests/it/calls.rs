@@ -45,7 +45,7 @@ pub(crate) fn fast_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(5), Duration::from_millis(20)).unwrap()
 }
 
-/// Acquires a lock, retrying if requests time out on a slow machine.
+/// Acquires a lock, and retries if a request times out, which can happen on a slow machine.
 pub(crate) async fn hold(request: LockRequest) -> LockGuard {
     soon(
         "the lock",
@@ -123,7 +123,8 @@ impl Body {
     }
 }
 
-/// A running call that keeps holding its lock, so that the test can interfere with it.
+/// A running call that holds its lock until the test lets it finish. Meanwhile, the test can
+/// interfere with the call.
 pub(crate) struct Call<T = ()> {
     pub(crate) body: Body,
     task: JoinHandle<Result<T, Failure>>,
@@ -159,8 +160,8 @@ impl<T: Send + 'static> Call<T> {
         Self { body, task }
     }
 
-    /// Waits for the call to return without letting its function finish, and asserts that the
-    /// function's future was dropped.
+    /// Waits for the call to return, without telling the body to finish. Asserts that the body's
+    /// future was dropped.
     pub(crate) async fn ended(self) -> Result<T, Failure> {
         let outcome = soon("the call to end", self.task).await.unwrap();
         assert!(
@@ -177,11 +178,13 @@ impl<T: Send + 'static> Call<T> {
     }
 }
 
-/// Prevents concurrent tests from disabling the callsites of a thread-local subscriber.
+/// Prevents concurrent tests from disabling the `tracing` callsites that a thread-local subscriber
+/// needs.
 ///
-/// While a process has only one subscriber, `tracing` caches the interest of whichever thread
-/// reaches a callsite first, and that thread may have no subscriber. Once there is a second
-/// subscriber, `tracing` checks all of them.
+/// While a process has only one subscriber, the first thread to reach a callsite decides whether
+/// that callsite is enabled, and `tracing` caches the decision. If that thread has no subscriber,
+/// the callsite is disabled. Once a second subscriber exists, `tracing` asks every subscriber
+/// instead.
 pub(crate) fn keep_callsites_enabled() {
     static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
         LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));

@@ -32,8 +32,8 @@ pub(crate) const SECRET: &str = "s3cr3t";
 /// All logged fields that contain `SECRET`, whatever their target and level.
 static LEAKS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// The captured events, indexed by level and lock key. The index keeps searches short, which
-/// matters because every thread of every test needs this mutex to log.
+/// The captured events, indexed by level and lock key. Every thread of every test needs this mutex
+/// in order to log, so the index is there to keep searches short.
 static EVENTS: Mutex<BTreeMap<Level, HashMap<String, Vec<LoggedEvent>>>> =
     Mutex::new(BTreeMap::new());
 
@@ -119,7 +119,7 @@ impl Visit for FieldVisitor {
     }
 }
 
-/// Returns the events with the given `key` and `result` fields, oldest first.
+/// Returns the events whose `key` and `result` fields have the given values, oldest first.
 pub(crate) fn events_for(key: &str, result: &str) -> Vec<LoggedEvent> {
     let event = EVENTS.lock().unwrap();
     let has_result = |event: &&LoggedEvent| {
@@ -139,7 +139,8 @@ pub(crate) fn events_for(key: &str, result: &str) -> Vec<LoggedEvent> {
     found
 }
 
-/// Waits for an event and returns it. Checks its level and the fields that every event must have.
+/// Waits for an event and returns it. Asserts that the event has the given level, and has the
+/// fields that every event must have.
 pub(crate) async fn expect_event(key: &str, result: &str, level: Level) -> LoggedEvent {
     eventually(&format!("the event `{result}` about `{key}`"), async || {
         !events_for(key, result).is_empty()

@@ -94,8 +94,8 @@ pub(crate) async fn connect(url: &str) -> LockManager {
     migrated(builder(url)).await
 }
 
-/// Connects a lock manager with short timeouts, for outage tests. Its calls need `retry` or `wait`
-/// to succeed on a slow machine.
+/// Connects a lock manager with short timeouts, for outage tests. On a slow machine, calls through
+/// this manager may time out unless they use `retry` or `wait`.
 pub(crate) async fn connect_fail_fast(url: &str) -> LockManager {
     migrated(
         builder(url)

@@ -51,7 +51,7 @@ struct Fixture {
     locks: LockManager,
     #[cfg(feature = "postgres")]
     url: String,
-    /// The last fencing token of the key `fenced`.
+    /// The last fencing token that was issued for the key named `fenced`.
     last_fence: u64,
 }
 

@@ -40,7 +40,8 @@ impl Process {
         }
     }
 
-    /// Sends a request as customer 1, with an idempotency key. `line` is the method and the target.
+    /// Sends a request as customer 1, with an idempotency key. `line` is the HTTP method and path,
+    /// such as `POST /pay`.
     async fn send(&self, line: &str, key: &str, body: &str) -> Reply {
         self.send_with(
             line,
@@ -118,7 +119,7 @@ impl Reply {
         );
     }
 
-    /// Returns the parts that must be identical in the first response and in a replay.
+    /// Returns the parts of this response that must be identical in the original and in a replay.
     fn saved(&self) -> Reply {
         let is_saved = |line: &&String| {
             !["date", "set-cookie", "idempotent-replayed"]

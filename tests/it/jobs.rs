@@ -294,7 +294,8 @@ async fn an_out_of_range_pause_duration_is_rejected() {
     }
 }
 
-/// Returns a lock manager with `jobs` daily jobs, whose keys are numbers.
+/// Returns a lock manager that runs the given number of daily jobs. Their keys are `0`, `1`, and so
+/// on.
 async fn daily_jobs(builder: LockManagerBuilder, jobs: usize) -> LockManager {
     let locks = builder.build().await.unwrap();
     for number in 0..jobs {
@@ -328,8 +329,8 @@ async fn trigger_polling_can_be_slowed_down_or_turned_off() {
             "{error}"
         );
     }
-    // Use a poll interval that is longer than the time that a trigger normally waits to be picked
-    // up.
+    // Use a poll interval that is longer than a trigger would normally wait for an instance to pick
+    // it up.
     let interval = Duration::from_secs(13);
     let locks = daily_jobs(builder().trigger_poll(Some(interval)), 1).await;
     let status = async || locks.job_status("0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the API on the memory store, and of store-specific behavior. Behavior that all stores
+//! Tests the API on the memory store, and tests store-specific behavior. Behavior that all stores
 //! share is tested in `tests/behavior`.
 #![allow(
     clippy::unwrap_used,

@@ -35,7 +35,7 @@ use crate::calls::acquire_and_release;
 
 const FOREVER: Duration = Duration::from_secs(600);
 
-/// Returns an in-memory manager, and a receiver for the events that its listener gets.
+/// Returns an in-memory lock manager, and a channel that receives its listener's events.
 async fn heard() -> (LockManager, Receiver<LockEvent>) {
     let (told, heard) = channel();
     let listener = move |event: &LockEvent| drop(told.send(event.clone()));
@@ -233,8 +233,8 @@ async fn a_listener_is_told_how_many_events_it_has_missed() {
     }
 }
 
-/// A multi-key call that waits first acquires its keys one at a time. Those intermediate
-/// acquisitions aren't reported to the listener.
+/// When a multi-key call has to wait, it starts by acquiring its keys one at a time. Those
+/// intermediate acquisitions aren't reported to the listener.
 #[tokio::test]
 async fn a_listener_is_not_notified_of_intermediate_acquisitions_by_a_multi_key_call() {
     let (locks, heard) = heard().await;

@@ -1,4 +1,5 @@
-//! The functions that child processes run, by name. See `harness::process`.
+//! Maps each role name to the function that a child process runs for that role. See
+//! `harness::process`.
 
 use crate::http;
 use crate::locking::{blocking, process_exit};

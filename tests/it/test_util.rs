@@ -147,7 +147,8 @@ async fn the_lock_is_not_leaked_if_the_reply_to_an_acquire_request_is_dropped() 
         .await
         .unwrap_err();
     assert!(error.is_transient(), "{error}");
-    // The lock that the request acquired is released in the background.
+    // The failed request did acquire the lock in the store, so distlock releases it in the
+    // background.
     acquire_and_release(locks.lock("k").wait(Duration::from_secs(60))).await;
 }
 
@@ -187,7 +188,7 @@ async fn held_keys_returns_the_keys_locked_by_the_enclosing_calls() {
     drop(guard);
 }
 
-/// `exclusively_held_keys` also omits read locks.
+/// Also checks that `exclusively_held_keys` omits read locks.
 #[tokio::test]
 async fn held_keys_does_not_include_locks_that_were_lost() {
     let (locks, store) = manager().await;

@@ -21,8 +21,8 @@ use crate::{LockError, LockManager, LockRequest, OnLost};
 
 const TTL: Duration = Duration::from_secs(3);
 
-/// The maximum delay before the payment provider lists a new charge. It exceeds the ttl, so that a
-/// charge can still be unlisted when the lock of a crashed call expires.
+/// The maximum delay before the payment provider lists a new charge. This delay is longer than the
+/// ttl, so a charge can still be unlisted when the lock of a crashed call expires.
 const SETTLE: Duration = Duration::from_secs(5);
 
 const MARK: &str = "order%distlock.mark";
@@ -201,9 +201,9 @@ fn a_payment_is_charged_once_after_a_crash_if_its_marker_is_written_in_a_separat
     crash_at_each_step(false);
 }
 
-/// Tests every combination of crash points in a payment and its retry. The payment runs for longer
-/// than its `ttl`, and in one case long enough to rewrite its at-most-once marker. The retry runs
-/// `recover`, and may then run the payment function.
+/// Crashes both a payment and its retry, at every combination of crash points. The payment runs for
+/// longer than its `ttl`. In one case, it runs so long that it has to rewrite its at-most-once
+/// marker. The retry runs `recover`, and may then run the payment function.
 fn crash_at_each_step(carries_marks: bool) {
     let mut states = BTreeSet::new();
     for answer in ANSWERS {
@@ -247,16 +247,16 @@ fn crash_at_each_step(carries_marks: bool) {
             }
         }
     }
-    // If the at-most-once marker is deleted by a separate request, it still exists when the result
-    // is saved.
+    // On a store that deletes the at-most-once marker in a separate request, the marker still
+    // exists just after the result is saved.
     let result = if carries_marks {
         "Some(None)), (0, None))"
     } else {
         "Some(None)), (0, Some("
     };
-    // Check that the crashes left the store in every possible state. The at-most-once marker can
-    // have its initial deadline or an extended one, and it can be ended or cleared. The last state
-    // is a saved result.
+    // Check that the crashes covered every possible state of the store. In order, these are: an
+    // at-most-once marker with its initial deadline, a marker with an extended deadline, an ended
+    // marker, a cleared marker, and a saved result.
     for part in [":60000,", ":120000,", "ended", "(0, Some(None)))", result] {
         assert!(
             states.iter().any(|state| state.contains(part)),
@@ -293,8 +293,8 @@ fn a_payment_is_charged_exactly_once_under_random_faults() {
     }
 }
 
-/// In the longer cases, the deadline in the at-most-once marker is extended at least twice. The
-/// payment function makes the charge immediately before the crash.
+/// The process crashes immediately after the payment function makes the charge. The longer payments
+/// have extended the deadline in their at-most-once marker at least twice by then.
 #[test]
 fn a_long_payment_is_not_charged_twice_after_a_crash() {
     for seconds in [19, 21, 59, 61, 150, 400] {
@@ -317,8 +317,8 @@ fn a_long_payment_is_not_charged_twice_after_a_crash() {
     }
 }
 
-/// The test removes the first call's lock from the store, but leaves its at-most-once marker. That
-/// call keeps running, because it doesn't notice the loss until its next renewal.
+/// The test removes the first call's lock from the store, but leaves its at-most-once marker. The
+/// first call keeps running, because it doesn't notice the lost lock until its next renewal.
 #[test]
 fn the_next_holder_waits_until_the_lost_lease_would_have_expired() {
     run(0, async || {

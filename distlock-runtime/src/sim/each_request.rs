@@ -1,13 +1,14 @@
 //! Runs payments and operator commands while injecting a fault into each request in turn.
 //!
-//! A scenario first runs without faults, to count its requests. It then runs again for each request
-//! and each fault: the request is lost, its reply is lost, or it arrives late. A late request is
-//! delivered after each of the following requests in turn. Reads have no side effects, so they are
-//! only tested as lost.
+//! A scenario first runs without faults, to count its requests. It then runs once for each
+//! combination of a request and a fault. There are three faults: the request is lost, its reply is
+//! lost, or the request arrives late. A late request is tested with every possible delay: after one
+//! later request, after two, and so on. Reads have no side effects, so the only fault that we test
+//! for a read is losing the request.
 //!
-//! A scenario checks the responses as it goes, and returns the number of charges that the order
-//! must end up with. [`World::audit`] then checks the charges, the result, the locks and the
-//! in-progress marker. The marker, or *mark*, records that an at-most-once attempt has started.
+//! A scenario checks the responses as it goes, and returns the expected final number of charges for
+//! the order. [`World::audit`] then checks the charges, the result, the locks and the in-progress
+//! marker. The marker, or *mark*, records that an at-most-once attempt has started.
 
 #![allow(
     clippy::needless_pass_by_value,
@@ -257,8 +258,8 @@ fn the_amount_may_change_if_the_first_attempt_did_not_charge() {
     });
 }
 
-/// The operator's `recover` command fails, but one of its requests may be delayed and change the
-/// at-most-once marker later.
+/// The operator's `recover` command fails. One of the command's requests may be delayed, and may
+/// then change the at-most-once marker after the command has returned.
 #[test]
 fn a_retry_recovers_after_a_failed_lookup() {
     sweep(LateMark::MayStay, async |world| {
@@ -310,9 +311,9 @@ enum LateMark {
     MayStay,
 }
 
-/// Runs `scenario` once for every combination of a fault and a request. It tests two kinds of
-/// store: one updates at-most-once markers while acquiring and releasing the lock, and the other
-/// needs separate requests for that.
+/// Runs `scenario` once for every combination of a fault and a request, on two kinds of store. The
+/// first kind updates at-most-once markers in the requests that acquire and release the lock. The
+/// second kind needs separate requests to update them.
 fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
     let mut cases = 0;
     let mut failures = Vec::new();
@@ -326,8 +327,8 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
         for (request, may_write) in faultless.requests.into_iter().enumerate() {
             for fault in faults(may_write) {
                 let played = play(Some((request, fault)));
-                // Stop trying longer delays once the scenario ends before the delayed request is
-                // delivered, because that is the same as losing the request.
+                // If the scenario ended before the delayed request was delivered, the request was
+                // effectively lost. Longer delays would have the same effect, so skip them.
                 if matches!(fault, Fault::Late(_)) && played.change.is_none() {
                     break;
                 }
@@ -356,13 +357,14 @@ fn sweep(late_mark: LateMark, scenario: impl AsyncFn(&World) -> Checked<u32>) {
     );
 }
 
-/// Returns the faults to inject into one request. For a write, the iterator is infinite.
+/// Returns the faults to inject into one request. For a write, the iterator yields longer and
+/// longer delays, and never ends.
 fn faults(may_write: bool) -> impl Iterator<Item = Fault> {
     let of_writes = once(Fault::Unanswered).chain((1..).map(Fault::Late));
     once(Fault::Lost).chain(of_writes.take_while(move |_| may_write))
 }
 
-/// One run of a scenario.
+/// The outcome of running a scenario once.
 struct Played {
     checked: Checked<()>,
     /// One flag per request, which is true if the request may write to the store.

@@ -65,9 +65,9 @@ impl World {
         }
     }
 
-    /// Starts a replica whose clock is `ahead` seconds fast. `job` holds the schedule and the
-    /// duration of each run. Each run records its progress once per second, and finally calls
-    /// `ends` to get its result.
+    /// Starts a replica whose clock is `ahead` seconds fast. `job` is the schedule and the duration
+    /// of each run. A run records its progress once per second, and then returns the result of
+    /// calling `ends`.
     async fn start(
         &self,
         name: usize,
@@ -222,8 +222,8 @@ async fn fault(world: &World, replicas: &mut [Replica], runner: usize) -> bool {
         2 => {
             world.server.cut(time);
             // An outage of up to 10 s can't cause the run to be repeated. The lease has at least
-            // two thirds of its ttl left when the outage starts, which leaves time to renew it
-            // afterwards.
+            // two thirds of its ttl left when the outage starts, so the replica can still renew it
+            // after the outage.
             time > 10 * SECOND
         }
         3 => {

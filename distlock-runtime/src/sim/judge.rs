@@ -13,7 +13,8 @@ use crate::store::{Lock, Store};
 pub(super) struct Judge {
     pub(super) history: Vec<(u128, usize, String)>,
     pub(super) fault: Option<String>,
-    /// The highest fencing token for each key. `fenced` holds every (key, token) pair seen so far.
+    /// The highest fencing token seen for each key. The `fenced` field below holds every (key,
+    /// token) pair seen so far.
     tokens: BTreeMap<String, FencingToken>,
     fenced: BTreeSet<(String, FencingToken)>,
     used_tickets: BTreeSet<String>,

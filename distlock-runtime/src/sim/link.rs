@@ -26,7 +26,7 @@ use crate::store::{
 #[derive(Clone)]
 pub(super) struct Link {
     pub(super) server: Arc<Server>,
-    /// The fraction of requests, and of replies, that are lost.
+    /// The probability that a request is lost. Replies are lost with the same probability.
     pub(super) lost: f64,
     /// The fraction of requests and replies that are delayed.
     pub(super) late: f64,
@@ -76,8 +76,8 @@ pub(super) fn owned(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     locks.iter().map(OwnedLock::new).collect()
 }
 
-/// Copies `locks` for the server, including their at-most-once markers. Because the markers aren't
-/// shared, the caller doesn't see the server's changes to them until a reply arrives and
+/// Makes the server's copy of `locks`, including their at-most-once markers. The markers are copied
+/// rather than shared, so the caller doesn't see the server's changes until a reply arrives and
 /// [`confirm_marks`] runs.
 fn sent(locks: &[Lock<'_>]) -> Vec<OwnedLock> {
     let copy = |lock: &Lock<'_>| {
@@ -148,7 +148,7 @@ impl Server {
     }
 }
 
-/// Returns the output of a store future that must be ready immediately.
+/// Returns the output of a store future. Panics if the future isn't ready immediately.
 pub(super) fn now<T>(mut answer: Boxed<'_, T>) -> T {
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     match answer.as_mut().poll(&mut context) {

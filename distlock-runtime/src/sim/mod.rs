@@ -48,7 +48,8 @@ thread_local! {
     /// The process and thread that are currently running.
     static HERE: RefCell<Option<(Arc<Process>, usize)>> = const { RefCell::new(None) };
     static WORLD: RefCell<Option<Instant>> = const { RefCell::new(None) };
-    /// The number of clock readings since `advance_between_readings`, if it was called.
+    /// How many times the clock has been read since `advance_between_readings` was called, or
+    /// `None` if it hasn't been called.
     static READINGS: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
@@ -207,7 +208,8 @@ impl Process {
     }
 }
 
-/// A task that belongs to a simulated process. Outside a simulation, it just polls its future.
+/// A task that belongs to a simulated process. Outside a simulation, this wrapper just polls the
+/// inner future.
 pub(crate) struct Inside<F> {
     process: Option<(Arc<Process>, usize)>,
     thaw: Option<Pin<Box<Sleep>>>,

@@ -88,7 +88,8 @@ async fn time_left(store: &TestStore) -> Option<Duration> {
     status.unwrap().holders.first()?.remaining
 }
 
-/// Returns why and when a call lost its lock.
+/// Awaits a call that is expected to lose its lock, and returns the reason and the time of the
+/// loss.
 async fn loss(call: impl Future<Output = Result<(), LockError>>) -> (LostReason, Duration) {
     match call.await {
         Err(LockError::Lost { reason, .. }) => (reason, age()),

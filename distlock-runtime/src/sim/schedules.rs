@@ -13,7 +13,8 @@ use crate::call::innermost;
 use crate::store::Boxed;
 use crate::{LockError, LockManager, LockRequest, Mode, OnDrop, Release};
 
-/// The maximum clock skew. A lease's drift allowance covers a 1% difference between two clocks.
+/// The maximum fraction by which a clock runs fast or slow. Two clocks can therefore drift apart by
+/// up to 0.8%, which is within the 1% that a lease allows for clock drift.
 const SKEW: f64 = 0.004;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
@@ -31,7 +32,7 @@ struct Outcome {
 struct World {
     link: Link,
     judge: Arc<Mutex<Judge>>,
-    /// The key and the text of the latest ticket.
+    /// The most recently issued ticket, as its lock key and its string form.
     ticket: Arc<Mutex<Option<(&'static str, String)>>>,
     /// This channel closes when the process's last function has finished.
     _working: Option<mpsc::Sender<()>>,
@@ -43,7 +44,7 @@ impl World {
     }
 }
 
-/// Returns a random request for one or two locks, with any combination of options.
+/// Returns a request for one or two random keys, with a random combination of options.
 fn any_request(locks: &LockManager) -> LockRequest {
     let key = fastrand::usize(..KEYS.len());
     let request = match fastrand::u8(..8) {
@@ -66,7 +67,8 @@ fn any_request(locks: &LockManager) -> LockRequest {
     }
 }
 
-/// Makes a call. Some calls are idempotent, and run again once their saved result has expired.
+/// Runs `work` under the lock that `request` describes. Some calls are randomly made idempotent, so
+/// their work only runs if there is no unexpired saved result.
 fn run_under(
     request: LockRequest,
     world: World,
@@ -97,8 +99,8 @@ async fn work(world: World, nested: Option<LockRequest>) -> Result<(), LockError
 }
 
 async fn call(world: World, locks: LockManager) {
-    // If batching is enabled, start the calls at the same times, because otherwise no batches would
-    // form.
+    // If batching is enabled, start each call at one of two fixed times. Calls have to coincide for
+    // a batch to form.
     let start = if world.link.batches.is_some() {
         fastrand::u64(..2) * 1_500
     } else {
@@ -110,7 +112,7 @@ async fn call(world: World, locks: LockManager) {
     note_outcome(&world, call).await;
 }
 
-/// Suspends a lock, and then competes with the other processes for the latest tickets.
+/// Suspends a lock, and then races the other processes to resume the most recently issued ticket.
 async fn suspend_and_resume(world: World, locks: LockManager) {
     let pause = || tokio::time::sleep(Duration::from_millis(fastrand::u64(..2_000)));
     let request = |key: &str| {

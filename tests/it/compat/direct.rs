@@ -86,7 +86,7 @@ async fn fencing_tokens_increase_across_single_key_and_multi_key_requests() {
     assert!(tokens[0] < tokens[1] && tokens[1] < tokens[2], "{tokens:?}");
 }
 
-/// A second release of the same waiter has no effect.
+/// Also checks that releasing the same waiter a second time has no effect.
 #[tokio::test]
 async fn releasing_a_waiter_removes_it_from_the_queue() {
     let (backend, ben) = (held_by_anna().await, entry(BEN).with_waiter(MANAGER));

@@ -15,7 +15,7 @@ pub(super) struct Map {
     pub(super) locks: Mutex<HashMap<String, (String, Instant)>>,
     pub(super) tokens: AtomicU64,
     pub(super) fresh_values: bool,
-    /// Injects a bug: the map grants locks that are already held.
+    /// If this is true, the backend has a deliberate bug: it grants locks that are already held.
     pub(super) overwrites: bool,
 }
 

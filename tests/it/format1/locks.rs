@@ -98,8 +98,8 @@ pub(super) async fn fencing_tokens_keep_increasing_after_an_upgrade(
         .await
         .unwrap();
     let token = guard.lease().fencing_token().unwrap().get();
-    // The new token must skip 15 values, because the old version may have handed those out to
-    // callers in its in-process queue.
+    // The new token must skip 15 values, because the old version may have handed those values out
+    // to callers in its in-process queue.
     assert!(token >= last_fence + 16, "{token} follows {last_fence}");
     guard.release().await.unwrap();
 }

@@ -23,8 +23,8 @@ async fn attribute_calls(runs: &Runs) {
             cents: 1200
         }
     );
-    // These strings are on either side of the 100-byte limit, counting their JSON quotes. The first
-    // fingerprint is stored verbatim, and the second is hashed.
+    // Including their JSON quotes, these strings are 100 and 101 bytes long. The limit is 100
+    // bytes, so the first fingerprint is stored verbatim and the second is hashed.
     assert_eq!(shop::note(1, &"a".repeat(98), runs).await.unwrap(), 98);
     assert_eq!(shop::note(2, &"a".repeat(99), runs).await.unwrap(), 99);
     assert_eq!(

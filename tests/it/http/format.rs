@@ -12,13 +12,13 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use crate::fixture::connect;
 
-/// Each line holds a Redis key and its record, for the idempotency keys `receipt`, `stream` and
-/// `newer`.
+/// The saved records for the idempotency keys `receipt`, `stream` and `newer`. Each line holds a
+/// Redis key and its record.
 const RECORDS: &str = include_str!("../../fixtures/http-1/redis.tsv");
 
 type Parts = (StatusCode, HeaderMap, Bytes);
 
-/// Sends customer 42's request to a handler that returns `response`.
+/// Sends a request as customer 42 to a handler that returns `response`.
 async fn send(
     locks: &LockManager,
     key: &str,

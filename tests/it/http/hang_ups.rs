@@ -90,7 +90,7 @@ async fn steps_of_all_orders(redis: &Server) -> Vec<Steps> {
     all
 }
 
-/// Completes when it is time for the client of `order` to disconnect.
+/// Waits until the client that pays for `order` should disconnect.
 async fn patience(order: usize, mut provider: MultiplexedConnection) {
     // Half of the clients start their timer only when their charge begins. Otherwise, on a slow
     // machine, all clients might disconnect before any charge begins.
@@ -104,8 +104,8 @@ async fn patience(order: usize, mut provider: MultiplexedConnection) {
 }
 
 /// Disconnects each client at a random moment, and returns the number of keys that are left in
-/// doubt. The first server receives SIGTERM once half of the clients have started, and the second
-/// server receives it after the last client is done.
+/// doubt. The first server receives SIGTERM once half of the clients have started. The second
+/// server receives SIGTERM after the last client is done.
 async fn hang_up(protocol: &'static str, layer: &str, redis: &Server) -> usize {
     let first = Shop::start(protocol, layer, "stalled", redis).await;
     let second = Shop::start(protocol, layer, "stalled", redis).await;
@@ -173,7 +173,7 @@ async fn with_finish_layer_every_started_charge_completes_despite_disconnects(
     }
 }
 
-/// Disconnects do leave keys in doubt.
+/// Without the layer, disconnects leave some keys in doubt, but no order is charged twice.
 #[rstest]
 #[tokio::test]
 async fn without_finish_layer_a_disconnect_never_causes_a_double_charge(

@@ -50,8 +50,8 @@ fn has_no_first(replies: &[Reply]) -> bool {
     replies.iter().all(|reply| reply.has("idempotent-replayed"))
 }
 
-/// Sends up to four duplicate requests that disconnect at random moments, and two that keep
-/// retrying. Returns the receipts, which must all be equal.
+/// Sends duplicate requests for one payment. Up to four clients disconnect at random moments, and
+/// two more retry until they get a receipt. Returns the receipts, which must all be equal.
 async fn impatient_customer(payment: u64, processes: &[Process; 2]) -> Vec<Reply> {
     let mut random = fastrand::Rng::with_seed(payment);
     let (line, key) = (

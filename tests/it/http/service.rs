@@ -43,7 +43,7 @@ struct Orders {
     gate: bool,
     size: usize,
     stream: bool,
-    /// Whether to return a busy-lock error.
+    /// Whether the handler returns an error saying that the lock is busy.
     busy: bool,
 }
 

@@ -219,8 +219,8 @@ async fn the_sqlx_macros_distinguish_a_lost_lock_from_other_errors() {
             .contains("only hold locks that are stored in PostgreSQL")
     );
 
-    // Use a key that looks like the error message for a lost lock. The error below quotes the key,
-    // and must not be mistaken for a lost lock because of that.
+    // Use a key that looks like the error message for a lost lock. The error below quotes this key,
+    // which must not cause it to be classified as a lost lock.
     let twice = locks
         .lock("the lock `x` is not held any more")
         .idempotent(LONG)

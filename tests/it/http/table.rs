@@ -36,8 +36,9 @@ impl Pair {
         count(&self.0).await + count(&self.1).await
     }
 
-    /// Sends a request that blocks in the handler of the first process, runs `then`, and unblocks
-    /// the request. `key` is used as both the idempotency key and the request body.
+    /// Sends a request that blocks in the first process's handler. Awaits `then` while the request
+    /// is blocked, and unblocks it afterwards. `key` is used as both the idempotency key and the
+    /// request body.
     async fn during<T>(&self, line: &str, key: &str, then: impl Future<Output = T>) -> (Reply, T) {
         tokio::join!(self.0.send(line, key, key), async {
             eventually("the handler to begin", async || self.runs(key).await == 1).await;
@@ -68,9 +69,9 @@ async fn all_rows(store: &Fixture) {
     only_final_responses_are_saved(&pair).await;
     work_is_done_once_without_its_response(&pair).await;
     let warnings = pair.0.get("/warnings/api:").await + &pair.1.get("/warnings/api:").await;
-    // Reusing an idempotency key is the only client mistake that logs a warning. It matters because
-    // a client that keeps retrying will run the handler a second time once the saved response
-    // expires.
+    // The only client mistake that logs a warning is reusing an idempotency key for a different
+    // request. That mistake deserves a warning, because if the client keeps retrying, the handler
+    // runs a second time once the saved response expires.
     let mut warnings = warnings.split_inclusive('}');
     let other = warnings.find(|warning| !warning.contains("belongs to another request"));
     assert_eq!(other, None, "a client's mistake is a warning");
@@ -124,8 +125,8 @@ async fn bad_requests_run_nothing(pair: &Pair) {
             .await
             .assert_is(403, "scope-missing");
     }
-    // Neither request body is ever completed, so any response shows that the server didn't wait for
-    // the whole body.
+    // The client never finishes sending either request body. If it gets a response, the server
+    // can't have waited for the whole body.
     let chunk = format!("{size:x}\r\n{:-<size$}", "refused", size = LIMIT + 1);
     for (framing, body) in [
         ("Content-Length: 9999999999", ""),
@@ -257,8 +258,8 @@ async fn duplicates_run_once(pair: &Pair) {
         .await
         .assert_replays(&first);
 
-    // Only one duplicate request is allowed to wait. Once one of the two is rejected, we know that
-    // the other is waiting.
+    // Send two duplicate requests. Only one is allowed to wait, so once either is rejected, we know
+    // that the other is waiting.
     let line = "POST /crowded?gate=true";
     let duplicate = || Box::pin(other.send(line, "waits", "waits"));
     let (first, Either::Left((refused, waiting)) | Either::Right((refused, waiting))) = pair

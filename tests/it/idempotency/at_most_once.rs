@@ -265,7 +265,7 @@ async fn an_outage_before_the_work_starts_does_not_leave_the_key_in_doubt() {
     };
     let refused = locks.lock("k").run(async {
         // The nested call takes 10 ms to look for a result, and then writes its at-most-once
-        // marker.
+        // marker. Start the outage after 5 ms, so that the reply to that write is lost.
         store.delay(SECOND / 100);
         let outage = async {
             sleep(SECOND / 200).await;
@@ -302,8 +302,8 @@ async fn decline(locks: &LockManager, work: impl Future<Output = ()>) -> PayErro
         .unwrap_err()
 }
 
-/// The function's error is timed to coincide with a renewal that rewrites the at-most-once marker.
-/// This is the first renewal after the 20 s point.
+/// The function's error is timed to coincide with the first renewal after 20 s, because that
+/// renewal rewrites the at-most-once marker.
 #[tokio::test(start_paused = true)]
 async fn the_lock_is_released_immediately_if_a_definite_error_races_with_a_renewal() {
     let (store, locks, _) = start().await;

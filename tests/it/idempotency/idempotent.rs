@@ -15,7 +15,7 @@ use crate::calls::Failure;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Work that counts how many times it has run.
+/// A fake task that counts how many times it has run.
 #[derive(Clone, Default)]
 struct Work(Arc<AtomicU32>);
 

@@ -98,8 +98,8 @@ async fn a_moved_function_can_replay_its_results_by_using_the_suggested_name() {
     assert_eq!(locks.scope(moved(1, 100)).await.unwrap(), 1);
 }
 
-/// The test simulates a crashed process whose lock remains for a full `ttl`. The lock manager that
-/// retries the call uses the same `ttl` by default.
+/// The test simulates a crashed process whose lock stays held for a full `ttl`. The retry goes
+/// through a lock manager whose default `ttl` is just as long.
 #[tokio::test(start_paused = true)]
 async fn the_first_retry_after_a_crash_waits_for_the_old_lock_to_expire() {
     #[once(key = "order", global, recover = std::future::ready(Ok::<_, LockError>(None)), settle = "1m")]

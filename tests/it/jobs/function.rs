@@ -28,8 +28,8 @@ async fn manager(store: &TestStore) -> LockManager {
     builder.build().await.unwrap()
 }
 
-/// Returns the key of the per-run lock, which determines which instance of the service executes
-/// this run.
+/// Returns the key of the per-run lock. The instance of the service that acquires this lock
+/// executes the run.
 fn outer_key(run: &JobRun) -> String {
     let due = run.due.duration_since(UNIX_EPOCH).unwrap();
     format!("job@{}", due.as_secs())
@@ -108,7 +108,7 @@ impl<F: FnMut()> Drop for OnDrop<F> {
     }
 }
 
-/// The run's future must also be dropped before its failure is recorded.
+/// Also checks that the run's future is dropped before the failure is recorded.
 #[rstest]
 #[case(Cancellation::MaxHold(OnLost::Cancel))]
 #[case(Cancellation::MaxHold(OnLost::Finish))]
@@ -181,7 +181,8 @@ async fn a_job_run_is_recorded_as_successful_if_it_returns_right_after_losing_it
     let job = request.schedule(every_second(), |run| async move {
         locks.stop_job("job").await;
 
-        // Block the thread, so that the scheduler can't cancel the run.
+        // Wait for the lost lock to be noticed by blocking the thread instead of awaiting, so that
+        // the scheduler can't cancel the run.
         assert!(store.lose(&outer_key(&run)));
         while held_keys().contains(&outer_key(&run)) {
             thread::sleep(Duration::from_millis(10));

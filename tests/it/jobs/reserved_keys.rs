@@ -1,5 +1,5 @@
-//! Tests that keys which would collide with distlock's internal records are rejected, and that all
-//! other keys are accepted. This matters because keys are often built from user input.
+//! Tests that distlock rejects keys that would collide with its internal records, and accepts all
+//! other keys. This matters because keys are often built from user input.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -61,7 +61,7 @@ async fn assert_accepted(locks: &LockManager, key: &str) {
     assert!(locks.forget(key).await.expect(key), "{key}");
 }
 
-/// These are the keys of at-most-once markers, and the key of the trigger list.
+/// The keys of at-most-once markers and the key of the trigger list are always reserved.
 #[tokio::test(start_paused = true)]
 async fn some_internal_keys_are_reserved_even_if_there_are_no_jobs() {
     let locks = with_jobs(&[]).await;

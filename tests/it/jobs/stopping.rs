@@ -1,5 +1,5 @@
-//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after one of the
-//! job's scheduled times.
+//! Tests for `LockManager::stop_job`, on virtual time. Each test starts one second after a run of
+//! the job was due.
 
 use std::sync::Mutex;
 
@@ -12,7 +12,7 @@ use crate::events::{capture_logs, logs_containing};
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The time that the tests count from, which is midnight UTC.
+/// The reference point for all times in these tests. It is midnight UTC.
 const BEGINNING: Duration = Duration::from_secs(1_798_761_600);
 
 /// Two instances (replicas) of a service, and a log of their job's runs. Each run takes 20 s.
@@ -20,8 +20,8 @@ struct World {
     key: String,
     store: TestStore,
     replicas: [LockManager; 2],
-    /// The scheduled time of each run in minutes, recorded once when the run starts and again when
-    /// it ends.
+    /// The scheduled time of each run, in minutes. Each run adds its entry twice: when it starts
+    /// and when it ends.
     runs: Arc<Mutex<Vec<u64>>>,
 }
 
@@ -125,7 +125,7 @@ async fn a_job_can_call_stop_job_and_forget_on_its_own_key() {
 }
 
 /// One instance is waiting for the job's lock. The other is waiting for the per-run lock, which
-/// determines which instance executes a scheduled run.
+/// decides who executes a scheduled run.
 #[tokio::test(start_paused = true)]
 async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     let world = World::new("stopping:waiting");
@@ -146,7 +146,7 @@ async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
 }
 
 /// Two instances each call `stop_job` and `forget`, and the test tries all 24 orderings of these
-/// four calls. It also varies the stage that the job is in, the pause between the calls, and the
+/// four calls. It also varies when the first call is made, the pause between the calls, and the
 /// latency of the store.
 #[test]
 fn calling_stop_job_and_forget_in_any_order_leaves_no_job_state_in_the_store() {
@@ -154,7 +154,9 @@ fn calling_stop_job_and_forget_in_any_order_leaves_no_job_state_in_the_store() {
     for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
         for begin in [100, 30_000, 59_500, 65_000, 79_500] {
             for (pause, delay) in [(0, 0), (3_000, 0), (50_000, 0), (0, 300), (3_000, 300)] {
-                // On a slow store, `forget` finds nothing until the job has been registered.
+                // On a slow store, `forget` finds nothing to delete until the job has been
+                // registered. Skip the cases that start before then, unless their last call is
+                // `forget`.
                 if begin < delay && order[3] < 2 {
                     continue;
                 }
@@ -219,8 +221,8 @@ async fn only_the_instance_that_executes_a_run_logs_it() {
     let _jobs = [0, 1].map(|replica| world.start(replica, MINUTE));
     sleep(150 * SECOND).await;
 
-    // Expect one line per instance for its schedule, and two lines per run for its start and end.
-    // Ignore the lines that report a lock being held for a long time.
+    // Expect each instance to log its schedule once, and each run to log its start and its end.
+    // Ignore the lines which report that a lock was held for a long time.
     let mut lines = logs_containing(Level::INFO, &world.key);
     lines.retain(|line| !line.contains("held_for"));
     assert_eq!(lines.len(), 2 + 2 * 2, "{lines:#?}");

@@ -71,7 +71,7 @@ async fn a_zero_wait_disables_default_retries_but_not_retries_set_on_the_call() 
     }
 }
 
-/// Calls that hold a read lock never warn.
+/// A call that holds a read lock never logs this warning.
 #[tokio::test(start_paused = true)]
 async fn a_dropped_call_warns_once_unless_on_drop_is_set() {
     slow!(dropped_lock);

@@ -86,9 +86,9 @@ async fn a_key_expression_that_fails_to_render_does_not_panic() {
 
 #[tokio::test]
 async fn the_lease_of_a_multi_key_lock_returns_the_first_key_in_the_order_given() {
-    // The lease must report the first key as given, and not the first in sorted order. Users derive
-    // their payment provider's idempotency key from it, and here the key that sorts first
-    // identifies an account instead of the transfer.
+    // The lease must report the key that the caller listed first, not the key that sorts first.
+    // Users derive their payment provider's idempotency key from the lease's key. In this example,
+    // the key that sorts first identifies an account instead of the transfer.
     let guard = LockManager::in_memory()
         .lock_all(["transfer:1", "account:8", "account:9"])
         .acquire()

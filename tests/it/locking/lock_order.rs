@@ -109,7 +109,8 @@ async fn locks_that_are_always_acquired_in_the_same_order_cause_no_warning() {
     let calls = [
         order(1, stock(1, user(1, done()))),
         order(2, user(2, done())),
-        // Reentrant calls never wait, and neither does a call without `wait`.
+        // Reentrant calls and calls without the `wait` option never wait for a lock, so they can't
+        // cause a deadlock.
         order(1, stock(1, order(1, done()))),
         both(1, stock(1, order(1, done()))),
         order(1, both(1, done())),

@@ -214,8 +214,8 @@ async fn every_kind_of_method_finishes_in_the_background_after_its_future_is_dro
     }
 }
 
-/// A runtime shutdown can interrupt a function in practice, because a web framework may stop its
-/// worker runtimes before the application calls `LockManager::shutdown`.
+/// This can happen in practice, because a web framework may stop its worker runtimes before the
+/// application calls `LockManager::shutdown`.
 #[rstest::rstest]
 fn a_runtime_shutdown_is_logged_if_it_interrupts_a_function(
     #[values(true, false)] is_detached: bool,

@@ -78,7 +78,8 @@ nest!(third, fourth);
 nest!(second, third);
 nest!(outermost, second);
 
-/// A Tokio worker has a 2 MiB stack. If that is too small, the stack overflow aborts the process.
+/// A Tokio worker has a 2 MiB stack. If the calls need more than that, the stack overflows and the
+/// test process aborts.
 #[test]
 fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
     let runtime = tokio::runtime::Builder::new_multi_thread()

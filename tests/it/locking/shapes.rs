@@ -78,7 +78,8 @@ impl Probe {
         self.manager.list("").into_vec().await.unwrap().is_empty()
     }
 
-    /// Asserts that a call locks `key` only once it is polled, and only while its body runs.
+    /// Asserts that a call doesn't lock `key` until its future is polled, and holds the lock only
+    /// while its body runs.
     async fn locks<F: Future<Output = Result<String, Failure>>>(
         &self,
         key: &str,

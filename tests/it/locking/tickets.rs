@@ -31,8 +31,8 @@ fn assert_rejected(error: &LockError, method: &str, advice: &str) {
     );
 }
 
-/// Returns requests for the key `k` that can't be suspended or resumed, each with a part of the
-/// expected error message.
+/// Returns lock requests for the key `k` that can't be suspended or resumed. Each request is paired
+/// with a substring of the expected error message.
 fn unsupported(locks: &LockManager) -> [(LockRequest, &'static str); 4] {
     let min_hold = Duration::from_millis(100);
     [

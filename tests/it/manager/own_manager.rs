@@ -48,15 +48,15 @@ impl App {
     }
 }
 
-/// Locks the same key as `pay`, so this only succeeds if it inherits the lock manager of `pay` and
-/// reenters the lock.
+/// Locks the same key as `pay`. When `pay` calls this function, the call only succeeds if it
+/// inherits `pay`'s lock manager and reenters the lock.
 #[distributed_lock(key = "order:<id>")]
 async fn reenter(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Acquires a lock without specifying a lock manager, and returns whether that lock is in the store
-/// of `locks`.
+/// Acquires a lock without specifying a lock manager, and returns whether `locks` sees that lock as
+/// held.
 #[distributed_lock(key = "nested", global)]
 async fn is_held_in(locks: &LockManager) -> Result<bool, LockError> {
     Ok(locks.status("nested").await?.is_held())

@@ -30,7 +30,8 @@ async fn only_a_tls_connection_installs_a_crypto_provider() {
     );
     for (url, installs) in [
         (redis.url(), false),
-        // These two clients prefer TLS by default, but their servers don't support it.
+        // The MySQL and PostgreSQL clients prefer TLS by default, but these two servers don't
+        // support it.
         (mysql.url(), false),
         (plain.url(), false),
         (format!("{}?sslmode=disable", plain.url()), false),

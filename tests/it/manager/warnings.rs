@@ -1,4 +1,4 @@
-//! Tests that distlock warns about mistakes, but not about what a program does on purpose.
+//! Tests that distlock warns about mistakes, but not about deliberate choices.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Checks that the metrics behave as the alerts for long waits and unscheduled jobs assume.
+//! Checks the assumptions that two alerts make about the metrics: the alert for long waits, and the
+//! alert for unscheduled jobs.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Returns the labels and the value of each series of a metric. This resets the values.
+/// Returns the labels and the value of each series of a metric. Reading the values resets them.
 fn take_series(recorder: &DebuggingRecorder, name: &str) -> Vec<(Vec<Label>, DebugValue)> {
     let all = recorder.snapshotter().snapshot().into_vec().into_iter();
     all.filter(|(key, ..)| key.key().name() == name)

@@ -38,8 +38,8 @@ impl Recorder for Broken {
     }
 }
 
-/// Runs as a child process, because the recorder has to be global to apply to the watchdog's
-/// thread.
+/// Runs as a child process, because the watchdog's thread only uses the recorder if it is installed
+/// globally.
 pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     let recorder = Broken::default();
     metrics::set_global_recorder(recorder.clone()).unwrap();

@@ -1,5 +1,5 @@
-//! A recorder that keeps the value of each gauge. `DebuggingRecorder` would reset them on each
-//! snapshot.
+//! A metrics recorder that retains the value of each gauge. `DebuggingRecorder` is unsuitable,
+//! because it resets its gauges on each snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

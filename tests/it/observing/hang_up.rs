@@ -1,5 +1,5 @@
-//! Tests which logger receives the events of a request after its client disconnects, and which
-//! logger receives the events of the rest of the program.
+//! Tests that events go to the right logger after a client disconnects. This covers both the events
+//! of the client's request and the events of the rest of the program.
 
 use distlock::http::FinishLayer;
 use distlock::{LockError, LockManager, once};

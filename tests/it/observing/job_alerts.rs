@@ -25,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Each case's name, the second at which it is checked, and the expected problem.
+/// The test cases, as `(name, seconds until the job is checked, expected problem)`.
 const CASES: [(&str, u32, Option<JobProblem>); 18] = [
     ("each run succeeds", 130 * 60, None),
     ("the run has failed for good", 70 * 60, Some(Failed)),
@@ -55,7 +55,7 @@ const CASES: [(&str, u32, Option<JobProblem>); 18] = [
     ("no replica: a trigger was interrupted", 30 * 60, None),
 ];
 
-/// The job's gauges by name, in seconds since the start.
+/// The job's timestamp gauges by name. Each value is in seconds since the start of the test.
 type Times = BTreeMap<String, f64>;
 
 struct World {
@@ -104,15 +104,16 @@ impl World {
     }
 
     /// Returns the time series for `promtool`, with one sample per minute. If an instance is still
-    /// running, every sample has the gauge's current value. Otherwise the samples switch to the
-    /// current value at the minute when the last instance stopped.
+    /// running, every sample has the gauge's current value. Otherwise, the samples have the value
+    /// from `before_stop` until the minute when the last instance stopped, and the current value
+    /// after that.
     fn series(&self, minutes: u32) -> Value {
         let times = self.times();
         let has_replica = !times["distlock_job_overdue_timestamp_seconds"].is_nan();
         let (stop, before_stop) = &*self.before_stop.borrow();
 
         let series = times.iter().map(|(name, value)| {
-            // Add an increment after NaN, because `promtool` would parse `NaNx9` as a single word.
+            // Write NaN as `NaN+0`, because `promtool` would parse `NaNx9` as a single word.
             let increment = if value.is_nan() { "+0" } else { "" };
             let values = if has_replica {
                 format!("{value}x{minutes}")
@@ -128,7 +129,7 @@ impl World {
         series.collect()
     }
 
-    /// Runs a case up to its last event.
+    /// Plays the events of the named test case.
     async fn play(&self, case: &str) {
         let hourly = || Schedule::every(HOUR);
         let works = |time| self.replica(hourly(), time, Ok(()));

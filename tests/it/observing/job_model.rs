@@ -20,8 +20,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const PERIOD: Duration = Duration::from_secs(15 * 60);
 
-/// The delay between a run's scheduled time and the test's check of the job. It is shorter than
-/// `START_WITHIN`, so the run can still start at that point.
+/// How long after a run's scheduled time the test checks the job. This is shorter than
+/// `START_WITHIN`, so the run can still start when the check happens.
 const JUDGED_AFTER: Duration = Duration::from_secs(6 * 60);
 const START_WITHIN: Duration = Duration::from_secs(7 * 60);
 
@@ -44,7 +44,8 @@ enum Event {
     LongTrigger,
     /// An operator reruns the job for the latest period in which it wasn't paused.
     RedoLatest(Ending),
-    /// An operator reruns the job for the period before the one that `RedoLatest` uses.
+    /// An operator reruns the job for an older period: the one before the period that `RedoLatest`
+    /// reruns.
     RedoOlder(Ending),
     PauseOrResume,
 }
@@ -70,7 +71,7 @@ struct Model {
 }
 
 impl Model {
-    /// Applies `event`, and returns why the job now needs attention, if it does.
+    /// Applies `event`, and returns the problem that the job is now expected to report, if any.
     fn after(&mut self, event: Event) -> Option<JobProblem> {
         match event {
             Event::Due(_) | Event::Missed if self.is_paused => {}
@@ -87,8 +88,8 @@ impl Model {
     }
 }
 
-/// A job that runs on at most one instance (replica) of a service, and the operator who controls
-/// it.
+/// The state of one test: a job that runs on at most one instance (replica) of a service, and that
+/// an operator controls.
 struct World {
     locks: LockManager,
     begin: Instant,
@@ -103,7 +104,7 @@ struct World {
 }
 
 impl World {
-    /// Returns a job whose first run has succeeded.
+    /// Starts the job, and waits until its first run has succeeded.
     async fn new() -> World {
         follow_tokio_clock(UNIX_EPOCH + START);
         let locks = LockManager::builder().store(TestStore::new()).build().await;
@@ -239,9 +240,9 @@ async fn compare(events: &[Event]) {
         let has_failed = recorded.has_failed;
         let is_overdue = (START + world.begin.elapsed()).as_secs_f64() > recorded.overdue;
 
-        // A job may fire both alerts. If a run becomes due while no instance is running, the alerts
-        // treat the job as overdue even if it is paused, because no instance would report the end
-        // of the pause.
+        // The failed alert and the overdue alert may both fire for one job. If a run becomes due
+        // while no instance is running, the alerts treat the job as overdue even if it is paused.
+        // The reason is that no instance would be there to report the end of the pause.
         let agrees = match expected {
             _ if world.replica.is_none() => is_overdue,
             Some(JobProblem::Failed) => has_failed,
@@ -272,8 +273,8 @@ fn job_health_matches_the_model_for_every_sequence_of_three_events() {
     }
 }
 
-/// This test uses longer sequences so that it covers several pauses. That matters because the job's
-/// state stores only the latest pause.
+/// This test uses longer sequences, so that the job is paused several times. Repeated pauses need
+/// testing because the job's state stores only the latest pause.
 #[test]
 fn job_health_matches_the_model_for_every_sequence_of_pauses_and_missed_runs() {
     for bits in 0..1 << 7 {
@@ -287,7 +288,7 @@ fn job_health_matches_the_model_for_every_sequence_of_pauses_and_missed_runs() {
 fn job_health_matches_the_model_for_long_random_sequences_of_events() {
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..60 {
-        // This is enough events to push the earliest runs out of the history.
+        // Thirty events are enough to push the earliest runs out of the job's history.
         let events: Vec<_> = (0..30).map(|_| random.choice(EVENTS).unwrap()).collect();
         check(&events);
     }

@@ -186,8 +186,8 @@ async fn a_multi_key_call_records_one_acquisition_in_total_but_a_hold_time_for_e
     assert_eq!(group.searches(), [("acquired", 1), ("busy", 2)]);
     assert_eq!(within.searches(), [("nested", 1)]);
     assert!(group.value("distlock_held", "").abs() < 0.1);
-    // Locks that a call acquired and released again while waiting for its other keys aren't
-    // counted.
+    // Expect one hold time for each of the three keys. Locks that a call held only briefly while it
+    // waited for its other keys aren't counted.
     assert!((group.value("distlock_held_seconds", "") - 3.0).abs() < 0.1);
 }
 
@@ -234,8 +234,8 @@ async fn dropped_calls_and_unsaved_results_are_counted() {
     );
 }
 
-/// The first run takes longer than two periods, so one scheduled run is skipped, or more on a slow
-/// machine. The slow run itself must not be counted as skipped.
+/// The first run takes longer than two periods, so at least one scheduled run is skipped. A slow
+/// machine may skip more. The slow run itself must not be counted as skipped.
 #[tokio::test]
 async fn each_scheduled_run_is_counted_once_as_failed_succeeded_or_skipped() {
     Said::begin();

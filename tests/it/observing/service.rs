@@ -181,7 +181,8 @@ fn spans_of(part: &str, filter: &str) -> Vec<SpanData> {
     exporter.get_finished_spans().unwrap()
 }
 
-/// Returns the path of each span from its root, sorted.
+/// Returns a sorted list of span paths. A path is the names of a span's ancestors and of the span
+/// itself, joined by `/`.
 fn paths(spans: &[SpanData]) -> Vec<String> {
     fn path(span: &SpanData, all: &[SpanData]) -> String {
         if span.parent_span_id == SpanId::INVALID {

@@ -1,5 +1,5 @@
-//! Tests that a call is logged if it waits for or holds a lock for a long time, and that the number
-//! of these log lines is bounded.
+//! Tests that distlock logs a call that waits for a lock, or holds one, for a long time. Also tests
+//! that the number of these log lines is bounded.
 
 use std::time::{Duration, SystemTime};
 

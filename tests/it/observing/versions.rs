@@ -14,7 +14,7 @@ const ALERTS: &str = include_str!("../../../docs/observability/prometheus/alerts
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Everything that a recorder knows about one series. The fields are strings, because the two
-/// versions have different types.
+/// versions of the `metrics` crate use different types.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Series {
     name: String,
@@ -24,7 +24,8 @@ struct Series {
     value: String,
 }
 
-/// Returns the series of a `DebuggingRecorder` of either version.
+/// Returns the series that a `DebuggingRecorder` has recorded. This is a macro so that it works
+/// with both versions of the crate.
 macro_rules! series_of {
     ($recorder:expr) => {{
         let snapshot = $recorder.snapshotter().snapshot().into_vec().into_iter();
@@ -96,7 +97,8 @@ async fn cause_each_metric() {
     sleep(2 * MINUTE).await;
 }
 
-/// Returns the series from the 0.24 recorder and from the 0.25 recorder.
+/// Records every metric, and returns the series seen by the `metrics` 0.24 recorder and by the 0.25
+/// recorder.
 async fn record() -> [BTreeSet<Series>; 2] {
     let old = metrics_util::debugging::DebuggingRecorder::new();
     let new = metrics_util_0_21::debugging::DebuggingRecorder::new();

@@ -86,8 +86,8 @@ fn section(heading: &str) -> &'static str {
     rest.split("\n## ").next().unwrap()
 }
 
-/// Returns the text of each of an invariant's nested list items that starts with `label`. Panics if
-/// there is none.
+/// Finds the items in an invariant's nested list that start with `label`, and returns their text.
+/// Panics if there are none.
 fn fields<'a>(invariant: &'a str, label: &str) -> Vec<&'a str> {
     let fields: Vec<_> = invariant
         .split("\n  - ")
@@ -126,7 +126,8 @@ fn defines(file: &File, test: &str) -> bool {
     (is_in_path || is_inline) && file.text.contains(&format!("fn {function}("))
 }
 
-/// Returns whether `faults.txt` plants a fault in the file at `path`, and expects `test` to fail.
+/// Returns whether `faults.txt` has an entry that injects a bug into the file at `path` and expects
+/// `test` to fail.
 fn has_fault(path: &Path, test: &str) -> bool {
     FAULTS.split("\n\n").any(|fault| {
         let file = fault.lines().next().unwrap();

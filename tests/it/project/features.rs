@@ -1,9 +1,9 @@
-//! Tests which features of its dependencies distlock enables in an application's build.
+//! Tests which features distlock enables in its dependencies when an application builds it.
 
 use std::process::Command;
 
-/// Returns every crate with its version and features, given the distlock features that an
-/// application enables.
+/// Returns the output of `cargo tree` when distlock is built with `features`. It lists every crate
+/// with its version and enabled features.
 fn tree(features: &str) -> String {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--package=distlock", "--edges=normal"])
@@ -15,8 +15,7 @@ fn tree(features: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns the enabled features of `crate_name`, given the distlock features that an application
-/// enables.
+/// Returns the features that are enabled in `crate_name` when distlock is built with `features`.
 fn features_of(crate_name: &str, features: &str) -> Vec<String> {
     let tree = tree(features);
     let line = tree

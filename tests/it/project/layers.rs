@@ -24,8 +24,8 @@ const LAYERS: &[&str] = &[
     "base",
 ];
 
-/// The layers whose modules are themselves layered. In each of these, the `mod` declarations list
-/// the modules from top to bottom.
+/// The layers that are divided into sublayers, one per module. Each group's `mod` declarations list
+/// its modules from top to bottom.
 const GROUPS: [&str; 2] = ["types", "base"];
 
 /// The `LAYERS`, with each group replaced by its modules.
@@ -44,9 +44,9 @@ static ORDER: LazyLock<Vec<String>> = LazyLock::new(|| {
     order
 });
 
-/// APIs that only certain layers may use, because the simulation has to replace them to reproduce a
-/// run exactly. The real stores and the listener's thread are exempt, because the simulation
-/// doesn't use them.
+/// APIs that the simulation has to replace in order to reproduce a run exactly, each with the
+/// layers that may use it. The real stores and the listener's thread are exempt, because the
+/// simulation doesn't use them.
 const SEAMS: &[(&str, &[&str])] = &[
     ("Instant::now", &["clock"]),
     ("SystemTime::now", &["clock"]),
@@ -107,7 +107,7 @@ fn may_import(from: &str, to: &str) -> bool {
     match to {
         // Only the lock manager knows which stores exist.
         "builtin" => from == "manager",
-        // These imports occur only in unit tests.
+        // `clock` and `task` import the simulation only when they are built for unit tests.
         "sim" => ["clock", "task"].contains(&from),
         _ => place(from).is_some() && place(from) < place(to),
     }

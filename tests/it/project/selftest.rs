@@ -1,5 +1,5 @@
-//! Tests that the faults which the harness injects really take effect. Only faults that could stop
-//! working without any other test noticing are covered.
+//! Tests that the harness's injected faults really take effect. A fault is only tested here if no
+//! other test would notice that it had stopped working.
 
 use std::time::{Duration, Instant};
 

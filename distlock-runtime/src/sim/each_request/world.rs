@@ -35,7 +35,8 @@ pub(super) type Checked<T> = Result<T, Failure>;
 
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The key is wrongly in doubt, or will be once its result expires.
+    /// The key is in doubt although it shouldn't be, or it will be in doubt once its result
+    /// expires.
     FalseDoubt(String),
     Other(String),
 }
@@ -90,8 +91,8 @@ pub(super) struct Answer<T> {
 }
 
 impl<T: PartialEq + Debug> Answer<T> {
-    /// Checks that the result is `expected`. If an earlier attempt may have taken effect, this also
-    /// accepts `if_done`, which is what the command returns when there is nothing left to do.
+    /// Checks that the result is `expected`. If an earlier attempt may have taken effect, `if_done`
+    /// is also accepted. `if_done` is what the command returns when its work has already been done.
     pub(super) fn expect(self, command: &str, expected: T, if_done: T) -> Checked<()> {
         if self.is_repeated && self.value == if_done {
             return Ok(());
@@ -136,7 +137,8 @@ impl World {
         numbers.map(|number| !reads.contains(&number)).collect()
     }
 
-    /// Returns [`PlannedFault::change`].
+    /// Returns the at-most-once marker before and after the faulty request. See
+    /// [`PlannedFault::change`].
     pub(super) fn change(&self) -> Option<[Option<String>; 2]> {
         self.link.server.fault.get()?.change.get().cloned()
     }

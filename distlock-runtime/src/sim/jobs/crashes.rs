@@ -51,8 +51,8 @@ impl World {
         }
     }
 
-    /// Runs `command` in a process that crashes after `steps`. Returns whether it crashed before
-    /// the command finished.
+    /// Runs `command` in a process that crashes after `steps` task polls. Returns whether the
+    /// process crashed before the command finished.
     async fn crash_during<F>(&self, steps: u64, command: impl FnOnce(LockManager) -> F) -> bool
     where
         F: Future<Output: Send> + Send + 'static,
@@ -125,8 +125,9 @@ fn a_job_survives_a_crash_while_it_is_being_triggered() {
         until(MINUTE).await;
         let trigger = async |locks: LockManager| locks.trigger_job("job").await.unwrap();
         let has_crashed = world.crash_during(steps, trigger).await;
-        // The triggered run must start promptly or not at all. If the operator's process crashed
-        // before announcing the trigger, the run must not start later along with a scheduled run.
+        // The triggered run must start promptly or not at all. The operator's process may crash
+        // before it has announced the trigger to the replicas. In that case, the triggered run must
+        // not start later, when the next scheduled run is due.
         let dues = world.dues_at(15).await;
         assert!(
             dues == [1, 10] || has_crashed && dues == [10],
@@ -146,7 +147,8 @@ fn a_job_survives_a_crash_while_it_is_being_triggered() {
 fn a_job_survives_a_crash_while_it_is_being_paused() {
     at_each_step(async |world, steps| {
         world.add_replica(0).await;
-        // Pause the job just as a run starts, so that both write to the job's state concurrently.
+        // Pause the job just as a run starts, so that the pause command and the run write to the
+        // job's state concurrently.
         until(EVERY).await;
         let pause = async |locks: LockManager| locks.pause_job("job", None).await.unwrap();
         let has_crashed = world.crash_during(steps, pause).await;

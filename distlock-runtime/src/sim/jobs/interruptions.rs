@@ -7,7 +7,8 @@ use super::*;
 use crate::{LockRequest, OnLost};
 
 impl World {
-    /// Starts a replica whose job has extra options, and whose runs take `time`.
+    /// Starts a replica whose runs take `time`. The `options` function configures the job's lock
+    /// request.
     async fn join_with(
         &self,
         options: fn(LockRequest) -> LockRequest,
@@ -24,9 +25,9 @@ impl World {
     }
 }
 
-/// The test freezes the replica at 50 ms intervals. Each round trip takes 100 ms, so this covers
-/// every request that is needed to start a run. The job uses `on_lost = finish`, so nothing would
-/// stop a run once it had started.
+/// Each case freezes the replica 50 ms later than the previous case. A round trip takes 100 ms, so
+/// the cases cover every request that is needed to start a run. The job uses `on_lost = finish`, so
+/// nothing would stop a run once it had started.
 #[test]
 fn a_frozen_replica_does_not_start_a_run_after_losing_its_lock() {
     const LATENCY: Duration = Duration::from_millis(50);

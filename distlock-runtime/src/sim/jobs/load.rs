@@ -1,4 +1,4 @@
-//! Tests how many requests a job's run takes, and what happens when more runs are due than the
+//! Tests how many requests it takes to run a job, and what happens when more runs are due than the
 //! store can handle.
 
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -7,7 +7,7 @@ use super::traps::script;
 use super::*;
 
 impl World {
-    /// Waits until `time`, and returns the number of requests since the previous call.
+    /// Waits until `time`, and returns the number of requests since this method was last called.
     async fn requests_until(&self, time: Duration) -> usize {
         until(time).await;
         self.server.requests.swap(0, Relaxed)
@@ -27,9 +27,9 @@ fn a_run_takes_six_requests_plus_two_per_extra_replica() {
             let requests = world.requests_until(270 * SECOND).await;
 
             // Expect one extra request whenever the job moves to another replica. The new replica
-            // has only inferred that the previous run happened, so it reads the job's state before
-            // it starts a run. The first run is never inferred, so a move right after it costs
-            // nothing extra.
+            // has inferred that the previous run happened, but hasn't confirmed it, so it reads the
+            // job's state before it starts a run. Replicas never infer the first run, so a move
+            // between the first and second runs needs no extra request.
             let runs = world.runs();
             let changes = runs
                 .windows(2)
@@ -41,8 +41,8 @@ fn a_run_takes_six_requests_plus_two_per_extra_replica() {
     }
 }
 
-/// Runs `jobs` no-op jobs that are due every second. Returns how often each job ran in ten seconds,
-/// and the worst latency of an ordinary lock during that time.
+/// Runs `jobs` no-op jobs that are due every second. Returns how many times each job ran in ten
+/// seconds, and the worst latency of an ordinary lock during that time.
 async fn under_load(world: &World, jobs: usize) -> (Vec<u32>, Duration) {
     let Replica { process, locks } = world.process(0, 0).await;
     let runs: Vec<_> = (0..jobs).map(|_| Arc::new(AtomicU32::new(0))).collect();

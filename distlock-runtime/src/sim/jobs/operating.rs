@@ -231,7 +231,8 @@ fn a_timed_pause_expires_automatically() {
     });
 }
 
-/// The runs are dropped even though no replica was up to skip them during the pause.
+/// The missed runs are dropped, even though no replica was running during the pause to record them
+/// as skipped.
 #[test]
 fn runs_missed_during_a_pause_are_not_caught_up() {
     script(async |world| {

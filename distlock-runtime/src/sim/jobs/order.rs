@@ -8,8 +8,8 @@ fn each_minute() -> (Schedule, Duration) {
     (Schedule::every(MINUTE), SECOND)
 }
 
-/// The second replica's clock is so far behind that runs from before the job's first run become due
-/// on it.
+/// The second replica's clock is several minutes behind. By that clock, runs become due that are
+/// older than the job's first run.
 #[test]
 fn a_replica_with_a_slow_clock_does_not_start_runs_from_the_past() {
     script(async |world| {
@@ -102,8 +102,8 @@ fn a_run_in_the_history_is_not_repeated_after_its_outcome_is_lost() {
         let delete = async move |locks| older::delete_record(&locks, &key).await;
         assert!(world.operate(delete).await);
 
-        // This replica's clock is 20 s behind, so the run that has just finished is about to become
-        // due on it.
+        // This replica's clock is 20 s behind. By that clock, the run that has just finished is
+        // about to become due.
         world.start(1, -20, each_minute(), || Ok(())).await;
         until(100 * SECOND).await;
         assert_eq!(world.dues_at(1).await, [1]);

@@ -38,7 +38,8 @@ fn a_standby_takes_over_after_each_shutdown_or_crash() {
             assert_eq!(terms.lock().unwrap().len(), expected);
         }
 
-        // The leader's lease hasn't been renewed yet, so it expires one ttl after its term began.
+        // The leader's lease hasn't been renewed yet, so it expires one ttl after the leader's term
+        // began.
         leader().process.crash();
         sleep(MINUTE).await;
         let [.., (_, crashed), (_, next)] = terms.lock().unwrap()[..] else {
@@ -100,8 +101,8 @@ fn other_waiters_for_the_jobs_lock_do_not_starve_its_next_run() {
                 .await;
         }
 
-        // Once the first run has finished, one of these callers is always waiting for the job's
-        // lock.
+        // Start competing callers after the first run has finished. From then on, at least one of
+        // them is always waiting for the job's lock.
         until(6 * MINUTE).await;
         for name in 2..5 {
             let Replica { process, locks } = world.process(name, 0).await;

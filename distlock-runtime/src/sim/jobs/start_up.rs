@@ -1,5 +1,6 @@
 //! Tests that registering many jobs doesn't delay the runs that are due. A replica registers its
-//! jobs at startup, and again in each *era*, which is a period of 100 days.
+//! jobs at startup, and registers them again every 100 days. Each 100-day period is called an
+//! *era*.
 
 use futures_util::FutureExt;
 use serde_json::Value;
@@ -13,8 +14,8 @@ use crate::store::Store;
 /// The number of infrequent jobs. The simulated store needs several seconds to register them.
 const JOBS: usize = 1_000;
 
-/// The time from the start of the simulation until jobs next register again, which they do every
-/// 100 days.
+/// The time from the start of the simulation until the next era (100-day period) begins, and jobs
+/// are registered again.
 const UNTIL_NEW_ERA: Duration = Duration::from_secs(81 * 86_400);
 
 /// How late each run of the once-per-second job started.
@@ -50,8 +51,8 @@ impl World {
         delays
     }
 
-    /// Returns the era (the 100-day period) in which the last of the infrequent jobs was most
-    /// recently registered.
+    /// Reads the registration of the last infrequent job, and returns the era (the 100-day period)
+    /// in which it was written.
     async fn listed_era(&self) -> Value {
         let key = format!("job:{}%distlock.job", JOBS - 1);
         let read = async move |locks| get_or_save(&locks, &key, Value::Null).await;
@@ -103,9 +104,9 @@ fn due_runs_take_priority_over_the_periodic_re_registration_of_jobs() {
             .start_many(UNTIL_NEW_ERA.saturating_sub(30 * SECOND), PERIOD)
             .await;
 
-        // All runs can only finish within eight seconds if they take priority over registration.
-        // The simulated store can start 150 runs per second, but far fewer while jobs are
-        // registering.
+        // The runs become due at 30 s. They can all finish within eight seconds only if they take
+        // priority over registration. The simulated store can start 150 runs per second, but far
+        // fewer while jobs are being registered.
         until(38 * SECOND).await;
         for number in 0..JOBS {
             let key = format!("job:{number}@{}", (BEGINNING + UNTIL_NEW_ERA).as_secs());

@@ -192,7 +192,8 @@ fn a_long_backoff_is_not_reported_as_a_problem() {
         let job = (Schedule::every(PERIOD).attempts(10), SECOND);
         world.start(0, 0, job, || Err("no paper".to_owned())).await;
 
-        // The nine backoffs add up to 85 minutes, and the last one accounts for half of that.
+        // The nine delays between the ten attempts add up to 85 minutes. The last delay accounts
+        // for half of that time.
         let calm: Vec<_> = (0..85).map(|minute| (24 * 60 + minute, None)).collect();
         world.assert_problems(&calm).await;
         world

@@ -5,7 +5,7 @@ use super::traps::{hourly, script};
 use super::*;
 
 impl World {
-    /// Starts a replica without `max_hold` whose runs never finish.
+    /// Starts a replica whose runs never finish. The job has no `max_hold`.
     pub(super) async fn start_hanging(&self, name: usize, schedule: Schedule) -> Replica {
         let replica = self.process(name, 0).await;
         let runs = self.runs.clone();
@@ -21,8 +21,8 @@ impl World {
         replica
     }
 
-    /// Makes the run at minute 60 hang on one replica, and then starts a healthy replica. Returns
-    /// at the given `minute`, which is one minute after the healthy replica started.
+    /// Makes the run at minute 60 hang on one replica. Starts a healthy replica one minute before
+    /// `minute`, and then waits until `minute`.
     async fn hang_until(&self, schedule: Schedule, minute: u32) -> Replica {
         let hanging = self.start_hanging(0, schedule.clone()).await;
         until((minute - 1) * MINUTE).await;

@@ -98,7 +98,7 @@ fn a_run_completed_under_the_old_schedule_is_not_repeated_under_the_new_one() {
         let new = world.join(1, rare(), SECOND).await;
         until(730 * MINUTE).await;
         tokio::join!(old.shut_down(MINUTE), new.shut_down(MINUTE));
-        // By this time, the outcome saved under the hourly schedule has expired.
+        // By minute 1,200, the outcome that was saved under the hourly schedule has expired.
         until(1_200 * MINUTE).await;
         world.join(2, rare(), SECOND).await;
         assert_eq!(world.dues_at(1_210).await, [720]);

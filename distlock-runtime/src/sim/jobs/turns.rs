@@ -86,8 +86,8 @@ fn a_past_run_can_be_triggered_again_several_times_with_its_original_scheduled_t
         until(190 * MINUTE).await;
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Running);
         assert_eq!(world.redo(HOUR).await.unwrap().outcome, JobOutcome::Queued);
-        // A trigger for any other scheduled time is rejected. Otherwise it would be merged with the
-        // queued run, which processes a different period.
+        // A trigger for any other scheduled time is rejected. If it were accepted, it would be
+        // merged with the queued run, which processes a different period.
         assert!(world.redo(2 * HOUR).await.unwrap_err().is_busy());
         assert!(world.trigger().await.unwrap_err().is_busy());
         for wrong in [HOUR + SECOND, 4 * HOUR] {

@@ -1,6 +1,6 @@
-//! Simulates group commit as lock managers see it on PostgreSQL and Redis. The requests in a batch
-//! are delayed or lost together, and a release may overtake an acquisition. A cancelled request is
-//! dropped from its batch, unless the batch has already been sent.
+//! Simulates how the PostgreSQL and Redis stores batch requests (group commit). The requests in a
+//! batch are delayed or lost together, and a release may overtake an acquisition. A cancelled
+//! request is dropped from its batch, unless the batch has already been sent.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use super::{Link, Server};
 use crate::sim::{beside, here, thread};
 use crate::store::StoreError;
 
-/// One in this many batches is rolled back after [`LOCK_TIMEOUT`].
+/// On average, one batch in `ROLLED_BACK` is rolled back after [`LOCK_TIMEOUT`].
 const ROLLED_BACK: u8 = 10;
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -27,7 +27,7 @@ pub(crate) enum Kind {
 
 #[derive(Default)]
 pub(crate) struct Batches {
-    /// The connection pool of each thread of each process.
+    /// The connection pools, indexed by process and thread.
     pools: Mutex<BTreeMap<(usize, usize), Arc<Pool>>>,
     /// The number of requests that shared a batch with other requests.
     pub(crate) members: AtomicUsize,
@@ -89,7 +89,8 @@ impl Link {
         }
     }
 
-    /// Waits for a free connection and sends the batch. Requests can join the batch until then.
+    /// Waits for a free connection, and then sends the batch. Other requests can join the batch
+    /// during the wait.
     async fn send_open_batch(self, pool: Arc<Pool>, kind: Kind) {
         let _connection = pool.connections.acquire().await.unwrap();
         let members = std::mem::take(&mut pool.open.lock().unwrap()[kind as usize]);

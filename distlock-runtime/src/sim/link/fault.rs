@@ -14,7 +14,7 @@ use crate::store::Store;
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) enum Fault {
     Lost,
-    /// The server applies the request, and its reply is lost.
+    /// The server applies the request, but the reply is lost.
     Unanswered,
     /// The request is delayed until the server has applied this many other requests.
     Late(usize),

@@ -82,7 +82,8 @@ fn the_first_call_after_an_idle_period_succeeds_even_if_the_reply_takes_longer_t
         store.delay(ms(700));
         call().await.unwrap();
 
-        // In an outage, only the first call after an idle period takes longer than its `wait`.
+        // During an outage, the first call after an idle period may take longer than its `wait`.
+        // Later calls must fail promptly.
         tokio::time::sleep(ms(20_000)).await;
         store.pause(true);
         for limit in [1_200, 300, 300] {

@@ -20,8 +20,8 @@ fn assert_in_doubt(outcome: &Result<(), LockError>) {
     );
 }
 
-/// An in-doubt period is short if it is less than 10 × (`ttl` + `settle`). All times in the test
-/// cases are in seconds.
+/// The retention (`keep`) is considered short if it is less than 10 × (`ttl` + `settle`). All times
+/// in the test cases are in seconds.
 #[test]
 fn a_key_with_a_short_retention_stays_in_doubt_for_an_extra_ttl_plus_the_settle_time() {
     for (keep, settle, lasts) in [(60, 300, 390), (399, 10, 439), (400, 10, 400)] {
@@ -44,8 +44,8 @@ fn after_a_crash_the_time_a_key_stays_in_doubt_is_measured_from_the_attempts_dea
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(600 * SECOND).at_most_once();
 
-        // Drop the writes that would record the end of the attempt, so that it looks like a crash
-        // to the store.
+        // Drop the writes that would record the end of the attempt. To the store, the call then
+        // appears to have crashed.
         let first = pay().run(async {
             store.lose_all(|method, _| method == "replace_result");
             fail_after(30 * SECOND).await

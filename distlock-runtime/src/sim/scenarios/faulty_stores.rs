@@ -13,7 +13,7 @@ use crate::{FencingToken, MemoryStore, Severity};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// Replies to a call's first attempt only after its ttl has passed.
+    /// Delays the reply to a call's first acquire attempt until the lock's ttl has passed.
     LateGrant,
     /// Panics in two out of three batches.
     Panics,
@@ -28,12 +28,13 @@ enum Fault {
     /// Rejects every renewal that includes a result.
     RefusesResults,
     /// Keeps the lock held after the first release, and asks the caller to send the release again.
-    /// This mimics a delayed request that has reacquired the lock.
+    /// This mimics a delayed acquire request that arrives after the release and takes the lock
+    /// again.
     Unsettled,
     SilentQueue,
     /// Never replies to a result lookup.
     SilentResults,
-    /// Gives each lock this fencing token.
+    /// Returns this fencing token for every lock.
     FixedToken(Option<FencingToken>),
 }
 

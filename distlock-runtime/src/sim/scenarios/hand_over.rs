@@ -12,8 +12,8 @@ use crate::sim::here;
 use crate::store::{Lock, Store};
 use crate::{LockGuard, OnLost};
 
-/// Returns whether a local waiter takes over the holder's lease after `release` has run. The waiter
-/// uses `on_lost = finish`, so nothing would stop it once it has started.
+/// Runs `release`, and returns whether a waiter in the same process took over the holder's lease.
+/// The waiter uses `on_lost = finish`, so nothing would stop its function once it had started.
 async fn is_handed_over(locks: &LockManager, release: impl AsyncFnOnce(LockGuard)) -> bool {
     let request = || {
         locks

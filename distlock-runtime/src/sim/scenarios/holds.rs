@@ -68,7 +68,8 @@ fn a_semaphore_with_min_hold_acts_as_a_rate_limiter() {
 
 #[test]
 fn a_shutdown_neither_waits_for_min_hold_nor_cuts_it_short() {
-    // The function finishes before the shutdown, finishes during it, or is stopped at its deadline.
+    // The three cases are a function that finishes before the shutdown, one that finishes during
+    // the shutdown, and one that is stopped at the shutdown's deadline.
     for (work_millis, end_of_shutdown) in [(0, 1_000), (1_500, 1_500), (60_000, 3_000)] {
         for permits in [None, Some(1)] {
             scenario(async |locks, store| {

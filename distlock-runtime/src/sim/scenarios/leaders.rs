@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::OnLost;
 
-/// Leads until a shutdown, and then cleans up for a second.
+/// Acts as the leader until a shutdown begins, and then spends one second cleaning up.
 async fn lead(locks: &LockManager, terms: &RefCell<Vec<Duration>>) -> Option<Duration> {
     let task = |lease: crate::Lease| async move {
         terms.borrow_mut().push(age());

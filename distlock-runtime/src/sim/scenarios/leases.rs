@@ -54,7 +54,7 @@ fn a_lease_survives_an_outage_that_ends_before_it_expires() {
 
 /// Makes the store fail just before a renewal, when the lease has the least time left.
 async fn fail_before_a_renewal(lease: &Lease, store: &TestStore) {
-    // The first renewal happens at a random time, and later ones follow every third of the ttl.
+    // The first renewal happens at a random time. After that, the lease is renewed every `ttl / 3`.
     sleep(ms(10_001)).await;
     sleep(lease.remaining().saturating_sub(LEAST_LEFT)).await;
     store.fail(u32::MAX);

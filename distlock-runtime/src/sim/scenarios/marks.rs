@@ -1,5 +1,5 @@
-//! Tests that on a slow store, an at-most-once call keeps its lock just like any other call, and
-//! deletes its in-progress marker in time.
+//! Tests at-most-once calls on a slow store. They must keep their locks just as other calls do, and
+//! must delete their in-progress markers in time.
 //!
 //! The marker, which the code calls a *mark*, records in the store that an attempt has started. It
 //! contains a deadline, after which other calls assume that the attempt has stopped.
@@ -88,8 +88,8 @@ fn an_hour_long_call_rewrites_its_at_most_once_marker_only_a_few_times() {
     });
 }
 
-/// A call must stop before the deadline in its at-most-once marker. If it kept running, the next
-/// lock holder would wrongly assume that it had already finished.
+/// A call must stop before the deadline in its at-most-once marker. If the call kept running past
+/// that deadline, the next lock holder would wrongly assume that the call had finished.
 #[test]
 fn an_at_most_once_call_stops_if_it_cannot_extend_its_deadline() {
     with_slow_store(async |locks, store| {

@@ -62,8 +62,8 @@ fn only_pings_are_sent_to_a_store_that_is_down() {
     });
 }
 
-/// Replies are delayed by just under half the ttl. A longer delay would lose the lock, because a
-/// renewal isn't sent until the previous one has completed.
+/// Replies are delayed by just under half the ttl. With a longer delay, the lease would expire,
+/// because a renewal isn't sent until the previous one has completed.
 #[test]
 fn a_renewal_waits_for_a_slow_reply_as_long_as_the_lease_is_valid() {
     with_slow_store(async |locks, store| {
@@ -295,8 +295,8 @@ fn save_result(locks: &LockManager) -> impl Future<Output = Result<(), LockError
 fn the_watchdog_renews_a_lease_until_its_result_is_saved() {
     with_slow_store(async |locks, store| {
         // Drop every request that saves a result. After each failed save, the call sends its own
-        // renewal with a short timeout. Drop those too, so that only the watchdog's renewals
-        // arrive.
+        // renewal with a short timeout. Drop those renewals too, so that only the watchdog's
+        // renewals reach the store.
         store.lose_all(|method, lock| {
             lock.save.is_some() || method == "renew" && lock.timeout <= ms(1_000)
         });

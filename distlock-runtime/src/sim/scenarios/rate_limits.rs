@@ -18,7 +18,8 @@ async fn assert_released_at(store: &TestStore, end: Duration) {
     assert!((end..end + ms(100)).contains(&age()), "{:?}", age());
 }
 
-/// The lease is shortened so that it would expire one second after the release.
+/// The call shortens its lease so that the lease would expire one second after `min_hold` ends. The
+/// permit must be released before that.
 #[test]
 fn a_permit_is_released_as_soon_as_min_hold_has_passed() {
     scenario(async |locks, store| {

@@ -1,5 +1,5 @@
-//! Tests how often and for how long a retry calls `recover` to search for an earlier attempt's
-//! charge. Like a real clock, the simulated clock advances each time it is read.
+//! Tests how often, and for how long, a retry calls `recover` to look for a charge made by an
+//! earlier attempt. Like a real clock, the simulated clock advances each time it is read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -146,7 +146,8 @@ fn a_retry_finds_a_charge_that_appears_just_before_max_hold_expires() {
     });
 }
 
-/// The time is limited either by a short `wait`, or by a lock that isn't renewed.
+/// The retry runs out of time either because its `wait` is short, or because its lock isn't
+/// renewed.
 #[test]
 fn a_retry_stops_looking_for_the_charge_when_it_runs_out_of_time() {
     for is_renewed in [true, false] {
@@ -174,8 +175,8 @@ fn a_retry_ignores_its_max_hold_when_nested_in_a_call_that_holds_the_same_lock()
     });
 }
 
-/// The store rounds remaining times up to whole seconds. For a full second, it therefore appears
-/// that 2 ms of the settle time are left.
+/// The store rounds remaining times up to whole seconds. As a result, the retry calculates for a
+/// full second that 2 ms of the settle time are left.
 #[test]
 fn a_store_that_rounds_times_to_seconds_does_not_cause_a_burst_of_lookups() {
     with_polled_store(async |locks, store| {

@@ -5,8 +5,8 @@ use tokio::time::sleep;
 use super::slow_store::with_slow_store;
 use super::*;
 
-/// Tries the lock managers in turn until one acquires the lock, sleeping for each error's
-/// `retry_after`. Returns those delays in seconds.
+/// Tries each lock manager in turn until one acquires the lock. After each error, sleeps for the
+/// error's `retry_after`. Returns those delays in seconds.
 async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
     let mut pauses = Vec::new();
     for locks in replicas.iter().cycle() {

@@ -15,8 +15,9 @@ async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
     request.idempotent(KEEP).run(async { Ok(receipt) }).await
 }
 
-/// Pays with receipt 1 and retains the lock, as `Lease::spawn_blocking` does, so the result is
-/// saved separately from the release.
+/// Simulates a payment that returns receipt number 1. The payment retains its lock, as
+/// `Lease::spawn_blocking` does. The result is therefore saved in its own request, rather than in
+/// the request that releases the lock.
 async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
     let mut retentions = Vec::new();
     let retain = async {
@@ -138,7 +139,8 @@ fn a_nested_call_reports_a_lost_lock_if_its_save_is_rejected() {
             Ok(())
         };
 
-        // The outer function keeps running, so that it can check the outcome of the nested call.
+        // Use `OnLost::Finish` so that the outer function keeps running after the lock is lost, and
+        // can check the outcome of the nested call.
         let outer = locks.lock("k").on_lost(OnLost::Finish).run(async {
             let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
             assert_eq!(loss(nested).await.0, LostReason::Gone);

@@ -37,7 +37,8 @@ impl Recorder {
         (builder.build().await.unwrap(), recorder)
     }
 
-    /// Returns the keys of each request. `wait a` means that the call joined the queue for `a`.
+    /// Returns a comma-separated list of the requests, showing the keys of each one. `wait a` means
+    /// that the call joined the queue for `a`.
     fn requests(&self) -> String {
         self.requests.lock().unwrap().join(", ")
     }
@@ -189,8 +190,8 @@ fn an_unanswered_multi_key_request_leaves_no_locks_behind() {
     });
 }
 
-/// After a reply is lost, the cleanup releases key `a`. The call must therefore acquire `a` again
-/// with a new token.
+/// When a reply is lost, the call cleans up by releasing key `a`. It must therefore acquire `a`
+/// again with a new token.
 #[test]
 fn a_multi_key_call_starts_over_if_a_key_is_busy_after_a_lost_reply() {
     scenario(async |other, store| {

@@ -90,7 +90,7 @@ fn holders_can_acquire_more_locks_during_shutdown() {
     });
 }
 
-/// This only applies to a guard that was acquired before the shutdown began.
+/// The task is only allowed to do this if it acquired the guard before the shutdown began.
 #[test]
 fn a_task_that_holds_a_guard_can_acquire_more_locks_during_shutdown() {
     scenario(async |locks, _| {
@@ -123,7 +123,7 @@ fn a_task_that_holds_a_guard_can_acquire_more_locks_during_shutdown() {
     });
 }
 
-/// Returns one request for each way of waiting for the `busy` lock.
+/// Returns three requests that each wait for the `busy` lock in a different way.
 fn patient(locks: &LockManager) -> [LockRequest; 3] {
     let wait = ms(60_000);
     [

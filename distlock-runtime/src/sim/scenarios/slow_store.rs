@@ -27,11 +27,11 @@ pub(super) struct SlowStore {
     is_paused: watch::Sender<bool>,
     processor: Arc<tokio::sync::Mutex<()>>,
     latency: Arc<Mutex<Duration>>,
-    /// The name of a store method. The next request for that method is dropped.
+    /// If this is set, the next request to the store method with this name is dropped.
     lost: Arc<Mutex<Option<&'static str>>>,
     /// Selects additional requests to drop.
     loses: Arc<Mutex<Option<Filter>>>,
-    /// How long each of the next `replace_result` requests takes to arrive.
+    /// The delays for upcoming `replace_result` requests, in order.
     write_delays: Arc<Mutex<VecDeque<Duration>>>,
     /// The method and the token of each request.
     requests: Arc<Mutex<Vec<(&'static str, String)>>>,
@@ -80,7 +80,8 @@ impl SlowStore {
         self.write_delays.lock().unwrap().extend(delays);
     }
 
-    /// Checks the store directly, bypassing any requests in flight.
+    /// Returns whether `key` has a saved result. This reads the store directly, without waiting for
+    /// requests in flight.
     #[cfg(feature = "idempotent")]
     pub(super) fn has_result(&self, key: &str) -> bool {
         now(self.memory.result(Lock::new(key, "", ms(0))))

@@ -52,7 +52,7 @@ fn function_does_not_start_if_the_lock_is_lost_during_recover() {
         assert_eq!(loss(retry).await.0, LostReason::Gone);
 
         // The key must still be in doubt, because a call that has lost its lock isn't allowed to
-        // clear that state.
+        // clear an in-doubt key.
         let next = pay().run(work(ms(0))).await;
         assert!(matches!(next, Err(LockError::InDoubt { .. })), "{next:?}");
     });

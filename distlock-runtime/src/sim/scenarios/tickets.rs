@@ -11,8 +11,8 @@ use crate::Ticket;
 use crate::sim::link::fault::{Fault, PlannedFault};
 use crate::sim::link::{Link, Server};
 
-/// The duration of a suspension. If a lock is free before this time has passed, it must have been
-/// released.
+/// How long a lock stays suspended. If the lock is free any earlier, it must have been released,
+/// because it can't have expired.
 const HOLD: Duration = ms(600_000);
 
 async fn suspend(locks: &LockManager, duration: Duration) -> Ticket {
@@ -218,10 +218,10 @@ fn suspending_a_lock_fails_while_a_blocking_closure_keeps_it_held() {
     });
 }
 
-/// The faults include an acquire request that is delayed until after the lock has been suspended,
-/// resumed and released.
-///
 /// Whichever request fails, the work must start only once, and no lock may leak.
+///
+/// In one of the cases, the acquire request is delayed until after the lock has been suspended,
+/// resumed and released.
 #[test]
 fn suspend_and_resume_survive_a_fault_in_any_request() {
     let late = (1..=8).map(Fault::Late);

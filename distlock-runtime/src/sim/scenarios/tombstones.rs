@@ -1,5 +1,5 @@
-//! Tests what happens when a write that should replace a tombstone arrives after its call has
-//! finished.
+//! Tests what happens when a call's write to replace a tombstone is delayed until after the call
+//! has finished.
 //!
 //! An at-most-once call records its attempt by writing an in-progress marker (a *mark*) to the
 //! store. When the marker is cleared, a *tombstone* replaces it, so that a delayed write can't
@@ -22,7 +22,8 @@ async fn pay(
     request.at_most_once().run(body).await
 }
 
-/// Drops a call after 100 ms, and waits until its delayed write has arrived.
+/// Starts a call, drops it after 100 ms, and then waits until the call's delayed write has reached
+/// the store.
 async fn cancel_before_the_function(locks: &LockManager) {
     let call = pay(locks, async { panic!("the function has started") });
     timeout(ms(100), call).await.unwrap_err();

@@ -42,8 +42,9 @@ async fn the_result_is_saved_even_if_the_inner_lock_is_lost() {
     assert_eq!(locks.scope(pay(&store, &charges)).await.unwrap(), 0);
 }
 
-/// The call is interrupted by losing a lock or by being dropped. This happens after the function
-/// has returned, while the lock of the lower attribute is still being released.
+/// The call is interrupted either because it loses a lock or because it is dropped. The
+/// interruption happens after the function has returned, while the inner lock is still being
+/// released.
 #[tokio::test(start_paused = true)]
 async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock() {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", skip(receipt), at_most_once)]
@@ -189,8 +190,8 @@ async fn a_busy_inner_lock_does_not_emit_an_in_doubt_event() {
     );
 }
 
-/// One of the two locks is lost while `recover` runs for the other key. The function must not
-/// start, because with `on_lost = finish`, nothing would stop it afterwards.
+/// The call loses the request's lock while `recover` is running for the order's key. The function
+/// must not start, because with `on_lost = finish`, nothing would stop it afterwards.
 #[tokio::test(start_paused = true)]
 async fn the_function_does_not_start_if_its_other_lock_is_lost_during_recovery() {
     #[distributed_lock(
@@ -212,7 +213,7 @@ async fn the_function_does_not_start_if_its_other_lock_is_lost_during_recovery()
     }
 
     let (store, locks, _) = start().await;
-    // Let the watchdog start, so that it is notified of the loss.
+    // Give the watchdog time to start, so that it is notified when the lock is lost.
     sleep(SECOND).await;
 
     locks.scope(pay(&store, 1, 1)).await.unwrap_err();

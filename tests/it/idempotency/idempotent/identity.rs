@@ -21,7 +21,7 @@ async fn is_another_request<T: Debug>(
     );
 }
 
-/// Event handlers that have the same method name on two different types.
+/// Two event handler types whose methods have the same name.
 mod handlers {
     use super::*;
 

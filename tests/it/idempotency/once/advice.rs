@@ -1,5 +1,5 @@
-//! Tests that following the advice in each warning and error literally never makes a call return a
-//! wrong `Ok` value. The messages are in `tests/ui/fail`.
+//! Tests the advice that warnings and errors give. Following that advice literally must never make
+//! a call return a wrong `Ok` value. The messages are in `tests/ui/fail`.
 #![deny(deprecated)]
 #![allow(
     unused_variables,

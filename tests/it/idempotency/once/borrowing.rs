@@ -1,5 +1,5 @@
-//! Tests `#[once]` functions that borrow their parameters, and the effect of wrapping their callers
-//! in `finish_on_drop`.
+//! Tests `#[once]` functions that borrow their parameters, both with and without `finish_on_drop`
+//! around the caller.
 
 use std::sync::Mutex;
 
@@ -60,8 +60,8 @@ impl Payments for Shop {
     }
 }
 
-/// Handles a request. It does some work before the payment and some after it, and then sends an
-/// email under another lock.
+/// Handles a request: checks the order, pays for it, books it, and then sends an email under
+/// another lock.
 async fn request(shop: Arc<Shop>) -> Result<(), LockError> {
     let id = String::from("1");
     shop.step("check").await;
@@ -260,8 +260,8 @@ async fn a_call_interrupted_by_runtime_shutdown_is_logged() {
     assert!(errors.concat().contains("runtime shut down"), "{errors:?}");
 }
 
-/// The function's future is `'static` only because of a supertrait, which the attribute macro can't
-/// see.
+/// The function's future is `'static` only because `Owned` has a `'static` bound, which the
+/// attribute macro can't see.
 #[tokio::test(start_paused = true)]
 async fn a_generic_function_with_owned_parameters_finishes_when_its_call_is_dropped() {
     trait Owned: AsRef<Shop> + Send + Sync + 'static {}

@@ -88,8 +88,8 @@ async fn the_crash_test_detects_a_recover_function_that_leaves_the_work_incomple
     );
 }
 
-/// Each state lists the number of charges, the number of bookings, and whether the key is free, is
-/// in doubt or has a result.
+/// Each expected state is a tuple of the number of charges, the number of bookings, and the state
+/// of the key (free, in doubt, or with a saved result).
 #[rstest::rstest]
 #[case::success(false, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt"), (1, 1, "doubt"), (1, 1, "result")])]
 #[case::error(true, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt")])]

@@ -12,8 +12,9 @@ use tracing::Level;
 use super::*;
 use crate::events::{capture_logs, logs_containing};
 
-/// Defines and calls one version of the `pay` function, which returns the line number of the call.
-/// Extra attribute arguments go before the `;`.
+/// Defines and calls one version of the `pay` function. The function returns the line number of the
+/// macro invocation, which shows which version produced a result. Extra attribute arguments go
+/// before the `;`.
 macro_rules! pay {
     ($locks:expr, $($more:ident $arguments:tt)?; $($name:ident: $type:ty = $value:expr),*) => {{
         #[once(key = "order:<id>", name = "pay" $(, $more $arguments)?)]
@@ -183,8 +184,8 @@ async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
     assert_differs_in(retry(900).await, "cents");
 }
 
-/// Versions of distlock at commit `2e3d392` stored a single hash for the tuple of all parameters.
-/// The test creates such a record by passing an explicit `fingerprint`.
+/// At commit `2e3d392`, distlock stored a single hash for the tuple of all parameters. The test
+/// creates such a record by passing an explicit `fingerprint`.
 #[tokio::test]
 async fn a_record_without_parameter_names_is_compared_by_position() {
     let locks = LockManager::in_memory();

@@ -1,5 +1,5 @@
-//! Tests an hourly job that recovers in-doubt orders that no client retries. The tests cover
-//! several kinds of functions and order IDs.
+//! Tests an hourly job that recovers orders which are left in doubt because no client retries them.
+//! The tests cover several kinds of functions and order IDs.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -93,8 +93,8 @@ async fn max_hold_still_limits_a_rerun() {
     assert_eq!(start.elapsed().as_secs(), (SEARCH + 6 * SECOND).as_secs());
 }
 
-/// Recovery leaves too little of the outer call's `max_hold` to rerun the work. That limit can't be
-/// extended, so the call fails with a retryable error and the next call does the work.
+/// After recovery, too little of the outer call's `max_hold` is left to rerun the work. The inner
+/// call can't extend that limit, so it fails with a retryable error. The next call does the work.
 #[rstest::rstest]
 #[tokio::test(start_paused = true)]
 async fn a_retry_fails_without_rerunning_if_recovery_uses_up_most_of_the_outer_max_hold(
@@ -156,7 +156,8 @@ async fn a_recovered_value_is_reported_as_replayed_only_if_it_replaces_a_saved_r
         (receipt.ok(), is_replayed)
     };
 
-    // Recovering an interrupted attempt isn't a replay, because no caller has seen its result.
+    // A result that is recovered from an interrupted attempt isn't reported as a replay, because no
+    // caller has seen that result before.
     assert_eq!(retry(1, Err(())).await, (None, false));
     assert_eq!(retry(1, Ok(Some(7))).await, (Some(7), false));
 

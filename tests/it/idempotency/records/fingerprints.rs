@@ -37,8 +37,9 @@ async fn are_equal(locks: &LockManager, first: impl Serialize, retry: impl Seria
     replays(locks, retry).await
 }
 
-/// Generates a random JSON value whose objects have no null members. Its strings come from a short
-/// list and mimic JSON punctuation, so that many of the values are nearly equal.
+/// Generates a random JSON value whose objects have no null members. The strings come from a short
+/// list and mimic JSON punctuation, so that many of the generated values serialize to nearly the
+/// same text.
 fn generate(random: &mut Rng, depth: u8) -> Value {
     let text = |random: &mut Rng| {
         random
@@ -63,8 +64,8 @@ fn generate(random: &mut Rng, depth: u8) -> Value {
     }
 }
 
-/// Serializes the members of each object in random order, as `preserve_order` might, and adds a
-/// null member.
+/// Serializes the members of each object in random order, and adds a null member. The order can
+/// also vary in practice if `serde_json`'s `preserve_order` feature is enabled.
 struct Permuted<'a>(&'a Value, u64);
 
 impl Serialize for Permuted<'_> {

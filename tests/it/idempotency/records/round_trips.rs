@@ -1,5 +1,5 @@
-//! Tests that a result is either replayed unchanged, or reported by the first call as impossible to
-//! save.
+//! Tests that a result is always replayed unchanged. If that isn't possible, the first call must
+//! report that the result can't be saved.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -118,7 +118,7 @@ async fn a_result_is_reported_as_unsaved_if_and_only_if_it_does_not_round_trip()
     );
 }
 
-/// `Cow` is exempt, because a borrowed value always deserializes as an owned one.
+/// `Cow` is exempt from the check, because `Cow::Borrowed` always deserializes as `Cow::Owned`.
 #[tokio::test]
 async fn a_result_fails_the_round_trip_check_if_its_enum_variant_changes() {
     let locks = LockManager::in_memory();
