@@ -1,10 +1,10 @@
 //! Tests that batched requests get the same responses, and leave the same data in the store, as
 //! requests that are sent one by one.
 //!
-//! Each random seed produces one "walk", which consists of [`LANES`] independent sequences of
-//! random requests. Such a sequence is called a lane, and has its own keys. In each round, all
-//! lanes send their next requests concurrently, so that the requests are batched. The same requests
-//! are then sent one by one, using a second set of keys.
+//! The test runs [`LANES`] independent sequences of random requests, called lanes, each with its
+//! own keys. In each round, all lanes send their next requests concurrently, so that the requests
+//! are batched. The same requests are then sent one by one, using a second set of keys. A complete
+//! run with one random seed is called a walk.
 
 use std::iter::successors;
 use std::sync::Mutex;
@@ -26,8 +26,8 @@ const LANES: usize = 24;
 /// `Ask::Pay` requests.
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// The ttls that requests use. Both are long enough that nothing expires during the test, and they
-/// differ enough that the stored expiry shows which one was used.
+/// The two ttls that a request can use. Both are long enough that nothing expires during the test.
+/// They are also far apart, so we can tell from a stored expiry time which ttl was used.
 const TIMES: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(36_000)];
 
 /// The lock mode of each group of callers. Each group has [`GROUP`] callers.
@@ -55,7 +55,7 @@ struct Request {
     ask: Ask,
     caller: usize,
     keys: &'static [&'static str],
-    /// The ttl, which is also how long a result is kept.
+    /// The lock's ttl. If the request saves a result, this is also the result's retention period.
     time: Duration,
 }
 
@@ -73,7 +73,8 @@ enum Ask {
         old: Option<String>,
         new: String,
     },
-    /// A complete at-most-once call. No other request writes an in-progress marker.
+    /// A complete at-most-once call. This is the only kind of request that writes an in-progress
+    /// marker.
     Pay {
         receipt: Option<u32>,
     },
@@ -109,8 +110,8 @@ impl Lane {
             }
             6 => Ask::Renew,
             7..=12 => {
-                // Most releases target a held lock, and come from either its holder or another
-                // caller.
+                // Usually, pick a lock that is held. The release is sent either by the lock's
+                // holder or by another caller.
                 if let Some(index) = random.choice(0..self.held.len()) {
                     request = self.held[index].clone();
                     if random.u8(..3) == 0 {
@@ -146,8 +147,8 @@ impl Lane {
     }
 }
 
-/// Returns one of a few possible results, chosen at random. One of them is too long for the store
-/// to include in its reply to an acquisition.
+/// Picks a random result from a small set. One result in the set is so long that the store can't
+/// include it in the reply to an acquisition.
 fn result(random: &mut Rng) -> String {
     match random.u8(..6) {
         5 => "long".repeat(3_000),
@@ -181,7 +182,7 @@ impl Request {
 struct Side<'a> {
     manager: &'a LockManager,
     prefix: String,
-    /// Whether to put several locks in one request, so that their release is batched too.
+    /// Whether to send several locks in one request, so that releases are batched as well.
     is_batched: bool,
 }
 
@@ -296,7 +297,7 @@ impl Side<'_> {
     }
 }
 
-/// A request about locks that the caller may already hold.
+/// What to do with locks that the caller may be holding.
 #[derive(Clone, Copy)]
 enum Held {
     Renew,
@@ -337,7 +338,7 @@ async fn walk(manager: &LockManager, seed: u64) -> usize {
 
     for _ in 0..ROUNDS {
         let round: Vec<_> = lanes.iter_mut().map(|it| it.draw(&mut random)).collect();
-        // A single task polls all requests, so they all become ready at the same time.
+        // Poll all requests from one task, so that they are submitted together and get batched.
         let answers = join_all(batched.iter().zip(&round).map(|(side, requests)| {
             join_all(requests.iter().map(async |it| (it, side.answer(it).await)))
         }));
@@ -360,9 +361,9 @@ async fn repeat_one_by_one(
     side: &Side<'_>,
     mut answered: Vec<(&Request, String)>,
 ) {
-    // Replay the granted acquisitions first, because the store may have processed the batch in any
-    // order. A refused acquisition changes no data, so the order only affects the details of its
-    // response.
+    // The store may have processed the batch in any order, so replay the granted acquisitions
+    // first. Refused acquisitions don't change any data, so replaying them later can only change
+    // the details in their responses.
     answered.sort_by_key(|(_, answer)| !answer.starts_with("granted"));
     let compared_parts = if answered.len() > 1 { 1 } else { 2 };
     let compared = |answer: &str| answer.split(':').take(compared_parts).collect::<String>();
@@ -417,7 +418,8 @@ async fn batched_and_single_requests_agree_on_postgres() {
     let server = options.start().await;
     compare(&server.url()).await;
 
-    // The log contains each statement with its parameters. The members of a batch are JSON objects.
+    // The server logs each statement with its parameters. A batch is sent as a list of JSON
+    // objects, so we can recognize it by `},{`.
     let log = server.log();
     let batches: Vec<_> = log.split("LOG:").filter(|it| it.contains("},{")).collect();
     for (name, part) in [

@@ -1,4 +1,5 @@
-//! Tests how the records of the file and MySQL stores behave after the store's clock is set back.
+//! Tests how the record store, which the file and MySQL stores are built on, behaves after its
+//! clock is set back.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -16,8 +17,8 @@ const SECOND: u64 = 1_000_000;
 const HOUR: u64 = 3_600 * SECOND;
 const NOON: u64 = 500_000 * HOUR;
 
-/// An in-memory table with a clock that the test sets by hand. To simulate a process that was
-/// paused while reading, the next read reports a time that is `lag` in the past.
+/// An in-memory table whose clock is controlled by the test. Setting `lag` makes the next read
+/// report a time that far in the past, which simulates a process that was paused during the read.
 #[derive(Debug, Default)]
 struct Table {
     rows: Mutex<HashMap<String, String>>,
@@ -107,7 +108,7 @@ async fn a_lease_keeps_its_remaining_time_when_the_clock_is_set_back() {
     assert_eq!(refusal(&store).await, None);
 }
 
-/// The saved result in the same record must be left unchanged.
+/// The record also contains a saved result, which `revoke` must leave unchanged.
 #[tokio::test]
 async fn revoke_shortens_an_old_format_lease_after_the_clock_is_set_back() {
     for role in ["holds", "waits"] {

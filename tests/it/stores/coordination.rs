@@ -30,8 +30,8 @@ use crate::calls::{FOREVER, SHORT_TTL, hold, release};
 use crate::events::SECRET;
 use crate::fixture::{LONG, TIMEOUT};
 
-/// Returns a builder with long timeouts. It keeps the default ttl, which is short enough for
-/// ZooKeeper's default configuration.
+/// Returns a builder with long timeouts. The ttl is left at its default, which is within the limit
+/// of a ZooKeeper server with default settings.
 fn builder(url: impl Into<String>) -> LockManagerBuilder {
     LockManager::builder()
         .url(url)
@@ -70,9 +70,9 @@ async fn pay(locks: &LockManager, key: &str, receipt: String) -> Result<String, 
         .await
 }
 
-/// Asserts that each fencing token is greater than the current time in microseconds. Redis and
-/// PostgreSQL derive their tokens from that time, so this keeps tokens increasing for an
-/// application that switches from one of those stores.
+/// Asserts that each fencing token is greater than the current Unix time in microseconds. On Redis
+/// and PostgreSQL, tokens are based on that timestamp, so this ensures that tokens keep increasing
+/// when an application migrates from one of those stores.
 async fn tokens_are_above_the_time(locks: &LockManager) {
     let mut last = 0;
     for _ in 0..2 {
@@ -97,8 +97,9 @@ async fn tokens_are_above_the_time(locks: &LockManager) {
     }
 }
 
-/// Asserts that another caller takes over a lock once its unreachable holder's ttl has passed. The
-/// holder can't remove its own node, and the server won't remove the node during the test.
+/// Asserts that when a holder is cut off from the store, another caller takes over the lock after
+/// the holder's ttl has passed. The new caller has to delete the old lock node itself, because the
+/// holder can't reach the server, and the server won't expire the node during the test.
 async fn a_silent_holder_is_evicted_after_its_ttl(address: &str, url_at: impl Fn(&str) -> String) {
     let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
     let (silent, other) = (
@@ -123,8 +124,8 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
         distlock::store::Lock::new("in-flight", "token", SHORT_TTL),
     );
     lock.timeout = LONG;
-    // On a slow machine, the original lease may expire before the renewal, or the renewed lease
-    // before the check. In that case, we retry the whole scenario.
+    // On a slow machine, the original lease may expire before it is renewed, or the renewed lease
+    // may expire before we check it. If either happens, we retry the whole scenario.
     let is_conclusive = async || {
         let (held, is_extended) = ([lock], std::sync::OnceLock::new());
         store.acquire(&held).await.unwrap();
@@ -152,8 +153,9 @@ async fn a_renewal_in_flight_keeps_its_node(locks: &LockManager) {
     eventually("a renewal that extends the lease in time", is_conclusive).await;
 }
 
-/// Asserts that locks, results and fencing tokens survive while each member is killed in turn. This
-/// takes down both the leader and the member that the client is connected to.
+/// Kills and restarts each member in turn, and asserts that locks, results and fencing tokens
+/// survive. Killing every member ensures that we hit both the leader and the member that the client
+/// is connected to.
 async fn locks_survive_each_member(quorum: &Quorum, url: &str) {
     let locks = builder(url)
         .connect_timeout(5 * TIMEOUT)
@@ -241,7 +243,7 @@ async fn excludes_both_ways(locks: &LockManager, peer: Command, callers: impl As
     let guard = hold(locks.lock("job")).await;
     let mut peer = Peer::start(peer).await;
     eventually("the peer to queue", async || callers().await == 2).await;
-    // Give the peer time to decide whether it holds the lock.
+    // Give the peer time to acquire the lock, in case it wrongly thinks that the lock is free.
     tokio::time::sleep(TIMEOUT).await;
     assert!(!peer.has_printed("acquired"));
     release(guard).await;

@@ -15,7 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 const TTL: Duration = Duration::from_secs(30);
 
-/// The delay of a request on a connection that never responds.
+/// A delay that is long enough to simulate a connection that never responds.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 #[tokio::test(start_paused = true)]
@@ -190,7 +190,8 @@ struct State {
 }
 
 impl Database {
-    /// Delays the next request of this kind for the key `k`. Pings read a different key.
+    /// Delays the next request of this kind for the key `k`. Pings aren't affected, because they
+    /// read a different key.
     fn delay_next(&self, request: Request, delay: Duration) {
         self.state.lock().unwrap().next_delay = Some((request, delay));
     }
@@ -245,7 +246,8 @@ impl Backend for Database {
         let state = self.state.clone();
         let key = key.to_owned();
 
-        // As on a network, the write arrives even if this future is dropped.
+        // Spawn the write so that it completes even if this future is dropped, just like a request
+        // that has already been sent over a network.
         let write = tokio::spawn(async move {
             sleep(delay).await;
             state.lock().unwrap().put_if(key, old, change.record)

@@ -59,8 +59,8 @@ async fn a_damaged_record_affects_only_its_own_key() {
     assert_eq!(pay(&locks, "order:1", 2).await.unwrap(), 1);
 }
 
-/// A power failure leaves an unsynced file empty or filled with zeros. The key can then be locked
-/// again, unless the file contained a result or a fencing token.
+/// A power failure can leave an unsynced file empty or filled with zeros. Locking the key
+/// afterwards must succeed, unless the file contained a result or a fencing token.
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
 async fn locking_fails_if_a_power_failure_wiped_a_file_with_a_result_or_fencing_token() {

@@ -38,9 +38,9 @@ async fn a_waiting_leader_candidate_sends_at_most_two_redis_commands_per_second(
         tokio::spawn(standby.lead(|_| pending::<()>()));
     }
 
-    // Start three instances of a service with the same job. The first run never finishes, so
-    // whenever the next run is due, one instance queues for the job's lock and another acts as its
-    // standby.
+    // Start three instances of a service with the same job. The first run never finishes. When the
+    // next run is due, the second instance queues for the job's lock, and the third acts as a
+    // standby for the second.
     for _ in 0..3 {
         let replica = builder(server.url())
             .trigger_poll(None)
@@ -94,8 +94,8 @@ async fn a_candidate_becomes_leader_even_if_the_reply_to_its_lock_request_is_los
     );
 }
 
-/// The lock manager's connections were closed while it was idle, so it has to reopen the connection
-/// for renewals before the server fills up.
+/// The lock manager's connections are closed while it is idle. It must reopen its renewal
+/// connection early, before the server reaches `maxclients`.
 #[tokio::test]
 async fn a_lock_is_renewed_even_if_redis_reaches_maxclients() {
     let server = Server::start().await;
@@ -177,8 +177,8 @@ async fn assert_few_bytes(proxy: &Proxy, url: &str) {
     .await;
 }
 
-/// A waiting standby must not write, because every write and every row lock uses up a transaction
-/// ID, and leaves a row version behind while a snapshot is open.
+/// A waiting standby must not write or lock rows. Every write and row lock uses up a transaction
+/// ID. It also leaves an old row version behind, which can't be vacuumed while a snapshot is open.
 #[cfg(feature = "postgres")]
 #[tokio::test]
 async fn a_waiting_leader_candidate_writes_nothing_to_postgres() {

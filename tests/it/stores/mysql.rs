@@ -49,8 +49,8 @@ async fn migrate_creates_a_table_in_which_similar_keys_do_not_collide() {
     }
     crate::manager::config::prefixes_are_apart(&server.url()).await;
 
-    // A read-only user can inspect locks. A user who could acquire a lock but not release it is
-    // rejected.
+    // Check that a read-only user can inspect locks, and that distlock rejects a user who has
+    // enough privileges to acquire a lock but not to release it.
     server
         .run("CREATE USER few; GRANT SELECT ON shop.distlock_records TO few")
         .await;
@@ -169,8 +169,8 @@ async fn several_short_lived_processes_together_sweep_all_expired_rows() {
 #[tokio::test]
 async fn the_cleanup_returns_to_the_first_row_even_while_new_keys_keep_being_added() {
     let server = littered(&["z"]).await;
-    // Appends a page of 1,000 rows. The last row has expired, so its deletion shows that the sweep
-    // has reached the end of the page.
+    // Appends 1,000 rows, which is one page of the sweep. Only the last row is expired, so once
+    // that row is deleted, we know that the sweep has finished the page.
     let append = async |page: usize| {
         let live = (0..999).map(|key| format!("('', 'z{page:04}-{key}', 1, 0, ~0, '')"));
         insert(&server, live.chain([expired_row(&format!("z{page:04}x"))])).await;
@@ -184,8 +184,8 @@ async fn the_cleanup_returns_to_the_first_row_even_while_new_keys_keep_being_add
         let begin = Instant::now();
         while count(&server, "expires = 1 AND name > 'z'").await > 2 {
             assert!(begin.elapsed() < LONG, "the sweep has stopped");
-            // Keep the lock manager writing. An idle manager stops its sweep at a page that has no
-            // expired rows.
+            // Keep the lock manager busy with writes. If it were idle, it would stop sweeping at
+            // the first page without any expired rows.
             join_all((0..20).map(async |key| lock_and_release(&locks, &format!("k{key}")).await))
                 .await;
             // Pause between polls.
@@ -205,7 +205,7 @@ async fn the_cleanup_returns_to_the_first_row_even_while_new_keys_keep_being_add
 async fn a_read_only_server_is_skipped_in_favor_of_the_next_host() {
     let (first, second) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&first.url()).await, connect(&second.url()).await));
-    // A user with all privileges could write even to a read-only server.
+    // Grant all privileges, so that `app` is able to write even to a read-only server.
     first.run("GRANT ALL ON *.* TO app").await;
     second.run("SET GLOBAL read_only = 1").await;
     assert!(refusal(second.url()).await.contains("is read-only"));

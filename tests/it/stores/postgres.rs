@@ -26,7 +26,7 @@ use tokio_postgres::{Client, NoTls};
 
 use crate::fixture::connect as locks;
 
-/// Opens a connection that belongs to the application.
+/// Opens a plain PostgreSQL connection, like the ones an application uses for its own queries.
 pub(crate) async fn client(url: &str) -> Client {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
     tokio::spawn(connection);

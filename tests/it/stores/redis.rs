@@ -72,7 +72,7 @@ use crate::calls::{
 use crate::events;
 use crate::fixture::{LONG, TIMEOUT, base_builder, builder, connect, connect_fail_fast};
 
-/// A lock value that belongs to another process.
+/// The Redis value of a lock that is held by another process.
 const ANOTHER: &str = "00000000-0000-4000-8000-000000000000/another-host/1";
 
 /// Combines the `mode` and `permits` options into one value, for table-driven tests.

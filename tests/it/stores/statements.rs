@@ -24,8 +24,9 @@ async fn a_short_wait_timeout_costs_extra_statements_only_for_idempotent_calls_o
     let server = options.start().await;
     let count = async || server.log().matches("LOG:").count();
 
-    // With a short `wait`, an idempotent call needs two extra statements: one sets the timeouts for
-    // saving the result, and the other restores the shorter ones for the next acquisition.
+    // With a short `wait`, an idempotent call needs two extra statements. The first raises the
+    // session's timeouts before the result is saved, and the second lowers them again for the next
+    // acquisition.
     expect(&server.url(), [(2, 2), (2, 4), (2, 4)], count).await;
 }
 
@@ -38,9 +39,9 @@ async fn a_wait_timeout_costs_no_extra_statements_on_mysql() {
     expect(&server.url(), [(2, 2), (2, 2), (4, 4)], count).await;
 }
 
-/// Checks how many statements each `Kind` of call sends, both normally and with a `wait` that is
-/// short enough to reduce the acquisition's timeout. `count` returns how many statements the server
-/// has received so far.
+/// Checks how many statements each `Kind` of call sends. For each kind, `per_call` holds the normal
+/// number, and the number when `wait` is short enough to reduce the acquisition's timeout. `count`
+/// returns how many statements the server has received so far.
 async fn expect(url: &str, per_call: [(usize, usize); 3], count: impl AsyncFn() -> usize) {
     let locks = connect(url).await;
     let kinds = [Kind::Plain, Kind::Idempotent, Kind::AtMostOnce];

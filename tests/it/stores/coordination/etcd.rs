@@ -47,7 +47,8 @@ async fn revision(etcd: &Etcd) -> u64 {
 async fn distlock_and_etcdctl_lock_exclude_each_other() {
     let (etcd, locks) = shared().await;
     let mut peer = etcd.etcdctl("lock --ttl 600 lock:job -- sh -c");
-    // `etcdctl` doesn't pass its stdin to the command.
+    // `etcdctl` doesn't forward stdin to the command that it runs, so read `etcdctl`'s own stdin
+    // through `/proc`.
     peer.arg("echo acquired; read line < /proc/$PPID/fd/0");
     excludes_both_ways(&locks, peer, async || etcd.list("lock:job/").await.len()).await;
 }
@@ -84,7 +85,7 @@ async fn a_frozen_member_is_skipped() {
     let (etcd, _) = shared().await;
     let silent = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
     silent.blackhole();
-    // Each lock manager starts with a random member.
+    // Repeat the check, because each lock manager picks the first member to try at random.
     for _ in 0..8 {
         release(
             hold(
@@ -135,8 +136,8 @@ async fn concurrent_calls_share_transactions_and_leases() {
     );
 }
 
-/// distlock limits the keys per lease because each put by a non-root user makes current versions of
-/// etcd check the permissions for every key of the lease.
+/// distlock limits how many keys it attaches to one lease. Whenever a non-root user writes a key,
+/// current versions of etcd check that user's permissions for every key on the same lease.
 #[tokio::test]
 async fn an_authenticated_client_limits_the_number_of_keys_per_lease() {
     let etcd = Options::single("").start().await;
@@ -172,7 +173,8 @@ async fn a_request_that_the_server_did_not_process_is_resent() {
     fn go_away(_: &[u8]) -> Vec<u8> {
         vec![0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
     }
-    /// Resets the stream whose frame contains the key, with the `REFUSED_STREAM` code.
+    /// Finds the frame that contains the key `crossed`, and returns a frame that resets its stream
+    /// with `REFUSED_STREAM`.
     fn refuse(frames: &[u8]) -> Vec<u8> {
         let (frame, rest) =
             frames.split_at(9 + usize::from(u16::from_be_bytes([frames[1], frames[2]])));
@@ -188,7 +190,8 @@ async fn a_request_that_the_server_did_not_process_is_resent() {
     let locks = connect(format!("etcd://{}", proxy.address())).await;
     for (times, answer) in (1..).zip([go_away, refuse]) {
         proxy.arm("crossed", 0, Trip::Answer(answer));
-        // Use `status`, because an acquisition would be retried after any broken connection anyway.
+        // Test with `status`, because acquisitions are retried after any connection error and would
+        // succeed either way.
         locks.status("crossed").await.unwrap();
         proxy.tripped(times).await;
     }
@@ -263,9 +266,10 @@ async fn a_result_of_the_maximum_size_is_saved() {
     }
 }
 
-/// Restarting etcd resets the remaining time of every lease, so distlock also counts the hours that
-/// pass, and deletes a result once its retention period is over. To simulate the start of a new
-/// hour, the test deletes the `%hour` key.
+/// Restarting etcd resets the remaining time of every lease, so leases alone can't be trusted to
+/// expire results. distlock therefore also counts elapsed hours, and deletes a result once its
+/// retention period is over. The test simulates the start of a new hour by deleting the `%hour`
+/// key.
 #[rstest::rstest]
 #[tokio::test]
 async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
@@ -300,7 +304,8 @@ async fn the_hourly_cleanup_deletes_a_result_after_its_retention_period(
     }
 }
 
-/// The error for a new lock also suggests turning on automatic compaction.
+/// The test also checks that the error for a rejected lock suggests turning on automatic
+/// compaction.
 #[tokio::test]
 async fn a_full_database_rejects_new_locks_but_allows_releases_and_replays() {
     let etcd = Options::single("--quota-backend-bytes 300000")
@@ -308,8 +313,9 @@ async fn a_full_database_rejects_new_locks_but_allows_releases_and_replays() {
         .await;
     let locks = connect(etcd.url()).await;
     let guard = hold(locks.lock("held").ttl(FOREVER)).await;
-    // Pay through a separate lock manager. If `locks` made this call, it would be left with an etcd
-    // lease that it could reuse for a later lock, even when etcd is full.
+    // Save the result through a separate lock manager. If `locks` saved it, `locks` would be left
+    // with a spare etcd lease, and could reuse that lease to acquire a lock even after etcd is
+    // full.
     let payer = connect(etcd.url()).await;
     pay(&payer, "paid", "receipt".to_owned()).await.unwrap();
     etcd.etcdctl("put filler")

@@ -1,14 +1,14 @@
-//! Checks `forget` on etcd and Kubernetes. These stores forget a result in two requests: a read,
-//! then a deletion that only applies if the result is unchanged.
+//! Checks `forget` on etcd and Kubernetes. On these stores, `forget` takes two requests: it reads
+//! the result, and then deletes the result only if it hasn't changed.
 
 use distlock::store::Lock;
 use harness::proxy::Trip;
 
 use super::*;
 
-/// Asserts that a delayed deletion doesn't remove a result that was saved in the meantime. A proxy
-/// delays the request that contains the string `deletion`. `url_at` returns the store's URL for a
-/// given address.
+/// Asserts that a delayed deletion doesn't remove a result that was saved in the meantime.
+/// `deletion` is a substring that identifies the delete request, so that the proxy can delay it.
+/// `url_at` builds the store's URL from an address.
 pub(super) async fn spares_a_newer_result(
     address: &str,
     url_at: impl Fn(&str) -> String,

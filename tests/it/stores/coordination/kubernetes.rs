@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// An API server takes seconds to start, so these cases share one.
+/// An API server takes several seconds to start, so all of these checks share one server.
 #[tokio::test]
 async fn locking_logins_and_cleanup_work_against_a_real_api_server() {
     let cluster = Kubernetes::start().await;
@@ -36,7 +36,7 @@ async fn locking_logins_and_cleanup_work_against_a_real_api_server() {
         Box::pin(check_the_load(&cluster)),
     );
 
-    // Connect without TLS, so that the proxy can recognize the cleanup's request.
+    // Connect without TLS, so that the proxy can read the requests and pick out the ones to delay.
     let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
     shutdown::waits_for_the_sweep(&cluster.admin_address, url_at, "labelSelector").await;
     let forgetting = forget::spares_a_newer_result(&cluster.admin_address, url_at, "DELETE /");
@@ -117,7 +117,8 @@ async fn kubectl_proxy_brings_a_kubeconfig(cluster: &Kubernetes, locks: &LockMan
         hold(laptop.lock("proxied").ttl(SHORT_TTL).wait(LONG)),
         release(guard)
     );
-    // The lock can only last this long if it is renewed.
+    // Wait for longer than the ttl, so that the release below only succeeds if the lock was
+    // renewed.
     tokio::time::sleep(2 * SHORT_TTL).await;
     release(next).await;
 }
@@ -133,7 +134,7 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     let guard = hold(locks.lock("job").ttl(SHORT_TTL)).await;
     let mut scheduler = Peer::start(command).await;
     scheduler.until_it_prints("ttempting to acquire").await;
-    // The scheduler stays locked out for this long only if our lock is renewed.
+    // Wait for longer than our ttl. If our lock weren't renewed, the scheduler would take it over.
     tokio::time::sleep(2 * SHORT_TTL).await;
     assert!(!scheduler.has_printed("uccessfully acquired"));
     release(guard).await;
@@ -162,9 +163,9 @@ async fn the_scheduler_is_excluded(cluster: &Kubernetes, locks: &LockManager) {
     );
 }
 
-/// Checks that a new process, such as a cron job, can take over an expired Lease in a single
-/// attempt, without having observed the Lease before. An old `renewTime`, which the holder writes,
-/// must never be enough to treat a Lease as expired.
+/// Checks that a new process, such as a cron job, can take over an expired Lease on its first
+/// attempt, without having seen the Lease before. `renewTime` comes from the holder's clock, so an
+/// old `renewTime` alone must never cause a Lease to be treated as expired.
 async fn a_new_process_takes_over_by_the_servers_clock(cluster: &Kubernetes) {
     cluster.create_namespace("jobs").await;
     let crashed = async |name: &str, seconds: u32, labels: Value| {
@@ -408,9 +409,9 @@ async fn a_role_may_name_its_leases(cluster: &Kubernetes) {
     assert_eq!(lease(cluster, "named", "other").await, None);
 }
 
-/// Some clusters use the time in nanoseconds as their `resourceVersion`. To simulate that, we edit
-/// the revision of the last compaction in etcd's data file, because etcd continues from that
-/// revision after a restart.
+/// Some clusters use a nanosecond timestamp as their `resourceVersion`. To simulate this, the test
+/// edits etcd's data file and sets the revision of the last compaction to such a number. After a
+/// restart, etcd continues counting from that revision.
 #[tokio::test]
 async fn fencing_tokens_increase_with_19_digit_resource_versions() {
     const REVISION: u64 = 1_768_821_682_186_527_019;

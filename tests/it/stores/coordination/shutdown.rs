@@ -8,12 +8,13 @@ use harness::server::free_port;
 
 use crate::fixture::{LONG, TIMEOUT, builder};
 
-/// How long a sweep may delay a shutdown, measured from the start of the sweep.
+/// The longest that a shutdown waits for a sweep, measured from the start of the sweep.
 const MAX_DELAY: Duration = Duration::from_millis(250);
 
-/// Asserts that a shutdown waits for the lock manager's first sweep, so that it finishes at least
-/// [`MAX_DELAY`] after the manager started. A proxy slows the sweep down by delaying the request
-/// that contains the string `request`. `url_at` returns the store's URL for a given address.
+/// Asserts that a shutdown waits for the lock manager's first sweep. A proxy delays the sweep by
+/// [`MAX_DELAY`], so the shutdown must not finish sooner than that after the manager started.
+/// `request` is a substring that identifies the request to delay, and `url_at` builds the store's
+/// URL from an address.
 pub(super) async fn waits_for_the_sweep(
     address: &str,
     url_at: impl Fn(&str) -> String,

@@ -19,8 +19,8 @@ use super::*;
 
 const PERSISTENT: CreateOptions<'_> = CreateMode::Persistent.with_acls(Acls::anyone_all());
 
-/// Starts a server and connects to it. The session timeout is long, because heartbeats queue behind
-/// the test's other requests.
+/// Starts a server and connects to it. We use a long session timeout, because heartbeats can get
+/// stuck behind the test's other requests.
 async fn single() -> (ZooKeeper, LockManager) {
     let server = Options::single("maxSessionTimeout=600000").start().await;
     let locks = connect(format!("{}?session_timeout=600", server.url())).await;
@@ -101,8 +101,8 @@ async fn the_client_keeps_sending_requests_while_its_first_write_is_unanswered()
     let _connecting = JoinSet::from_iter([builder(url).connect_timeout(FOREVER).build()]);
     proxy.tripped(1).await;
 
-    // The client would send two more requests in any case: the second write and one ping. Wait for
-    // a request beyond those.
+    // Even without the workaround for this bug, the client would send two more requests: its second
+    // write and one ping. Wait for a third request.
     let others = proxy.traffic().requests + 2;
     eventually("a request", async || proxy.traffic().requests > others).await;
     assert_eq!(proxy.connections(), 1);
@@ -214,8 +214,8 @@ async fn a_lost_reply_does_not_leave_a_duplicate_node() {
 #[tokio::test]
 async fn losing_the_session_stops_all_running_functions() {
     let server = Options::single("maxSessionTimeout=900000").start().await;
-    // Use a shorter connect timeout. While ZooKeeper is still loading its data, it leaves
-    // connections open without replying, so only the timeout ends such a connection attempt.
+    // Use a shorter connect timeout. While ZooKeeper is loading its data, it accepts connections
+    // but never replies on them, so the client has to time out before it can try again.
     let url = format!("{}?session_timeout=900", server.url());
     let locks = builder(url)
         .connect_timeout(LONG / 6)
@@ -233,8 +233,8 @@ async fn losing_the_session_stops_all_running_functions() {
         nodes(&server, "a").await + nodes(&server, "b").await == 2
     })
     .await;
-    // Restart the server without its data. It then doesn't recognize any session, and rejects
-    // clients that have seen writes that it no longer has.
+    // Restart the server without its data. The server then has no record of any session, and it
+    // rejects any client that has seen newer writes than the server has.
     server.members[0].kill();
     std::fs::remove_dir_all(server.folder.path().join("m0/version-2")).unwrap();
     server.restart().await;
@@ -386,7 +386,7 @@ async fn only_parent_nodes_created_by_distlock_are_deleted() {
         for guard in [reader().await, reader().await] {
             release(guard).await;
         }
-        // A nested call saves its result while the lock is still held.
+        // Save a result from a nested call, so that the save happens while the lock is still held.
         locks
             .lock(key)
             .run(pay(&locks, key, String::new()))
@@ -416,8 +416,8 @@ async fn a_shutdown_closes_the_session_unless_the_store_is_still_in_use() {
             .start()
             .await;
 
-    // A shutdown gives up on closing its session after half a second, so a slow machine may need
-    // several tries.
+    // A shutdown waits at most half a second for the session to close, so this may take several
+    // tries on a slow machine.
     let ends_its_session = || async {
         let locks = connect(format!("{}/shop?session_timeout=600", server.url())).await;
         let sharing = LockManager::builder()

@@ -129,8 +129,8 @@ async fn calls_to_the_second_host_fail_while_the_first_is_also_writable() {
     }
 }
 
-/// The old primary blocks while it waits for a missing replica. This simulates the primary of a
-/// replication group that has lost its majority.
+/// Commits on the old primary hang, because they wait for an acknowledgement from a replica that
+/// doesn't exist. This simulates the primary of a replication group that has lost its majority.
 #[tokio::test]
 async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
@@ -216,8 +216,8 @@ async fn doctor_warns_about_hosts_that_would_be_unusable_after_a_failover() {
     );
 }
 
-/// distlock treats a replica as promoted only if it has stopped replicating and has made its own
-/// writes since. Processes that are already running keep using the primary.
+/// distlock only considers a replica promoted if the replica has stopped replicating and has since
+/// accepted writes of its own. Processes that are already running keep using the primary.
 #[tokio::test]
 async fn a_new_process_rejects_the_primary_if_a_mariadb_replica_seems_to_have_been_promoted() {
     let (primary, replica) = tokio::join!(
@@ -232,7 +232,7 @@ async fn a_new_process_rejects_the_primary_if_a_mariadb_replica_seems_to_have_be
     })
     .await;
 
-    // `diagnose` checks the other host immediately.
+    // `diagnose` makes the lock manager check the other host immediately.
     let status = async |locks: &LockManager| {
         locks.diagnose().await;
         locks.status("k").await
@@ -301,7 +301,7 @@ async fn mutual_exclusion_holds_behind_a_proxy_and_on_an_old_server() {
 
 #[tokio::test]
 async fn an_uncontended_call_takes_two_round_trips_unless_the_clock_has_jumped() {
-    // Disable prepared statements, because the proxy can only fake the clock in a statement's text.
+    // Disable prepared statements, because the proxy fakes the clock jump by editing the SQL text.
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
     let (requests, has_jumped) = &*state;
@@ -363,7 +363,8 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
         // The two literals below are the strings `key` and `slow` in hex.
         count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
         if replace(query, "x'736c6f77'", "x'736c6f77'") {
-            // Sleeping blocks the proxy for all connections, which delays the next login.
+            // This blocking sleep stalls every connection through the proxy, which delays the next
+            // login.
             std::thread::sleep(Duration::from_millis(300));
         }
     })
@@ -454,8 +455,8 @@ async fn the_client_closes_connections_cleanly_and_backs_off_after_a_rejected_lo
                 .contains("Access denied")
         );
     }
-    // Each rejected login adds one to `Aborted_connects`. The upper bound would also catch a client
-    // that aborts a handshake before each login.
+    // Each rejected login increments `Aborted_connects`. So does an aborted handshake, so the upper
+    // bound would also catch a client that aborts a handshake before each login.
     let refused = status(&server, "Aborted_connects").await - before;
     assert!(
         (1..=begin.elapsed().as_secs() + 1).contains(&refused),
@@ -485,8 +486,8 @@ async fn unbatched_writes_use_prepared_statements_if_the_server_allows_it() {
     }
 }
 
-/// A lock holder keeps its connection open, because the server may be full by the time it needs a
-/// new one.
+/// While a lock is held, the client keeps its connection open, because the server might be at its
+/// connection limit by the time the client tried to reconnect.
 #[tokio::test]
 async fn a_connection_stays_open_only_while_a_lock_is_held() {
     let server = Mysql::start("").await;
@@ -598,7 +599,7 @@ async fn a_write_with_a_wrong_estimate_of_the_server_time_does_not_affect_the_re
     let (requests, was_mixed) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // Corrupt the client's estimate of the server's time in every write that includes one.
+        // Some writes include the client's estimate of the server's time. Corrupt that estimate.
         if replace(query, " BETWEEN 1", " BETWEEN 9") && replace(query, " OR n", " OR n") {
             shared.1.store(true, SeqCst);
         }
@@ -653,8 +654,8 @@ async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
         let error = pay_at_most_once(request).await.unwrap_err();
         assert!(error.to_string().contains(code), "{error}");
 
-        // Allow for a few extra logins by the circuit breaker's pings and the cleanup, which both
-        // pause between attempts.
+        // The limit leaves room for logins from the circuit breaker's pings and from the cleanup.
+        // Both pause between attempts, so they only add a few.
         let logins = proxy.connections() - before;
         assert!(logins <= 50 * (begin.elapsed().as_secs() + 1), "{logins}");
     }

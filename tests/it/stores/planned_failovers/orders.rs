@@ -50,7 +50,7 @@ pub(super) struct Harm {
 }
 
 impl Orders {
-    /// Starts making calls with distlock's default settings. Returns once [`CALLS`] of them have
+    /// Starts making calls with distlock's default settings. Returns once [`CALLS`] calls have
     /// succeeded.
     pub(super) async fn start(url: &str) -> Orders {
         // Connect once first, to create the tables.
@@ -119,7 +119,7 @@ async fn submit_orders(locks: LockManager, ledger: Arc<Ledger>) {
     }
 }
 
-/// Submits an order again, until it either returns its result or turns out to be in doubt.
+/// Resubmits an order until the call either succeeds or reports that the order is in doubt.
 async fn is_in_doubt(locks: &LockManager, ledger: &Ledger, id: u64) -> bool {
     let decided = async {
         loop {

@@ -1,5 +1,5 @@
-//! Tests that concurrent calls are batched into one PostgreSQL transaction. In each test, the calls
-//! become ready at the same time, because a single task polls them all.
+//! Tests that concurrent calls are batched into one PostgreSQL transaction. To make the calls land
+//! in the same batch, each test polls them all from one task.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -109,7 +109,7 @@ async fn winners(store: &dyn Store, key: &str, modes: &[LockMode]) -> usize {
         (lock.mode, lock.timeout) = (mode, LONG);
         matches!(store.acquire(&[lock]).await.unwrap(), Acquired::Granted(_))
     };
-    // The first request is always sent alone, so start with one for an unrelated key.
+    // The first request is never batched, so send a request for an unrelated key first.
     let (_, won) = tokio::join!(biased; acquire("first", Read), join_all(modes.iter().map(|mode| acquire(key, *mode))));
     won.into_iter().filter(|won| *won).count()
 }
@@ -227,17 +227,17 @@ async fn a_batched_release_does_not_free_another_holders_lock() {
         1,
         "the members of a batch that fails are sent alone"
     );
-    // Only `taken` may still be held. The release of `waited` must also have cleared `has_callers`,
-    // after checking for waiters.
+    // Only `taken` should still be held. Releasing `waited` should also have cleared its
+    // `has_callers` flag, because the release checks for waiters and finds none.
     let left = database
         .query("SELECT key FROM distlock_locks WHERE expires > now() OR has_callers")
         .await;
     assert_eq!(left, [[Some("taken".to_owned())]]);
 }
 
-/// Another transaction grants a permit after the batch has read the current holders, while the
-/// batch is waiting for the lock's row. The limit must hold even if the batch times out and is
-/// retried.
+/// The batch reads the current holders, and then blocks on the lock's row. Meanwhile, another
+/// transaction grants a permit. The permit limit must be respected, even if the batch times out and
+/// is retried.
 #[tokio::test]
 async fn a_batch_respects_the_permit_limit_if_another_transaction_takes_a_permit_meanwhile() {
     let database = Database::create().await;
@@ -374,8 +374,9 @@ async fn a_locked_row_fails_only_one_renewal_in_a_batch() {
             Acquired::Granted(_)
         ));
     }
-    // Lock the rows that the renewals of `a` and `c` need. Locking `d` in `distlock_locks` must
-    // have no effect, because renewing a read lock doesn't use that table's row.
+    // Lock the rows that must be updated to renew `a` and `c`. Also lock the row for `d` in
+    // `distlock_locks`. That must not block anything, because renewing a read lock doesn't touch
+    // that row.
     let rows = "distlock_locks WHERE key IN ('a', 'd') FOR UPDATE; SELECT FROM distlock_callers WHERE key = 'c' FOR UPDATE";
     operator
         .batch_execute(&format!("BEGIN; SELECT FROM {rows}"))

@@ -48,9 +48,9 @@ async fn a_waiter_is_woken_when_the_holders_transaction_commits_or_rolls_back(
     let waiter = tokio::task::spawn_blocking(move || wait_without_timers(&store, mode));
     let listeners = "SELECT FROM pg_stat_activity \
                      WHERE datname = current_database() AND query = 'LISTEN distlock'";
-    // Wait for the subscription, which also wakes the waiter, and then sleep until the waiter is
-    // waiting again, because there is no event for that. On a slow machine, too short a sleep can
-    // hide a bug, but it can't fail the test.
+    // Wait until the waiter has subscribed. Subscribing wakes the waiter once, and no event tells
+    // us when it is waiting again, so we sleep. If the sleep is too short on a slow machine, the
+    // test may miss a bug, but it won't fail spuriously.
     eventually("the subscription", async || {
         !database.query(listeners).await.is_empty()
     })
@@ -121,7 +121,7 @@ async fn a_transaction_whose_snapshot_predates_the_lock_fails_with_a_clear_error
     check(locks.scope(create(&transaction, 2)).await.unwrap_err());
     transaction.rollback().await.unwrap();
 
-    // Follow the error's advice, by acquiring the lock before the transaction's first statement.
+    // Do what the error suggests, and acquire the lock before the transaction's first statement.
     let start = client.build_transaction().isolation_level(level).start();
     let transaction = start.await.unwrap();
     assert_eq!(locks.scope(create(&transaction, 2)).await.unwrap(), 2);

@@ -1,4 +1,4 @@
-//! Tests which PostgreSQL URLs are accepted, and which errors the others return.
+//! Tests which PostgreSQL URLs are accepted, and which errors are returned for the rejected ones.
 
 use std::process::Command;
 
@@ -150,8 +150,9 @@ async fn certificate_verification_follows_sslmode() {
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
     let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
-    // Make `serializable` the default. distlock rejects that level behind a pooler, so each
-    // successful connection also shows that it doesn't mistake a TLS connection for a pooler.
+    // Make `serializable` the default isolation level. distlock rejects this default when it is
+    // behind a pooler, so each successful connection also proves that distlock doesn't mistake TLS
+    // for a pooler.
     let server = server
         .setting("default_transaction_isolation", "serializable")
         .start()
@@ -332,8 +333,8 @@ async fn the_error_explains_why_a_certificate_that_openssl_accepts_was_rejected(
             .unwrap()
     };
     openssl("ecparam -genkey -name prime256v1 -out key.pem");
-    // Since OpenSSL 3.2, a version 1 certificate needs an option that older versions don't
-    // recognize.
+    // Since OpenSSL 3.2, creating a version 1 certificate requires `-x509v1`. Older versions don't
+    // recognize that option, so fall back to the command in `issue`.
     if !expected.contains("version 1")
         || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem")
             .status

@@ -42,8 +42,8 @@ async fn a_request_that_arrives_after_the_caller_gave_up_does_not_leave_the_key_
 #[tokio::test]
 async fn a_call_survives_a_broken_connection(#[case] trip: Trip) {
     let server = Postgres::start().await;
-    // Use a pooler, so that statements aren't prepared and the proxy can recognize each request by
-    // the name of its SQL function.
+    // Go through a pooler, where distlock doesn't use prepared statements. Each request then
+    // contains the name of its SQL function, which lets the proxy recognize it.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
     let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
@@ -56,7 +56,8 @@ async fn a_call_survives_a_broken_connection(#[case] trip: Trip) {
             tokio::time::sleep(SHORT_TTL).await;
             call.lease().ensure_held().unwrap();
         }
-        // Ignore an error from the release, which only means that its outcome isn't known yet.
+        // Ignore any error from the release. An error here only means that the client doesn't know
+        // yet whether the release succeeded.
         let _ = call.release().await;
         proxy.tripped(times).await;
         lock_and_release(&locks, "order:42").await;
@@ -100,7 +101,8 @@ async fn locks_survive_a_failover_to_a_synchronous_standby() {
     drop(setup);
 }
 
-/// Leases are measured by the server's clock, so a function is stopped if that clock jumps ahead.
+/// Leases expire according to the server's clock, so a running function must be stopped if that
+/// clock jumps forward.
 #[tokio::test]
 async fn a_forward_clock_jump_expires_leases_and_stops_their_functions() {
     let server = Postgres::options().own_clock().start().await;
@@ -120,8 +122,9 @@ async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     assert!(fencing_token(&locks).await > first);
 }
 
-/// The proxy injects its fault into the first request that contains the key. That is the request
-/// that executes the statement, not the one that prepares it.
+/// The proxy injects its fault into the first request that contains the key. The key is a
+/// parameter, so the fault hits the request that executes the statement, not the one that prepares
+/// it.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
 #[case::late(Trip::Late(Duration::from_millis(1_500)))]

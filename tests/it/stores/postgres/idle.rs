@@ -53,8 +53,8 @@ async fn an_idle_manager_stops_listening_and_does_not_reconnect() {
     contend().await;
 }
 
-/// The lock manager's connections were closed while it was idle, and the database user then reaches
-/// its connection limit.
+/// The lock manager's connections are closed while it is idle. The test then lowers the database
+/// user's connection limit, so that only one connection can be reopened.
 #[tokio::test]
 async fn a_lock_is_granted_only_if_a_connection_is_available_to_renew_it() {
     let database = Database::create().await;
@@ -86,8 +86,9 @@ async fn a_lock_is_granted_only_if_a_connection_is_available_to_renew_it() {
     let error = refusal.await;
     assert!(error.to_string().contains("two connections"), "{error}");
 
-    // The lock manager must close its only connection, even after a ping has reopened it, because
-    // another instance of the service may need that slot.
+    // A single connection isn't enough to hold a lock, and another instance of the service may need
+    // that slot. The lock manager must therefore close the connection, even after a ping has
+    // reopened it.
     eventually("a ping", async || locks.ping().await.is_ok()).await;
     eventually("the lone connection to close", async || {
         connections(&database, &role).await == 0

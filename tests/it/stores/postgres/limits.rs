@@ -1,5 +1,5 @@
-//! Tests that statements and transactions don't keep running on the server for long after their
-//! request has ended.
+//! Tests that statements and transactions don't keep running on the server long after the client
+//! has given up on them.
 
 use distlock::LockError;
 use futures_util::future::join_all;
@@ -107,8 +107,9 @@ async fn a_client_that_stops_reading_does_not_keep_rows_locked() {
             .idempotent(FOREVER)
             .run(async { Ok::<_, LockError>("r".repeat(900_000)) })
     };
-    // The batch isn't sent at all if its connection hasn't prepared the statement yet, so this may
-    // take several tries. If the bug occurs in any try, the test fails.
+    // This may take several tries, because the batch is never sent if its connection still has to
+    // prepare the statement. The test fails if any try finds a transaction that is blocked on
+    // writing to the client.
     let blocked_writers = "SELECT query FROM pg_stat_activity \
                            WHERE wait_event = 'ClientWrite' AND backend_xid IS NOT NULL";
     let commits = async || {

@@ -41,7 +41,7 @@ async fn pages(locks: &LockManager) -> usize {
 }
 
 /// The test sets `client_connection_check_interval`, which normally makes the server cancel a
-/// statement whose client has disconnected.
+/// statement when its client disconnects. The index build must keep running anyway.
 #[tokio::test]
 async fn the_index_build_finishes_even_if_its_client_disconnects() {
     let database = unindexed().await;

@@ -157,7 +157,7 @@ async fn migrations_and_cleanup_do_not_wait_for_open_transactions() {
         .batch_execute("BEGIN; SELECT distlock_save_result('order:42', 'new', 60000)")
         .await
         .unwrap();
-    // Make the tables look like they belong to another version.
+    // Make the schema look as if another version of distlock had created it.
     database.run(OLD_FUNCTION).await;
     soon("the migration", locks.migrate()).await.unwrap();
     soon("the cleaning", database.run("SELECT distlock_clean()")).await;
@@ -212,7 +212,7 @@ async fn queries_use_indexes_even_while_the_tables_are_small() {
     );
 }
 
-/// Lists the functions, columns, constraints and the version.
+/// Returns the definitions of distlock's functions, columns and indexes, plus the schema version.
 async fn definitions(database: &Database) -> harness::postgres::Rows {
     let sql = "SELECT pg_get_functiondef(oid) FROM pg_proc WHERE proname LIKE 'distlock%'
         UNION ALL SELECT concat(table_name, column_name, data_type, column_default) FROM information_schema.columns WHERE table_schema = 'public'

@@ -1,5 +1,5 @@
 //! Tests that no order is charged twice during failovers of a real Patroni cluster. Each test runs
-//! both with the hosts listed in the URL and behind a load balancer.
+//! twice: once with all hosts listed in the URL, and once through a load balancer.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -105,7 +105,8 @@ struct Shop {
     charges: Charges,
 }
 
-/// The orders that have been charged, by a provider that doesn't support idempotency keys.
+/// A log of every charge, by order number. It stands in for a payment provider that doesn't support
+/// idempotency keys.
 type Charges = Arc<Mutex<Vec<u128>>>;
 
 impl Shop {
@@ -142,7 +143,7 @@ impl Shop {
             loop {
                 let newest = opened.elapsed().as_millis() / ORDER_INTERVAL.as_millis();
                 for order in [newest, newest.saturating_sub(12)] {
-                    // Calls may fail while the cluster changes.
+                    // Ignore errors, because calls may fail during a failover.
                     let _ = pay(&locks, order, &charges).await;
                 }
                 sleep(ORDER_INTERVAL).await;
@@ -150,8 +151,8 @@ impl Shop {
         });
     }
 
-    /// Checks that the running service instances and a new one all use Patroni's primary, and that
-    /// retrying every order so far doesn't charge any order twice.
+    /// Checks that all service instances, including a newly started one, use Patroni's current
+    /// primary. Then retries every order so far, and checks that none is charged twice.
     async fn expect_payments(&mut self, cluster: &Patroni) {
         let primary = cluster.node(cluster.find("primary").await);
         self.add_replica();

@@ -161,9 +161,10 @@ async fn a_tcp_proxy_is_not_mistaken_for_a_pooler() {
     .await;
 }
 
-/// A renewal must not wait for a new connection if an existing one becomes free, because connecting
-/// over a slow link can take most of a lease. In this test, the new connection never opens, and the
-/// existing one is in constant use, as it would be during the cleanup of expired rows.
+/// A renewal must not keep waiting for a new connection once an existing connection becomes free,
+/// because connecting over a slow link can use up most of the ttl. In this test, the new connection
+/// never opens. The existing connection is kept busy with back-to-back requests, as it would be
+/// during the cleanup of expired rows.
 #[tokio::test]
 async fn a_renewal_uses_a_freed_connection_instead_of_waiting_for_a_new_one() {
     let server = Postgres::start().await;
@@ -211,8 +212,8 @@ async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let is_queued = tokio::time::timeout(TIMEOUT, third_session.simple_query("SELECT 1")).await;
     assert!(is_queued.is_err(), "the pooler isn't full");
 
-    // `status` requests are never batched. The spawned task sends them back to back, so its
-    // connection is never idle for long.
+    // The spawned task sends `status` requests back to back. These requests are never batched, so
+    // they keep the open connection busy almost all the time.
     let reader = locks.clone();
     let steady_reads = tokio::spawn(async move { while reader.status("k").await.is_ok() {} });
     for _ in 0..20 {
@@ -266,7 +267,8 @@ async fn blocked_runtimes_do_not_tie_up_shared_connections() {
     try_join_all(workers).await.unwrap();
 }
 
-/// The server allows one connection for renewals, and one or two for the calls of all workers.
+/// The connection limit allows one connection for renewals, plus one or two that all workers have
+/// to share for their calls.
 #[rstest::rstest]
 #[tokio::test]
 async fn calls_on_many_runtimes_succeed_even_if_the_server_allows_only_a_few_connections(

@@ -15,7 +15,8 @@ use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
-/// After being idle for this long, a lock manager checks the other hosts before its next request.
+/// If a lock manager has been idle for this long, it checks the other hosts before it sends its
+/// next request.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 
 /// Starts a primary with distlock's tables, and an asynchronous standby. The user `app` isn't
@@ -223,8 +224,8 @@ async fn a_new_process_rejects_two_primaries_that_it_cannot_tell_apart() {
     promoted.promote().await;
     let url = url("app", &former.address(), &promoted.address());
 
-    // Retry, because on a slow machine the lock manager may choose a primary before its login to
-    // the second server has finished.
+    // Retry, because on a slow machine the lock manager may pick a primary before it has finished
+    // logging in to the second server.
     let error = soon("a connection to fail", async {
         loop {
             if let Err(error) = builder(&url).build().await {
@@ -343,8 +344,8 @@ async fn connecting_fails_if_a_host_was_promoted_while_the_primary_still_has_a_s
     let pair = format!("{},{}", primary.address(), standby.address());
     let url = url("postgres", &pair, &third.address());
 
-    // Retry, because on a slow machine the lock manager may choose a primary before all of its
-    // logins have finished.
+    // Retry, because on a slow machine the lock manager may pick a primary before it has finished
+    // logging in to all the servers.
     eventually("a connection to fail", async || {
         let locks = builder(&url).build().await;
         locks.is_err_and(|error| error.to_string().contains("won't use either"))
@@ -370,7 +371,7 @@ async fn the_first_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it
         (locks_on(&locks, server).await, begin.elapsed())
     };
 
-    // A call that waits for the other host gives it one second to respond.
+    // If a call waits for the other host at all, it waits for up to one second.
     let second = Duration::from_secs(1);
     if is_promoted {
         proxy.delay(Way::Replies, Duration::from_millis(80));

@@ -271,7 +271,8 @@ async fn batched_calls_create_replace_and_delete_in_progress_markers() {
     }
 }
 
-/// The result appears after the caller has checked for it, but before the caller acquires the lock.
+/// The result appears after the caller has checked for a saved result and found none, but before
+/// the caller acquires the lock.
 #[tokio::test]
 async fn a_result_saved_just_before_the_lock_is_acquired_is_replayed() {
     let (database, locks, mut client) = shop().await;
@@ -340,8 +341,8 @@ async fn waiting_callers_see_the_result_once_the_transaction_commits() {
         _ = first => panic!("it never ends"),
         second = soon("the result", second) => second,
     };
-    // The second caller finds the result, so it doesn't run. It gets an error instead of the
-    // result, because a different function saved that result.
+    // The second call finds the saved result, so its function doesn't run. The call returns an
+    // error rather than the result, because the result was saved by a different function.
     assert!(
         matches!(second, Err(LockError::DifferentRequest { .. })),
         "{second:?}"
@@ -368,8 +369,8 @@ async fn saving_a_result_fails_if_the_call_is_not_idempotent() {
     );
 }
 
-/// At the stricter isolation levels, a transaction sees the lease as it was at the time of its
-/// first statement, without the later renewals.
+/// At the stricter isolation levels, the transaction's snapshot is taken at its first statement, so
+/// the transaction doesn't see later renewals of the lease.
 #[rstest]
 #[case(IsolationLevel::ReadCommitted)]
 #[case(IsolationLevel::RepeatableRead)]

@@ -9,8 +9,8 @@ use super::{client, locks};
 use crate::calls::hold;
 use crate::fixture::LONG;
 
-/// Another transaction takes the last permit after our request has read the current holders, while
-/// the request is waiting for the lock's row.
+/// Our request reads the current holders, and then blocks on the lock's row. Meanwhile, another
+/// transaction takes the last permit.
 #[tokio::test]
 async fn a_request_fails_if_a_concurrent_transaction_takes_the_last_permit() {
     let database = Database::create().await;

@@ -14,7 +14,7 @@ use crate::calls::{hold, lock_and_release};
 use crate::fixture::{LONG, TIMEOUT, builder};
 
 /// This test only checks that the keepalive settings are applied. `tests/partitions` checks that
-/// they close the sessions of a process that has vanished.
+/// the server really closes the sessions of a client that has become unreachable.
 #[rstest]
 #[case::default("", ["15", "5"])]
 #[case::own("?options=-ctcp_keepalives_idle%3D7200%20-ctcp_keepalives_interval%3D9", ["7200", "9"])]
@@ -53,8 +53,8 @@ async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     let builder = builder.credentials(slow_login).connect_timeout(TTL / 3);
     let locks = builder.build().await.unwrap();
 
-    // Sleep until the initial cleanup of expired rows has finished with the watchdog's connection.
-    // There is no event to wait for.
+    // The initial cleanup of expired rows uses the watchdog's connection, so wait for the cleanup
+    // to finish. We have to sleep, because no event signals that it is done.
     sleep(TTL / 5).await;
     let guard = hold(locks.lock("k").ttl(TTL)).await;
 
@@ -84,7 +84,8 @@ async fn an_unresponsive_first_connection_does_not_block_a_lazy_migration() {
     let builder = builder(server.url_at(&proxy.address())).connect_timeout(TIMEOUT);
     let locks = builder.migrate(true).build_lazy().unwrap();
 
-    // The migration's own timeout is a minute.
+    // Use a timeout that is shorter than the migration's own one-minute timeout, so that the test
+    // fails if the call waits for the unresponsive connection.
     let call = timeout(LONG * 3 / 4, hold(locks.lock("k"))).await;
     assert!(
         call.is_ok(),

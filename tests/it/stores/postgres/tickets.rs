@@ -41,7 +41,8 @@ async fn an_open_transaction_blocks_resuming_a_lock_but_not_suspending_it(
     assert!(error.is_transient(), "{error}");
 
     // The failed attempt never acquired the lock, so the ticket is still valid. Shut down `resumer`
-    // before committing, which waits until its timed-out request can no longer succeed.
+    // before committing, because the shutdown waits until the timed-out request can no longer
+    // succeed.
     resumer.shutdown(LONG).await;
     transaction.commit().await.unwrap();
     acquire_and_release(locks(&url).await.lock("k").resume(&ticket)).await;

@@ -218,7 +218,7 @@ async fn a_waiter_in_the_same_process_waits_for_the_holders_transaction() {
     let second = tokio::spawn(locks.lock("order:42").wait(LONG).acquire());
     tokio::task::yield_now().await;
     first.release().await.unwrap();
-    // The second caller must not acquire the lock during this time.
+    // Give the second caller time to acquire the lock, in case it wrongly can.
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!second.is_finished(), "the transaction is still open");
     transaction.commit().await.unwrap();

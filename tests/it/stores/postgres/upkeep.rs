@@ -10,7 +10,8 @@ use super::{client, locks};
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
-/// Returns a database in which each table has 2,500 expired rows, plus some that must be kept.
+/// Returns a database in which each table has 2,500 expired rows, plus a few rows that the cleanup
+/// must keep.
 async fn littered() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -97,8 +98,8 @@ async fn is_swept(database: &Database) -> bool {
     database.query(finished).await.len() == 3
 }
 
-/// Returns a database with 5,500 held locks. The table is analyzed, because otherwise the planner
-/// would expect few rows and sort all of them for each batch.
+/// Returns a database with 5,500 held locks. We run `ANALYZE`, because otherwise the planner would
+/// assume that the table is small, and would sort the whole table for each batch.
 async fn with_live_locks() -> Database {
     let database = Database::create().await;
     database.run(&migration("public")).await;
@@ -117,7 +118,8 @@ async fn many_processes_share_a_sweep_instead_of_each_reading_every_row() {
         join_all(fleet.iter().map(|locks| locks.shutdown(LONG))).await;
     }
 
-    // Wait for the sessions to end, because they only report their read statistics then.
+    // Wait for the sessions to end, because a session only reports its read statistics when it
+    // ends.
     let sessions = "SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'distlock'";
     eventually("the sessions to end", async || {
         database.query(sessions).await.is_empty()

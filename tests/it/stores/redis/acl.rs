@@ -7,7 +7,7 @@ pub(crate) fn documented_acl() -> String {
     documented_acl_with("")
 }
 
-/// Returns the documented ACL line that contains `right`.
+/// Returns the documented ACL line that contains the rule `right`.
 pub(super) fn documented_acl_with(right: &str) -> String {
     let text = include_str!("../../../../docs/stores/redis.md");
     let mut users = text.lines().filter_map(|line| line.strip_prefix("user "));
@@ -35,7 +35,8 @@ pub(super) fn url(server: &Server) -> String {
     format!("redis://locks:password@{}", server.address())
 }
 
-/// Returns the options for a server that is configured as documented, with this user.
+/// Returns the options for a server with the settings that the manual recommends, and with the
+/// given ACL user.
 fn documented_server(user: &str) -> Options {
     Server::options()
         .directive("appendonly", "yes")
@@ -43,12 +44,12 @@ fn documented_server(user: &str) -> Options {
         .user(user)
 }
 
-/// Uses every feature with a key on `server`, and asserts that no command was denied and no warning
-/// was logged.
+/// Exercises every feature on `key`, and asserts that `server` denied no commands and that no
+/// warnings were logged.
 async fn does_everything(server: &Server, key: &str, builder: impl Fn() -> LockManagerBuilder) {
     events::capture_logs();
-    // Count the existing warnings, because an earlier test may have had a server at the same
-    // address.
+    // Count the warnings that are already in the log, because an earlier test may have used a
+    // server with the same address.
     let warnings = || events::logs_containing(Level::WARN, &server.address());
     let earlier = warnings().len();
 
@@ -167,7 +168,7 @@ async fn the_documented_rules_work_for_a_cluster() {
 /// The ACL rules for pub/sub. Without them, distlock still works but logs a warning.
 const FOR_CALLS: [&str; 3] = ["+publish", "+subscribe", "&lock:*"];
 
-/// Performs an operation that needs `right`, and returns its error.
+/// Performs an operation that needs the ACL rule `right`, and returns the resulting error.
 async fn needing(right: &str, server: &Server, manager: &LockManager) -> LockError {
     let lock = || manager.lock("k");
     let held = async || server.set_for(&redis_key("k"), ANOTHER, FOREVER).await;
@@ -226,8 +227,8 @@ async fn the_error_names_each_missing_acl_rule() {
     for right in words.into_iter().filter(|word| !FOR_CALLS.contains(word)) {
         let server = Server::options().user(&without(right)).start().await;
         let builder = || builder(url(&server)).replica_acks(u32::from(right == "+wait"));
-        // Without any one of these commands, a lock could be acquired but not renewed or released,
-        // so connecting must fail.
+        // If any of these commands were denied, a lock could be acquired but not renewed or
+        // released, so connecting must fail.
         let manager = if ["+get", "+del", "+pexpire", "+eval", "+evalsha"].contains(&right) {
             assert_named(&url(&server), &format!("'{}'", &right[1..])).await;
             builder().build_lazy().unwrap()

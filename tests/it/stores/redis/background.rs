@@ -18,7 +18,8 @@ fn done() -> Ready<Result<(), Failure>> {
     ready(Ok(()))
 }
 
-/// Delays the next call's release, which is the second command that mentions its lock.
+/// Delays the next call's release. The proxy lets the first command for the lock's key through,
+/// because that is the acquisition, and delays the second.
 fn delay_release(link: &Proxy) {
     link.arm(&redis_key("k"), 1, Trip::Late(LATE));
 }
@@ -89,8 +90,8 @@ async fn call_elsewhere(manager: &LockManager) -> Runtime {
         .unwrap()
 }
 
-/// Sets up a lock that a call on another runtime is still releasing. Each runtime has its own
-/// connection.
+/// Makes a call on another runtime and delays its release, so that the release is still in flight
+/// when this function returns. Each runtime has its own connection.
 async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

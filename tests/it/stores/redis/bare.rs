@@ -8,8 +8,9 @@ use distlock::{Config, KeyLayout, Schedule, Severity};
 
 use super::*;
 
-/// Keys that cover each way in which Redis computes a slot. Some contain a hash tag, some are
-/// hashed as a whole, and some have braces that prevent wrapping them in a hash tag.
+/// Keys that cover the different ways in which Redis computes a hash slot. Some keys contain a hash
+/// tag, and some are hashed as a whole. Others contain braces that make it impossible to wrap the
+/// key in a hash tag.
 const KEYS: [&str; 7] = [
     "order:42",
     "order:{42}",
@@ -59,7 +60,7 @@ impl Topology {
         .await
     }
 
-    /// Sends a command to each server that may own its key, and returns their replies.
+    /// Sends a command to every server, and returns the replies other than `MOVED` redirects.
     async fn send(&self, words: &[&str]) -> Vec<redis::Value> {
         let command = cmd(words[0]).arg(&words[1..]).clone();
         let replies = join_all(self.servers().iter().map(|server| server.query(&command))).await;
@@ -175,7 +176,7 @@ async fn application_data_is_always_left_untouched(
         &["SET", "cached", "s3cr3t", "EX", "600"],
         &["SET", "path", &path, "EX", "600"],
         &["HSET", "hash", "s3cr3t", "1"],
-        // In the tagged layout, these two entries would look like an expired reader, and like a
+        // With `keys=tagged`, these two entries would be mistaken for an expired reader and for a
         // permit counter without any holders.
         &["ZADD", "scores:{1}", "1", &share],
         &["ZADD", "scores:{2}", "1e16", "#5"],
@@ -253,8 +254,8 @@ async fn another_programs_lock_stored_as_a_hash_is_reported_as_busy(
     assert_eq!(soon("the leader", leader).await.unwrap().unwrap(), Some(7));
 }
 
-/// Waits briefly for `{k}`. On a slow machine, the wait may time out before the first reply, so we
-/// retry.
+/// Waits briefly for the lock on `{k}`, and returns the error. Retries after a timeout, because on
+/// a slow machine the wait may end before the first reply arrives.
 async fn refusal_after_a_wait(locks: &LockManager) -> LockError {
     loop {
         let request = locks.lock("{k}").wait(Duration::from_millis(100));
@@ -308,7 +309,7 @@ async fn a_wrapped_store_also_warns_about_an_escaped_key() {
         Ok(())
     }
 
-    /// Forwards only the documented methods, as an application's wrapper would.
+    /// A custom store that forwards only the methods that the docs tell wrappers to forward.
     #[derive(Debug)]
     struct Wrapper {
         inner: Arc<dyn Store>,

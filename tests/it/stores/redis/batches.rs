@@ -1,5 +1,5 @@
-//! Tests that concurrent calls are batched into one Redis script. In each test, the calls become
-//! ready at the same time, because a single task polls them all.
+//! Tests that concurrent calls are batched into one Redis script. To make the calls land in the
+//! same batch, each test polls them all from one task.
 
 use futures_util::future::try_join_all;
 
@@ -21,7 +21,7 @@ async fn scripts(server: &Server) -> u64 {
     scripts.map(|(_, count)| count).sum()
 }
 
-/// Pays 100 new orders, and returns how many scripts the server ran for them.
+/// Makes idempotent calls for 100 new orders, and returns how many scripts the server ran for them.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
     let pay_each = |factor: usize| {
         try_join_all((0..100).map(move |id: usize| async move {
@@ -81,8 +81,8 @@ async fn a_failing_request_does_not_fail_its_batch(#[case] pattern: &str, #[case
     assert!(error.to_string().contains(said), "{error}");
 }
 
-/// Users connect with `protocol=resp2` when they go through a proxy, so the server behind such a
-/// URL may be sharded.
+/// `protocol=resp2` is typically used to connect through a proxy, so the client has to assume that
+/// the server may be sharded.
 #[tokio::test]
 async fn requests_are_not_batched_unless_the_server_is_known_to_be_standalone() {
     let server = Server::start().await;

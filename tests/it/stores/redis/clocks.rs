@@ -73,13 +73,14 @@ async fn a_renewal_uses_the_new_time_after_the_server_clock_is_set_back() {
                 assert_eq!(answer.unwrap(), Renewed::Extended, "{mode:?}");
             })
             .await;
-        // If the expiry were still based on the old clock, the lock would last for an hour.
+        // If the lock's expiry were still based on the time before the jump, this call would have
+        // to wait for an hour.
         lock_and_release(&manager, "k").await;
     }
 }
 
-/// Inside a script, Redis sets expiries using the live clock, but checks them against the time at
-/// which the script started.
+/// Inside a script, Redis uses the current time when it sets an expiry, but uses the script's start
+/// time when it checks whether a key has expired.
 #[tokio::test]
 async fn keys_still_expire_if_the_clock_is_set_back_during_a_script() {
     const SHARES: &str = include_str!(

@@ -18,7 +18,7 @@ async fn partial(replicas: usize) -> Cluster {
     .await
 }
 
-/// Returns one key for each primary.
+/// Returns three keys, each of which is stored on a different primary.
 async fn spread(cluster: &Cluster) -> Vec<String> {
     join_all((0..3).map(|home| cluster.key_at(home))).await
 }
@@ -122,8 +122,8 @@ async fn the_subscription_moves_away_from_an_unusable_node(
     assert_eq!(subscription(&cluster, &[node]).await.1, channel);
 }
 
-/// Waits until the only waiting manager has subscribed on one of the nodes, and returns that node
-/// and the channel.
+/// Waits until the waiter's lock manager has subscribed on a node that isn't in `except`. Returns
+/// the node's index and the channel name.
 async fn subscription(cluster: &Cluster, except: &[usize]) -> (usize, String) {
     let found = async {
         loop {

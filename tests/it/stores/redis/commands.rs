@@ -20,8 +20,8 @@ async fn each_retry_sends_exactly_one_lock_request() {
         says_who_holds(&error, &key, retry + 1);
         assert_eq!(body.starts(), 0, "the body ran without its lock");
         let mut tries = commands_for(&monitor, &key).await;
-        // Count only the attempts to acquire the lock. Ignore the test's own command that created
-        // the key, and the reads that look up the holder and the remaining time.
+        // Count only the attempts to acquire the lock. Ignore the command with which the test
+        // created the key, and the reads that look up the holder and the remaining time.
         let asks = |line: &str| {
             ["\"get\"", "\"getrange\"", "\"pttl\""]
                 .iter()
@@ -187,8 +187,9 @@ async fn special_characters_are_escaped_so_that_the_whole_key_is_inside_the_hash
     }
 }
 
-/// The client has to combine writes deliberately. By default, Tokio runs the connection's writer
-/// task right after each caller on a worker thread, so each command would be written separately.
+/// This only works because the client explicitly coalesces its writes. On a worker thread, Tokio
+/// normally runs the connection's writer task right after each caller, so each command would get
+/// its own socket write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn concurrent_commands_share_a_socket_write() {
     const CALLS: u64 = 100;

@@ -155,8 +155,9 @@ async fn a_wrong_password_is_a_permanent_error() {
     }
 }
 
-/// The connections may take ten seconds to close. The test causes a request with an unknown
-/// outcome, and the watchdog keeps its connection open for that long afterwards.
+/// The connections may take ten seconds to close. Killing the clients leaves a request with an
+/// unknown outcome, and the watchdog keeps its connection open for ten seconds after such a
+/// request.
 #[tokio::test]
 async fn a_dropped_manager_closes_its_connections() {
     let server = Server::start().await;

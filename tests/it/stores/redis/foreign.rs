@@ -31,7 +31,8 @@ async fn is_left_alone(server: &Server, what: &str, make: &[Cmd]) {
         for way in 0..3 {
             let request = match way {
                 0 => mode.lock(&manager, "k"),
-                // The error is permanent, so it ends the call no matter how many retries are left.
+                // The error is permanent, so the call must fail immediately despite its unlimited
+                // retries.
                 1 => mode
                     .lock(&manager, "k")
                     .retry(u32::MAX)
@@ -134,8 +135,8 @@ async fn another_programs_sorted_sets_are_left_untouched() {
         ("a huge score", 2_000_000_000_000_000),
     ] {
         let members = ["alice", "red", "r", "p", "parrot", "#", "#tag", &share];
-        // Use the last member only with the huge score. With a plausible expiry as its score, it
-        // would look like a real reader's entry.
+        // Only test the last member, `share`, with the huge score. If its score were a plausible
+        // expiry time, it would look like a real reader's entry.
         for member in &members[..if score > soon_to_be { 8 } else { 7 }] {
             let what = format!("a sorted set with `{member}` and {what}");
             is_left_alone(&server, &what, &[set(member, score)]).await;
@@ -398,8 +399,8 @@ async fn release_does_not_delete_a_value_written_by_another_program() {
     }
 }
 
-/// Only the first waiter in a process queries the store, so it must pass the error on to the
-/// others.
+/// Only the first waiter in a process queries the store, so that waiter must pass the error on to
+/// the other waiters.
 #[tokio::test]
 async fn every_waiter_in_the_process_gets_an_error_if_the_lock_key_contains_junk() {
     let server = Server::start().await;

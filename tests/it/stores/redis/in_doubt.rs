@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// The `Permits(1)` case matters most: if the retry didn't recognize its own token, it would wait
-/// for the permit that it already holds.
+/// The `Permits(1)` case is the most important one. If the retry didn't recognize its own token, it
+/// would wait for the permit that it already holds.
 #[tokio::test]
 async fn a_retry_after_a_lost_reply_recognises_its_own_lock() {
     let (server, link, manager) = proxied().await;
@@ -41,7 +41,8 @@ async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Rea
     release(hold(mode.lock(&manager, "loads the script")).await).await;
     let monitor = server.monitor().await;
     link.arm("{k}", 0, trip);
-    // After a reset, the request is sent again and granted.
+    // Ignore the outcome. The call usually fails, but after a connection reset, the request is
+    // resent and succeeds.
     drop(mode.lock(&manager, "k").acquire().await);
     link.tripped(1).await;
     let write = if mode == Plain { "\"set\"" } else { "\"zadd\"" };
@@ -52,8 +53,8 @@ async fn a_failed_request_leaves_no_lock(#[case] trip: Trip, #[values(Plain, Rea
     until_empty(&server).await;
 }
 
-/// The watchdog releases the lock that the first request acquired. The delayed second request then
-/// acquires the lock again, and must be undone too.
+/// The first request acquires the lock, and the watchdog releases it. The delayed retry then
+/// reaches the server and acquires the lock again, so the lock has to be released a second time.
 #[tokio::test]
 async fn the_lock_is_released_even_if_both_the_request_and_its_retry_go_unanswered() {
     let (server, link, manager) = proxied().await;
@@ -66,8 +67,9 @@ async fn the_lock_is_released_even_if_both_the_request_and_its_retry_go_unanswer
     until_empty(&server).await;
 }
 
-/// A cancelled waiter's release reaches the server before its delayed heartbeat. The release finds
-/// either the waiter's entry in the queue, or a lock that was already handed over to the waiter.
+/// A waiter is cancelled while its heartbeat is delayed, so its release reaches the server before
+/// the heartbeat does. In one case, the waiter is still in the queue at that point. In the other,
+/// the lock has already been handed over to it.
 #[rstest]
 #[tokio::test]
 async fn a_heartbeat_that_arrives_after_its_waiter_was_cancelled_leaves_no_keys_behind(
@@ -107,8 +109,8 @@ async fn a_late_request_does_not_shorten_the_next_lease() {
     assert!(server.pttl(&redis_key("k")).await > 10_000);
 }
 
-/// The reply to the request that saves the result is delayed, so the watchdog repeats that request
-/// and finds the lock already released.
+/// The reply to the request that saves the result is delayed. The watchdog therefore resends the
+/// request, and finds that the lock has already been released.
 #[tokio::test]
 async fn a_result_is_returned_even_if_the_reply_to_its_save_is_late() {
     let (_server, link, manager) = proxied().await;

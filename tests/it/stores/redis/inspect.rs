@@ -29,7 +29,8 @@ pub(crate) fn future_token() -> u64 {
     u64::try_from((now + Duration::from_secs(6 * 60 * 60)).as_micros()).unwrap()
 }
 
-/// Returns the commands that clients have sent for a lock, without those inside scripts.
+/// Returns the commands that clients have sent for a lock. Commands that scripts ran on the server
+/// are excluded.
 pub(crate) async fn commands_for(monitor: &Monitor<'_>, key: &str) -> Vec<String> {
     let mut lines = monitor.lines_with(&[&redis_key(key)]).await;
     lines.retain(|line| !line.contains(" lua]"));

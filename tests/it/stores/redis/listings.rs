@@ -1,4 +1,5 @@
-//! Tests listings on Redis, where listings that start at the same time share one `SCAN`.
+//! Tests listing locks, jobs and results on Redis. Listings that start at the same time share one
+//! `SCAN`.
 
 use distlock::KeyLayout;
 use futures_util::{FutureExt, TryStreamExt};
@@ -105,7 +106,8 @@ async fn a_stalled_or_dropped_listing_does_not_block_a_shared_scan(
     fill(&server, "%25distlock.job").await;
     let manager = connect(&server.url()).await;
 
-    // A listing's first poll joins the shared scan, and its second poll sends a request.
+    // Polling a listing once makes it join the shared scan. Polling it again makes it send a
+    // request.
     let [mut stalled, mut other] = [JOB; 2].map(|suffix| Box::pin(results(&manager, suffix)));
     assert!(stalled.as_mut().now_or_never().is_none());
     assert!(other.as_mut().now_or_never().is_none());

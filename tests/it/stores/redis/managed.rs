@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A single-node cluster rejects commands that span several slots, just like a proxy in front of
-/// shards.
+/// The test uses a single-node cluster to stand in for a sharding proxy, because both reject
+/// commands that span several slots.
 #[tokio::test]
 async fn multi_key_locks_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;

@@ -122,8 +122,8 @@ async fn a_running_call_survives_losing_the_node_with_its_in_progress_marker() {
     panic!("all marks are on the node of their locks");
 }
 
-/// Plain commands aren't safe here, because a proxy may route them to a replica, or to a different
-/// shard than a script for the same key.
+/// Plain commands aren't safe for these keys. A proxy may route a plain command to a replica, or to
+/// a different shard than the one that it picks for a script with the same key.
 #[tokio::test]
 async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
     let server = Server::start().await;
@@ -142,7 +142,8 @@ async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
     assert!(!lines.is_empty());
     for line in lines {
         assert!(line.contains(" lua] ") || line.contains("\"EVAL"), "{line}");
-        // A script is routed to the shard of its first key, so it may only touch that key's result.
+        // A proxy routes a script by its first key, so one script must not access both the result
+        // and the in-progress marker.
         assert!(
             !(line.contains("lock:{k}") && line.contains("distlock.mark}")),
             "{line}"
@@ -150,8 +151,8 @@ async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
     }
 }
 
-/// A single-node cluster rejects commands that span several slots, just like a proxy in front of
-/// shards.
+/// The test uses a single-node cluster to stand in for a sharding proxy, because both reject
+/// commands that span several slots.
 #[tokio::test]
 async fn at_most_once_calls_work_behind_a_sharded_endpoint() {
     let cluster = Cluster::start(1, 0).await;
@@ -183,9 +184,9 @@ pub(super) async fn assert_mark_expires_first(locks: &LockManager, key: &str) {
     );
 }
 
-/// An in-progress marker is kept after a successful call if it is on a different shard than the
-/// result. A failover may lose the result, and only the marker then stops the work from being
-/// repeated.
+/// If the in-progress marker is on a different shard than the result, it is kept even after the
+/// call succeeds. If a failover then loses the result, the marker is the only thing that stops the
+/// work from being repeated.
 #[tokio::test]
 async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
     let cluster = Cluster::start(3, 0).await;
@@ -224,8 +225,8 @@ async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
     assert!(apart > 0, "all marks are on the node of their locks");
 }
 
-/// Simulates an older version of distlock that has locked the key of an in-progress marker, has
-/// read the marker, and is about to write it.
+/// Older versions of distlock lock an in-progress marker's key while they update the marker. The
+/// test simulates such a version that has read the marker and is about to write it.
 #[tokio::test]
 async fn an_at_most_once_call_fails_if_an_older_version_has_locked_its_in_progress_marker() {
     let server = Server::start().await;
@@ -324,8 +325,8 @@ async fn forget_deletes_any_value_even_if_the_server_is_out_of_memory() {
     }
 }
 
-/// The call is cancelled before the reply arrives. To clear its in-progress marker, the store must
-/// therefore record the marker as written as soon as it sends the request.
+/// The call is cancelled before the reply arrives. For the in-progress marker to be cleaned up, the
+/// store has to assume that the marker was written as soon as the request is sent.
 #[tokio::test]
 async fn a_cancelled_acquisition_leaves_no_in_progress_marker() {
     let server = Server::start().await;

@@ -131,8 +131,8 @@ async fn plain_locks_work_without_lua() {
     let locks = connect(&server.url()).await;
     let call = Call::holding(&locks, "k", SHORT_TTL).await;
     until_renewed(&server, "k").await;
-    // A retry has to check whether the previous attempt left a lock behind, which must work without
-    // Lua.
+    // A retry has to check whether the previous attempt left a lock behind. That check must also
+    // work without Lua.
     let retries = tokio::spawn(
         locks
             .lock("k")

@@ -25,8 +25,8 @@ async fn a_closed_idle_connection_does_not_fail_any_request(
     }
 }
 
-/// The connection stops responding, and a single call with a short timeout fails on it. The next
-/// call, made after a pause, must succeed.
+/// The connection stops responding, which makes one call with a short timeout fail. After a pause,
+/// the next call must succeed.
 #[tokio::test]
 async fn a_connection_that_went_silent_does_not_fail_later_calls() {
     const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,8 +80,8 @@ async fn cancelled_calls_do_not_cancel_a_reconnect() {
     .await;
 }
 
-/// The client caches a connection failure for longer than this test's retries take in total, so the
-/// retries must not all fail with the cached error.
+/// The client caches a connection failure for longer than all of this test's retries take together.
+/// If the retries used the cached error, they would all fail.
 #[tokio::test]
 async fn one_failed_connect_does_not_use_up_all_retries() {
     let (_server, link, manager) = proxied().await;
@@ -149,7 +149,7 @@ async fn a_demoted_server_does_not_cause_a_connection_storm() {
     let calls: u64 = callers.join_all().await.into_iter().sum();
     let made = server.connections_received().await - before;
     let seconds = begin.elapsed().as_secs() + 1;
-    // A server that rejects requests is retried at most once every 25 ms.
+    // The client reconnects to such a server at most once every 25 ms, or 40 times per second.
     assert!(
         made < 40 * seconds,
         "{made} connections in {seconds} s, for {calls} calls of 4 attempts"
@@ -180,8 +180,8 @@ async fn the_login_and_database_are_restored_after_a_restart() {
     }
 }
 
-/// A managed Redis fails over by moving its DNS name to the promoted replica, which has a copy of
-/// the lock. The old primary becomes a replica, and its connections stay open.
+/// A managed Redis service fails over by pointing its DNS name at the promoted replica, which has a
+/// copy of the lock. The old primary becomes a replica, but its connections stay open.
 #[tokio::test]
 async fn a_lease_survives_a_dns_failover() {
     let (old, new) = (Server::start().await, Server::start().await);

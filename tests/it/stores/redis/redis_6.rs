@@ -1,5 +1,6 @@
-//! Tests error handling on Redis 6.2, which wraps the errors of scripts and redirects differently
-//! during a slot migration. `cargo xtask full versions` runs the behavior suite on that version.
+//! Tests error handling on Redis 6.2. That version wraps errors that occur inside scripts, and it
+//! redirects requests differently during a slot migration. `cargo xtask full versions` also runs
+//! the behavior suite on Redis 6.2.
 
 use super::acl::{documented_acl_with, url, without};
 use super::*;
@@ -21,7 +22,7 @@ async fn the_client_follows_a_switchover_behind_a_single_address() {
     let locks = connect(&link.url()).await;
     charge(&locks, "before").await.unwrap();
 
-    // The old primary keeps its clients, and only new connections reach the new one.
+    // Existing connections stay with the old primary. Only new connections reach the new primary.
     old.readonly().await;
     link.lead_to(&new);
     eventually("a call on the new primary", async || {

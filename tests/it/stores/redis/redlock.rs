@@ -100,7 +100,8 @@ async fn locks_keep_working_while_a_minority_of_servers_are_down(
     five.fail(fault, 2);
     soon("a call", lock_and_release(&manager, "k")).await;
     soon("a new lock manager", builder().build()).await.unwrap();
-    // The lock can only last this long if the majority renews it.
+    // Wait for a whole ttl, so that the lock would expire if the remaining majority didn't renew
+    // it.
     sleep(SHORT_TTL).await;
     five.recover(fault, 2).await;
     until_on_all(&five.servers, "held").await;

@@ -8,7 +8,7 @@ async fn take(manager: &LockManager, prefix: &str, ttl: Duration) -> Vec<LockGua
 }
 
 async fn assert_renewed(guards: &[LockGuard]) {
-    // The leases can only last this long if they are renewed.
+    // Wait for a whole ttl, so that the leases would expire if they weren't renewed.
     sleep(SHORT_TTL).await;
     assert!(guards.iter().all(|guard| guard.lease().is_held()));
 }

@@ -240,7 +240,8 @@ async fn concurrent_acquisitions_share_one_wait_command() {
     until_free(&primary, "50").await;
 }
 
-/// In the meantime, another call for the same key fails instead of replaying the result.
+/// While the result is unconfirmed, another call for the same key must fail instead of replaying
+/// the result.
 #[tokio::test]
 async fn the_lock_stays_held_until_a_replica_confirms_the_result() {
     let (primary, replica) = with_a_replica().await;

@@ -40,7 +40,8 @@ async fn stopping_another_managers_watchdog_does_not_fail_a_call() {
     let manager = connect(&server.url()).await;
     lock_and_release(&manager, "k").await;
 
-    // Nothing drives this runtime, so its connection attempt stays pending until it shuts down.
+    // Start connecting on a runtime that is never run again, so that the attempt stays pending
+    // until the runtime shuts down.
     let store = manager.store();
     let thread = std::thread::Builder::new().name("distlock-watchdog".to_owned());
     let thread = thread.spawn(move || {

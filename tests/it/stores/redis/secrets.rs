@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// The password as the server knows it. `ENCODED` is the form that appears in a URL.
+/// The password in plain form. `ENCODED` is the same password, percent-encoded for use in a URL.
 const PASSWORD: &str = "p@s3cr3t/%:#?";
 
 const ENCODED: &str = "p%40s3cr3t%2F%25%3A%23%3F";
@@ -159,7 +159,8 @@ async fn connection_errors_do_not_leak_passwords() {
     nothing_was_told();
 }
 
-/// A server without `HELLO` echoes the command in its error: `HELLO 3 AUTH <user> <password>`.
+/// A server that doesn't support `HELLO` echoes the whole command in its error message, including
+/// the password: `HELLO 3 AUTH <user> <password>`.
 #[tokio::test]
 async fn the_password_does_not_leak_if_the_server_echoes_the_hello_command_in_an_error() {
     events::capture_logs();

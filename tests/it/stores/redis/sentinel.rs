@@ -78,7 +78,7 @@ async fn a_connected_manager_keeps_working_after_all_sentinels_die() {
     for sentinel in &guarded.sentinels {
         sentinel.kill();
     }
-    // Wait for longer than the lease and all of the manager's timeouts.
+    // Wait for longer than the lock's ttl and all of the lock manager's timeouts.
     sleep(SHORT_TTL).await;
     guard.lease().ensure_held().unwrap();
     manager
@@ -115,8 +115,8 @@ async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
     }
     guarded.sentinels[0].kill();
     locks_on(guarded.primary(), &url).await;
-    // Leave one correct and one misconfigured sentinel. Check with the wrongly reported server
-    // down, and again after it has come back as a replica.
+    // Leave only one correct sentinel and the misconfigured one, which reports `other` as the
+    // primary. Check once while `other` is down, and again after it has come back as a replica.
     guarded.sentinels[1].kill();
     other.kill();
     locks_on(guarded.primary(), &url).await;
@@ -125,8 +125,8 @@ async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
     locks_on(guarded.primary(), &url).await;
 }
 
-/// The stale sentinel still reports the old primary, which is back and considers itself the primary
-/// for a few seconds.
+/// The stale sentinel still reports the old primary. The old primary has come back, and for a few
+/// seconds it still believes that it is the primary.
 #[tokio::test]
 async fn a_stale_sentinel_is_ignored() {
     let guarded = with_stubborn_primary().await;
@@ -138,7 +138,8 @@ async fn a_stale_sentinel_is_ignored() {
     until_moved(&manager, successor).await;
     guarded.primary().thaw();
     locks_on(successor, &url).await;
-    // With two sentinels left that disagree, the one with the higher epoch wins.
+    // Leave only two sentinels, which disagree. The client must trust the one with the higher
+    // epoch.
     guarded.sentinels[0].kill();
     guarded.sentinels[1].kill();
     locks_on(successor, &url).await;

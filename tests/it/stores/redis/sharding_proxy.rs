@@ -10,7 +10,8 @@ use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
 use super::marks::assert_mark_expires_first;
 use super::*;
 
-/// A snippet of `heartbeat.lua`. A shard receives the script's source with its first heartbeat.
+/// A snippet of `heartbeat.lua`. It can be used to detect heartbeats, because the first heartbeat
+/// that is sent to a shard includes the script's source.
 const HEARTBEAT_SCRIPT: &str = "function keep(lock, queue, reservation";
 
 struct Sharded {
@@ -59,7 +60,8 @@ async fn a_multi_key_lock_holds_all_of_its_keys_across_shards(
 ) {
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
-    // The last two keys have the same slot, and are on different shards.
+    // The last two keys hash to the same Redis Cluster slot, but the proxy puts them on different
+    // shards.
     let mut keys = orders(6);
     keys.extend(["order:198", "order:2160"].map(String::from));
 
@@ -222,7 +224,7 @@ async fn a_listing_error_mentions_the_proxy_and_leaks_no_keys() {
     );
 }
 
-/// Forwards only the documented methods, as an application's wrapper would.
+/// A custom store that forwards only the methods that the docs tell wrappers to forward.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,

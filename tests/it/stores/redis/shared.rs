@@ -1,5 +1,5 @@
-//! Tests the sorted set that stores the holders of a shared lock, and the reservation with which a
-//! retrying writer keeps new readers out.
+//! Tests how shared locks are stored. A sorted set lists the lock's holders, and a writer that is
+//! retrying sets a reservation key to keep new readers out.
 
 use super::*;
 
@@ -18,7 +18,8 @@ async fn the_key_of_a_shared_lock_expires_when_its_longest_lease_does() {
     assert!((1..601_000).contains(&server.pttl(&redis_key("k")).await));
 }
 
-/// Simulates a holder whose process was paused.
+/// The test expires one holder's entry by hand, as would happen if the holder's process were
+/// paused.
 #[rstest]
 #[tokio::test]
 async fn a_renewal_does_not_revive_an_expired_holder(#[values(Read, Permits(2))] mode: Mode) {

@@ -1,4 +1,4 @@
-//! Tests the responses of the Redis `Store` that aren't visible through a lock manager.
+//! Tests the Redis `Store` directly, to cover responses that a lock manager doesn't expose.
 
 use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, StoreError, WaitEvent};
 use futures_util::FutureExt;
@@ -12,7 +12,7 @@ fn lock<'a>(key: &'a str, token: &'a str) -> Lock<'a> {
     Lock::new(key, token, FOREVER)
 }
 
-/// Returns our lock on `k` with a short timeout, for a request that is meant to time out.
+/// Returns a request for the lock on `k` with a short timeout, for tests that want it to time out.
 fn hasty() -> Lock<'static> {
     let mut lock = lock("k", OURS);
     lock.timeout = TIMEOUT;
@@ -169,14 +169,14 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
     );
 }
 
-/// The old connection stops replying, but the server still receives its requests. The release must
-/// not be sent there first, or the release over the new connection would find the lock already
-/// gone.
+/// The old connection stops delivering replies, but its requests still reach the server. The
+/// release must not be tried on that connection first. If it were, it would free the lock, and the
+/// retry on the new connection would report the lock as lost.
 #[tokio::test]
 async fn release_does_not_report_the_lock_as_lost_after_a_connection_hangs() {
     let (server, link, manager) = proxied().await;
     let (store, other) = (manager.store(), connect(&server.url()).await);
-    // This loads the release script into the server.
+    // Send one release first, so that the server has loaded the release script.
     assert!(!released(&other.store(), &[waiting(OURS)]).await[0].held);
     link.arm("{k}", 0, Trip::LateReply(LONG));
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
@@ -257,8 +257,8 @@ async fn a_lock_left_on_a_redlock_server_after_a_lost_reply_does_not_block_the_n
     join_all(servers.iter().map(until_empty)).await;
 }
 
-/// The batch script can't handle a lock that has readers, so the client resends such a request with
-/// the full script, unless the call has been cancelled.
+/// The batch script can't handle a lock that has readers, so the client normally resends such a
+/// request using the general-purpose script. It must not do so if the call has been cancelled.
 #[tokio::test]
 async fn a_cancelled_request_in_a_batch_is_not_resent() {
     let server = Server::start().await;
@@ -295,9 +295,9 @@ async fn a_request_still_receives_its_reply_if_its_future_is_polled_late() {
     }
 }
 
-/// Sends an acquisition that has to be resent, and doesn't poll it again until `timeout` has
-/// passed. In a batch, the resend is needed because batches can't handle the shared lock. For a
-/// single request, it is needed because the script isn't loaded.
+/// Starts an acquisition that will have to be resent, and doesn't poll it again until `timeout` has
+/// passed. A batched request has to be resent because the batch script can't handle shared locks.
+/// An unbatched request has to be resent because the server hasn't loaded its script.
 async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<(), StoreError> {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -19,8 +19,8 @@ async fn secure() -> Secure {
     secure_for("no").await
 }
 
-/// Starts a server that accepts TLS. `clients` is `yes` or `no`, depending on whether clients need
-/// a certificate.
+/// Starts a server that accepts TLS. `clients` says whether clients must present a certificate, and
+/// is either `yes` or `no`.
 async fn secure_for(clients: &str) -> Secure {
     secure_with(clients, Server::options()).await
 }
@@ -56,7 +56,7 @@ impl Secure {
         builder(self.url.as_str()).root_certificates(self.authority.clone())
     }
 
-    /// Starts a sentinel that monitors the server, and returns it with its URL.
+    /// Starts a sentinel that monitors the server. Returns the sentinel's process and URL.
     async fn sentinel(&self, clients: &str) -> (Ended, String) {
         let (port, folder) = (free_port(), self.files.folder.path());
         let file = folder.join("sentinel.conf");
@@ -97,8 +97,8 @@ async fn a_custom_redis_client_uses_its_own_root_certificate() {
     guard.release().await.unwrap();
 }
 
-/// Runs as a child process: acquires and releases a lock, trusting the certificates that its
-/// environment specifies.
+/// Runs as a child process: acquires and releases a lock, using the root certificates that its
+/// environment variables point to.
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn lock_once(arguments: &[&str]) {
     connect(arguments[0])
@@ -154,8 +154,8 @@ fn is_not_trusted(error: &LockError, says: &str) {
     );
 }
 
-/// Asserts that an error explains that the server rejected our certificate. The error may be
-/// transient, because a race can make the library miss the server's reason.
+/// Asserts that an error says that the server rejected our client certificate. The error is allowed
+/// to be transient, because a race can prevent the client from reading the server's reason.
 fn is_not_accepted(error: &LockError) {
     let text = error.to_string();
     assert!(

@@ -1,5 +1,5 @@
-//! Tests the waiter flag, which is a suffix of a lock's value that tells the holder that others are
-//! waiting.
+//! Tests the waiter flag. This is a `+` at the end of a lock's value, which tells the holder that
+//! other callers are waiting.
 
 use distlock::store::Lock;
 

@@ -1,5 +1,5 @@
-//! Tests the long-lived etcd leases that hold the in-progress markers of at-most-once calls. Such a
-//! lease must be revoked once it is empty, but never while a key is attached to it.
+//! Tests the long-lived etcd leases to which at-most-once calls attach their in-progress markers.
+//! Such a lease must be revoked once it has no keys left, and never earlier.
 
 use serde_json::Value;
 use tokio::time::sleep;
@@ -72,8 +72,9 @@ async fn a_new_process_revokes_empty_leases_left_by_other_processes() {
     assert!(reader.doubt("doubt").await.unwrap().is_some());
 }
 
-/// Just before a process revokes a lease, it deletes the lease's `%leases/revocable/` key so that
-/// nobody attaches new keys to the lease. The test deletes that key to simulate such a process.
+/// Before a process revokes a lease, it deletes the lease's key under `%leases/revocable/`, which
+/// stops anyone from attaching new keys to the lease. The test deletes that key itself, to simulate
+/// a process that is about to revoke the lease.
 #[tokio::test]
 async fn no_key_is_attached_to_a_lease_that_is_about_to_be_revoked() {
     let (etcd, locks) = single().await;

@@ -34,7 +34,8 @@ async fn a_client_clock_that_is_behind_does_not_expire_a_result_early() {
     assert!(date.starts_with("2100-01-02T"), "{date}");
 }
 
-/// Accepts every request on a connection, and reports the expiry time of each result.
+/// Replies with `200 OK` to every request on a connection. Whenever a request saves a result, sends
+/// the result's expiry time to `expiries`.
 fn serve(mut stream: &TcpStream, expiries: &mpsc::UnboundedSender<String>) -> Option<()> {
     const LEASE: &str = r#"{"metadata":{"resourceVersion":"1"}}"#;
     let mut reader = BufReader::new(stream);

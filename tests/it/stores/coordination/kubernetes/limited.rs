@@ -53,8 +53,8 @@ pub(super) async fn a_reader_lists_locks_and_gets_none(cluster: &Kubernetes) {
     );
 }
 
-/// This test needs its own server, because it stops users from listing their permissions, which
-/// other tests rely on.
+/// This test revokes every user's right to list their own permissions. Other tests rely on that
+/// right, so this test needs its own server.
 #[tokio::test]
 async fn missing_permissions_are_detected_even_if_the_user_cannot_list_its_permissions() {
     let cluster = Kubernetes::start().await;
@@ -76,7 +76,7 @@ async fn missing_permissions_are_detected_even_if_the_user_cannot_list_its_permi
     };
     eventually("an unknown finding", async || is_unknown("few").await).await;
     assert!(!is_unknown("all").await);
-    // This user would be able to create the Lease, but not to renew it.
+    // This user can create a Lease but can't renew it, so the acquisition must fail up front.
     let locks = connect(cluster.url("few")).await;
     let error = locks.lock("k").acquire().await.unwrap_err();
     assert!(

@@ -27,7 +27,8 @@ async fn requests(cluster: &Kubernetes, namespace: &str, outcome: &str) -> u64 {
         .await
 }
 
-/// Returns a lock manager in a new namespace, once the server has started counting its requests.
+/// Creates a namespace and a lock manager for it. Returns once the manager's requests show up in
+/// the server's metrics.
 async fn counted_manager(cluster: &Kubernetes, namespace: &str) -> LockManager {
     cluster.create_namespace(namespace).await;
     add_flow_schema(cluster, namespace, "global-default").await;
@@ -45,8 +46,8 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
     const CALLS: u64 = 8;
     let locks = counted_manager(cluster, "calls").await;
     let sent = async || requests(cluster, "calls", "dispatched").await;
-    // Issue one fencing token before counting requests, because the first token takes extra
-    // requests to create the Lease that stores the counter.
+    // Get one fencing token before we start counting. The first token takes extra requests, because
+    // the Lease that stores the counter has to be created.
     token(&locks).await;
 
     let call = async |kind: &str, number: u64| {
@@ -80,7 +81,7 @@ pub(super) async fn a_call_takes_few_requests(cluster: &Kubernetes) {
             Box::pin(call(kind, number)).await.unwrap();
         }
 
-        // The integer division rounds away the few extra requests of the background cleanup.
+        // The background cleanup adds a few requests, which the integer division discards.
         let per_call = (sent().await - before) / CALLS;
         if !(1..=limit).contains(&per_call) {
             excess.push((kind, per_call));
@@ -118,7 +119,7 @@ pub(super) async fn an_unanswered_call_takes_few_requests(cluster: &Kubernetes) 
     assert!(measured.iter().all(is_polite), "{measured:?}");
 }
 
-/// Returns the number of requests per call when replies take 2 s.
+/// Returns the average number of requests per call when every reply is delayed by 2 s.
 async fn requests_of_unanswered_calls(
     cluster: &Kubernetes,
     namespace: &str,
@@ -160,17 +161,18 @@ async fn requests_of_unanswered_calls(
         }
     }
 
-    // Wait long enough to count any release retries, and the sweep after the ttl.
+    // Wait long enough that the count includes any retried releases, as well as the cleanup that
+    // runs once the ttl has passed.
     tokio::time::sleep(3 * TTL).await;
     let sent = requests(cluster, namespace, "dispatched").await - before;
     eventually("the releases", async || leases().await == holders.len()).await;
 
-    // The integer division rounds away the few pings that the circuit breaker sends.
+    // The circuit breaker adds a few pings, which the integer division discards.
     sent / CALLS
 }
 
-/// Checks that a caller that waits for a lock sends few requests. The ttl is longer than the test,
-/// so the caller can only learn of the release by watching or polling.
+/// Checks that a caller sends only a few requests while it waits for a lock. The ttl is longer than
+/// the test, so the caller can only learn of the release by watching or polling.
 pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
     let standby = async |namespace: &str, verbs: &[&str], seconds_per_request: u64| {
         cluster.create_namespace(namespace).await;
@@ -191,10 +193,11 @@ pub(super) async fn a_standby_sends_few_requests(cluster: &Kubernetes) {
             requests(cluster, namespace, "dispatched").await,
         );
         let waiter = tokio::spawn(hold(standby.lock("job").ttl(FOREVER).wait(FOREVER)));
-        // Count the requests that are sent during this time.
+        // Leave the standby waiting for a while, and then count the requests that it sent.
         tokio::time::sleep(12 * TIMEOUT).await;
         let sent = requests(cluster, namespace, "dispatched").await - before;
-        // Allow for the first attempt, the watch, and the reads around the start of the watch.
+        // The allowance of 7 covers the first attempt, the watch request, and the reads that are
+        // sent when the watch starts.
         assert!(
             sent <= 7 + begin.elapsed().as_secs() / seconds_per_request,
             "{namespace}: {sent} requests"

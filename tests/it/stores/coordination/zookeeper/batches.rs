@@ -1,6 +1,6 @@
-//! Tests that concurrent calls are batched into one ZooKeeper transaction. The calls become ready
-//! at the same time, because a single task polls them all and the reply to the first call is
-//! delayed.
+//! Tests that concurrent calls are batched into one ZooKeeper transaction. To make the calls land
+//! in the same batch, each test polls them all from one task, and delays the reply to the first
+//! call.
 
 use std::collections::BTreeSet;
 
@@ -83,8 +83,8 @@ async fn calls_batched_into_one_transaction_succeed_or_fail_independently() {
 
 type Acquiring = BoxFuture<'static, Result<LockGuard, LockError>>;
 
-/// Polls a call once, which adds its write to the next batch. The lock doesn't expire during a
-/// test.
+/// Starts a call and polls it once, which adds its write to the next batch. The ttl is long enough
+/// that the lock doesn't expire during the test.
 fn enqueue(locks: &LockManager, key: &str) -> Acquiring {
     let mut call = locks
         .lock(key)
@@ -118,7 +118,8 @@ async fn a_rolled_back_release_is_retried_even_if_its_future_is_not_polled() {
         let mut releases = try_join_all(guards.into_iter().map(LockGuard::release)).boxed_local();
         assert!((&mut releases).now_or_never().is_none());
         let _refused = enqueue(&locks, "held");
-        // Once the proxy trips, the batch has been sent, so the next write can't be part of it.
+        // The proxy trips when it sees the batch. After that, the next write can no longer join
+        // that batch.
         proxy.tripped(u32::try_from(round).unwrap() + 1).await;
         let _last = written(&server, &locks, &format!("last-{round}")).await;
         let is_rolled_back = creations(&server, &prefix).await.len() == 2;
@@ -179,8 +180,8 @@ async fn requests_stay_batched_even_if_one_of_their_keys_is_held() {
     let (server, proxy, locks) = proxied().await;
     let _held = enqueue(&locks, "held").await.unwrap();
     proxy.delay(Way::Replies, Duration::from_millis(50));
-    // Cover both ways of handling the held key. In the first round, the batch is rolled back and
-    // resent. In the second, the client reads the keys before it writes.
+    // The client handles the held key differently in each round. In the first round, the batch
+    // fails and is resent. In the second round, the client reads the keys before it writes.
     for prefix in ["first-", "second-"] {
         let key = |number| {
             if number % 20 == 0 {

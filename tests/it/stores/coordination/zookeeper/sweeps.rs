@@ -48,7 +48,7 @@ async fn the_cleanup_still_runs_if_the_first_connection_is_slow() {
     litter(&server.client().await, async |_| {}).await;
     let proxy = Proxy::start_before(server.addresses[0].clone(), free_port()).await;
 
-    // Delay the reply for longer than a sweep waits for a connection.
+    // Delay the reply until the sweep has given up waiting for a connection.
     proxy.arm("%results", 0, Trip::LateReply(Duration::from_secs(7)));
     let locks = builder(format!("zookeeper://{}", proxy.address()));
     let _locks = locks.build_lazy().unwrap();
@@ -64,8 +64,8 @@ async fn an_unreadable_result_is_skipped() {
     let acl = [Acl::new(Permission::ADMIN, AuthId::anyone())];
     let secret = CreateMode::Persistent.with_acls(Acls::new(&acl));
     litter(&client, async |folder| {
-        // Use names that the server lists before the expired result. ZooKeeper lists children in
-        // hash order.
+        // ZooKeeper lists children in hash order, and these names come before `expired` in that
+        // order.
         for name in '@'..='C' {
             let path = format!("{folder}/{name}");
             client.create(&path, b"0\n", &secret).await.unwrap();

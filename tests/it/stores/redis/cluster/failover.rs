@@ -109,8 +109,9 @@ async fn clusterdown_is_a_transient_error() {
     lock_and_release(&manager, &key).await;
 }
 
-/// The caller already holds two of its three locks when the third becomes free. It then requests
-/// all three, while one of the nodes is briefly frozen.
+/// A caller holds two of the three locks that it needs, and is waiting for the third. When the
+/// third lock becomes free, the caller requests all three again. One of the nodes is briefly frozen
+/// at that moment.
 #[tokio::test]
 async fn a_multi_key_wait_survives_a_frozen_node() {
     let cluster = Cluster::start(3, 0).await;
@@ -120,7 +121,8 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
         connect_fail_fast(&cluster.url()).await,
     );
     let mut keys = Vec::new();
-    // Pick one key on each node, in the order in which they are acquired.
+    // Pick one key on each node. The names start with `a`, `b` and `c`, so the keys are acquired in
+    // node order.
     for (home, name) in ["a", "b", "c"].into_iter().enumerate() {
         let mut names = (0..).map(|n| format!("{name}{n}"));
         loop {
@@ -138,8 +140,8 @@ async fn a_multi_key_wait_survives_a_frozen_node() {
             .exists(&format!("{}:line", redis_key(&keys[node])))
             .await
     };
-    // The caller's first attempt fails and releases the first two locks. Once the caller queues for
-    // the third lock, it keeps the first two.
+    // The caller's first attempt fails, and it releases the first two locks again. By the time it
+    // queues for the third lock, it has reacquired the first two and keeps holding them.
     eventually("the caller to queue for the third lock", || has_queue(2)).await;
     let rival = tokio::spawn(rival.lock(&keys[0]).wait(LONG).acquire());
     eventually("the rival to queue for the first lock", || has_queue(0)).await;
@@ -170,7 +172,7 @@ async fn many_failed_requests_do_not_each_trigger_a_cluster_discovery() {
     let discoveries = async || node.calls().await[command];
     let (before, begin) = (discoveries().await, Instant::now());
     cluster.nodes.iter().for_each(Server::freeze);
-    // Wait until the view of the cluster is out of date.
+    // Wait until the lock manager's cached view of the cluster is stale.
     sleep(Duration::from_secs(4)).await;
     let released = soon(
         "the timeouts",

@@ -5,8 +5,8 @@ use proptest::test_runner::TestRunner;
 
 use super::*;
 
-/// All Redis keys of a lock are in one slot, and different locks never share a Redis key. The
-/// library also computes the same slots as the server, so no request is redirected.
+/// The test also checks that different locks never share a Redis key, and that distlock computes
+/// the same slots as the server, so that no request is redirected.
 #[tokio::test]
 async fn all_redis_keys_of_a_lock_share_one_slot() {
     let cluster = Cluster::start(3, 0).await;
@@ -46,7 +46,7 @@ async fn all_redis_keys_of_a_lock_share_one_slot() {
     }
 }
 
-/// A key whose slot moves from the first node to the second.
+/// A cluster in which one key's slot is migrated from the first node to the second.
 struct Halfway {
     cluster: Cluster,
     manager: LockManager,
@@ -96,8 +96,8 @@ impl Halfway {
             .unwrap_or(false)
     }
 
-    /// Returns the lock's `PTTL` on the target node, which requires `ASKING` because it doesn't own
-    /// the slot yet.
+    /// Returns the lock's `PTTL` on the migration's target node. That node doesn't own the slot
+    /// yet, so we have to send `ASKING` first.
     async fn asking_pttl(&self) -> i64 {
         let mut questions = redis::pipe();
         questions
@@ -131,7 +131,7 @@ async fn a_lock_can_be_renewed_and_released_during_a_slot_migration(
     if is_moved {
         halfway.move_keys().await;
     }
-    // The lock can only last this long if it is renewed.
+    // Wait for a whole ttl, so that the lock would expire if it weren't renewed.
     sleep(SHORT_TTL).await;
     assert_eq!(
         (halfway.stands(0).await, halfway.stands_at_the_other().await),
@@ -175,8 +175,8 @@ async fn a_new_lock_is_created_on_the_migration_target() {
     assert!(halfway.stands_at_the_other().await);
 }
 
-/// Waiters stall while a slot is migrating, because their scripts use several keys, and a node only
-/// runs a script if it has all of its keys. Releases aren't delayed.
+/// Waiters stall while a slot is migrating. Their scripts use several keys, and during a migration
+/// a node only runs a script if all of those keys are on that node. Releases aren't delayed.
 #[tokio::test]
 async fn waiters_resume_after_the_migration() {
     let halfway = Halfway::new().await;
@@ -293,9 +293,9 @@ async fn a_call_succeeds_after_a_temporary_redirect_loop() {
     call.await.unwrap().unwrap().release().await.unwrap();
 }
 
-/// A node leaves our cluster and joins another one with higher epochs, as with
-/// `redis-cli --cluster del-node` and `add-node`. The client knows the node because it once owned a
-/// slot, but must ignore the topology that it now reports.
+/// A node leaves our cluster and joins another cluster that has higher epochs, as if it had been
+/// moved with `redis-cli --cluster del-node` and `add-node`. The client still knows the node, which
+/// used to own a slot, but must ignore the topology that the node now reports.
 #[tokio::test]
 async fn a_node_of_another_cluster_is_ignored() {
     let (mut cluster, others) = (Cluster::start(3, 0).await, Cluster::start(3, 0).await);
@@ -351,7 +351,7 @@ async fn a_node_of_another_cluster_is_ignored() {
             .contains("cluster_known_nodes:4\r")
     };
     eventually("the node to join the others", joined).await;
-    // Wait for twice the interval at which the nodes are polled.
+    // Wait for two of the client's topology polling intervals.
     sleep(Duration::from_secs(2)).await;
     let keys = [
         cluster.key_at(0).await,
@@ -380,7 +380,7 @@ async fn mutual_exclusion_holds_during_migrations() {
         // Stay in the middle of the migration for a while, so that all kinds of requests hit it.
         sleep(Duration::from_millis(200)).await;
         cluster.move_keys(slot, from, to).await;
-        sleep(Duration::from_millis(200)).await; // Do the same after the keys have moved.
+        sleep(Duration::from_millis(200)).await; // Pause again now that the keys have moved.
         cluster.end_move(slot, from, to).await;
         contenders.take_turns(3).await;
     }

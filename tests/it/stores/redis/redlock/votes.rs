@@ -15,8 +15,8 @@ async fn a_failed_attempt_leaves_no_lock_on_slow_servers() {
     }
     five.links.iter().for_each(Proxy::reset);
     sleep(Duration::from_millis(50)).await; // Give the client time to notice the reset.
-    // One server connects late. Another sets the lock but its reply is lost, which the watchdog has
-    // to clean up.
+    // Server 4 is slow to connect. Server 3 sets the lock, but its reply is lost, so the watchdog
+    // has to release the lock there.
     five.links[4].delay(Way::Replies, Duration::from_millis(200));
     five.links[3].arm("PX", 0, Trip::LoseReply(Duration::ZERO));
     assert!(
@@ -62,8 +62,8 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     .await;
 }
 
-/// The servers have answered the requests from an idle runtime, but nothing reads those replies.
-/// The client must not conclude that the servers are unresponsive.
+/// Some requests were sent from a runtime that is now idle. The servers have replied, but nothing
+/// is reading the replies. The client must not conclude that those servers are unresponsive.
 #[test]
 fn an_idle_runtime_does_not_cause_servers_to_be_skipped() {
     let runtime = Builder::new_multi_thread()
@@ -93,7 +93,7 @@ fn an_idle_runtime_does_not_cause_servers_to_be_skipped() {
     });
     five.links.iter().for_each(Proxy::pass);
     runtime.block_on(async {
-        // Wait for longer than a server is allowed to leave a request unanswered.
+        // Wait until the unread requests are old enough to make a server look unresponsive.
         sleep(Duration::from_millis(100)).await;
         eventually("all five votes", async || {
             let _guard = hold(manager.lock("k")).await;
@@ -152,7 +152,7 @@ async fn locking_works_when_a_minority_of_servers_have_junk_in_the_lock_key() {
     let calls = calls.map(|request| {
         tokio::spawn(async { request.acquire().await.unwrap().release().await.unwrap() })
     });
-    // Give both callers time to try several times.
+    // Give both callers time to make several attempts.
     sleep(Duration::from_millis(500)).await;
     guard.release().await.unwrap();
     for call in calls {
@@ -189,8 +189,8 @@ async fn a_server_that_keeps_failing_causes_only_one_warning() {
     let work = async || lock_and_release(&manager, "k").await;
     for _ in 0..30 {
         work().await;
-        // Spread the calls over more than a second, because a server's failure is only logged once
-        // it has lasted that long.
+        // Spread the calls over more than a second, because a failing server is only logged once it
+        // has been failing for a second.
         sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(told(Level::WARN, &servers[0]), 1, "the wrong password");
@@ -249,9 +249,9 @@ async fn closed_idle_connections_do_not_fail_any_call() {
     }
 }
 
-/// Tests a limit that is documented in `docs/stores/redis.md`: a lock that is held on only three of
-/// five servers doesn't survive an early expiry on one of them. A renewal avoids this by copying
-/// the lock to the other servers.
+/// Tests a limitation that is documented in `docs/stores/redis.md`. If only three of five servers
+/// hold a lock, the lock is lost when it expires early on one of them. After a renewal, this no
+/// longer happens, because the renewal copies the lock to the other servers.
 #[tokio::test]
 async fn a_lock_on_three_of_five_servers_survives_one_expiring_early_only_after_a_renewal() {
     let five = Five::start().await;

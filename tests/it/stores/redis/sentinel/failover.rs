@@ -75,7 +75,7 @@ async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_pa
     }
     let successor = guarded.fall(fall).await;
     guarded.names(successor).await;
-    // Wait for longer than the two seconds for which a lock manager trusts the sentinels' answer.
+    // A lock manager caches the sentinels' answer for two seconds, so wait for longer than that.
     sleep(Duration::from_millis(2_500)).await;
     guarded.primary().thaw();
     child.say("");
@@ -87,8 +87,8 @@ async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_pa
     assert!(successor.exists(&redis_key("k")).await);
 }
 
-/// Anything that didn't reach the replica is lost, including the lock. The holder is then stopped
-/// at its next renewal.
+/// A failover loses any data that hadn't reached the replica, including the lock. The holder's
+/// function is then stopped at its next renewal.
 #[tokio::test]
 async fn an_unreplicated_lock_is_lost_but_tokens_still_increase() {
     let guarded = Guarded::start(1).await;
