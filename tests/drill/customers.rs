@@ -30,7 +30,7 @@ pub(crate) struct Answers {
     pub(crate) none: usize,
 }
 
-/// One device that is trying to pay one order.
+/// A customer who is trying to pay for an order from a single device.
 #[derive(Clone)]
 pub(crate) struct Customer {
     pub(crate) world: Arc<World>,

@@ -21,7 +21,8 @@ impl Row<'_> {
         self.save_and_forget().await;
         self.mark_and_resolve().await;
         self.doctor().await;
-        // Run `status` first, because it reports the job as overdue soon after `schedule` exits.
+        // Run `status` before `schedule`. Soon after `schedule` exits, the job becomes overdue and
+        // `status` would report it.
         self.run("status").await;
         self.schedule("schedule report --every 1s JOB").await;
         self.look_for("list --jobs", "report").await;

@@ -110,8 +110,8 @@ impl Lane {
             }
             6 => Ask::Renew,
             7..=12 => {
-                // Usually, pick a lock that is held. The release is sent either by the lock's
-                // holder or by another caller.
+                // Release a held lock if there is one. A third of the time, send the request from a
+                // caller that doesn't hold the lock.
                 if let Some(index) = random.choice(0..self.held.len()) {
                     request = self.held[index].clone();
                     if random.u8(..3) == 0 {

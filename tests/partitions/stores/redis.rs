@@ -28,7 +28,7 @@ pub(super) async fn server(host: &Host, folder: &Path, flags: &str) -> Daemon {
     server
 }
 
-/// Starts a primary on the first host, a replica on each other host, and a sentinel on all of them.
+/// Starts a primary on the first host and replicas on the rest. Every host also runs a sentinel.
 pub(super) async fn sentinel(hosts: &[Host], folder: &Path) -> Vec<Daemon> {
     let primary = hosts[0].address;
     let mut servers = vec![server(&hosts[0], folder, "").await];

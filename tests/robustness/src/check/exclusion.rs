@@ -50,7 +50,8 @@ use crate::timestamp::Timestamp;
 #[derive(Clone, Copy)]
 struct Holder<'a> {
     hold: &'a Hold,
-    /// When the lock was requested, or when the locked function started if its lease is unknown.
+    /// The time at which the lock was requested. If the lease is unknown, this is the time at which
+    /// the locked function started.
     since: Timestamp,
     leased: Option<&'a Leased>,
 }

@@ -29,9 +29,9 @@
 //! each such line is a violation.
 //!
 //! A process can be paused after it has checked its lease but before it does the work, and a lease
-//! can't protect against that. Work that happens more than 5 ms into a single poll of the future is
-//! therefore treated as *interrupted*. Interrupted work doesn't produce a `late` line, and the
-//! function isn't considered to hold the lock during that work.
+//! can't protect against that. If a single poll of the future takes more than 5 ms, we assume that
+//! the process was paused, and treat any later work in that poll as *interrupted*. Interrupted work
+//! doesn't produce a `late` line, and the function isn't considered to hold the lock during it.
 //!
 //! # Tolerated cases
 //!
