@@ -103,36 +103,36 @@ fn stores() -> Vec<Store> {
     stores
 }
 
-/// With `BEHAVIOR_SAMPLE=true`, store variants run only these tests. They cover each kind of
-/// request, an outage and a restart.
+/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests.
+/// Together, the tests cover every request type, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::declared_capabilities_match_what_the_store_supports",
     "renewal::renewals_keep_every_kind_of_lock_held_beyond_its_ttl",
     "loss::stale_release_does_not_free_the_next_holders_lock",
-    "exclusion::contending_callers_never_hold_conflicting_modes_together",
+    "exclusion::concurrent_callers_never_hold_a_lock_in_conflicting_modes_at_the_same_time",
     "queue::waiters_in_different_modes_are_served_in_arrival_order",
     "multi_key::calls_that_list_keys_in_opposite_orders_do_not_deadlock",
     "fencing::tokens_increase_after_release_and_expiry",
     "idempotent::all_waiters_receive_the_first_calls_result",
     "at_most_once::crash_leaves_the_key_in_doubt",
-    "at_most_once::definite_error_does_not_leave_the_key_in_doubt",
-    "at_most_once::recovered_result_is_saved",
+    "at_most_once::an_error_marked_as_definite_does_not_leave_the_key_in_doubt",
+    "at_most_once::a_result_found_by_the_recover_callback_is_saved",
     "at_most_once::a_successful_call_leaves_no_in_progress_marker_behind",
     "at_most_once::a_successful_call_takes_two_to_four_requests",
     "doubts::only_in_doubt_keys_are_listed",
     "jobs::a_failed_run_is_recorded",
     "jobs::a_job_can_be_triggered_and_paused_from_another_process",
     "standby::a_standby_polls_about_once_a_second",
-    "standby::three_candidates_take_over_from_each_other_in_turn",
-    "names::a_process_follows_a_dns_change",
+    "standby::three_candidates_become_leader_one_after_another",
+    "names::a_process_switches_to_the_new_server_after_a_dns_change",
     "needs::work_does_not_start_if_a_required_permission_is_missing",
     "bystanders::calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail",
     "outages::acquire_and_release_return_store_errors_during_an_outage",
     "outages::locks_and_fencing_tokens_survive_a_server_restart",
     "silence::renewals_recover_from_a_pool_of_dead_connections",
     "status::status_reports_holders_and_waiters",
-    "revoke::revoke_alone_does_not_free_the_lock",
+    "revoke::a_revoked_lock_stays_held_until_its_holder_releases_it",
     "revoke::an_unknown_token_revokes_nothing",
     "tickets::tickets_either_work_or_are_rejected_as_unsupported",
     "tickets::only_one_of_many_concurrent_attempts_to_resume_a_lock_succeeds",
@@ -162,7 +162,7 @@ const ENGINE_SAMPLE: &[&str] = &[
     "runtimes::shutting_down_a_runtime_releases_the_locks_of_its_tasks",
     "runtimes::a_manager_still_works_after_the_runtime_that_built_it_shuts_down",
     "runtimes::a_waiter_on_a_blocked_runtime_does_not_block_later_waiters",
-    "runtimes::many_runtimes_share_few_connections",
+    "runtimes::the_number_of_connections_stays_within_limits_when_many_runtimes_share_a_manager",
     "blocking::blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime",
     "release::shutdown_frees_only_its_own_locks",
     // These tests cover requests that few other tests send: fetching another fencing token, saving
@@ -170,7 +170,7 @@ const ENGINE_SAMPLE: &[&str] = &[
     "reentrancy::fencing_tokens_increase_across_nested_calls",
     "reentrancy::a_nested_call_cannot_get_a_fencing_token_for_a_lost_lock",
     "reentrancy::nested_result_is_saved_whether_or_not_the_outer_call_holds_its_key",
-    "queue::local_waiter_takes_over_the_queue_position_when_the_waiter_ahead_times_out",
+    "queue::local_waiter_keeps_its_place_in_the_queue_when_the_waiter_ahead_of_it_times_out",
 ];
 
 /// The modules with tests that wait for half a minute or more.
@@ -180,8 +180,8 @@ const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::a
 /// override `getaddrinfo`.
 const NEEDS_LINUX: &str = "names::";
 
-/// Tests spend most of their time waiting, so we can run far more in parallel than there are cores.
-/// [`admission`] limits the load.
+/// The number of tests to run in parallel. This can far exceed the number of cores, because tests
+/// spend most of their time waiting. [`admission`] keeps the machine from being overloaded.
 const THREADS: usize = 24;
 
 fn main() -> ExitCode {
@@ -238,9 +238,9 @@ fn is_set(variable: &str) -> bool {
     std::env::var(variable).is_ok_and(|value| value == "true")
 }
 
-/// Balances the load by spreading each store's tests evenly over the run, and by starting each
-/// store at a different test. Tests with long waits start early, so that they don't hold up the end
-/// of the run.
+/// Orders the tests to balance the load. Each store's tests are spread evenly over the run, and
+/// each store begins at a different point in the test list. Tests with long waits are moved
+/// earlier, so that they don't hold up the end of the run.
 fn schedule(stores: Vec<Store>) -> Vec<Trial> {
     let (count, mut all) = (stores.len(), Vec::new());
     for (index, mut trials) in stores.into_iter().map(Store::trials).enumerate() {
@@ -334,8 +334,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        // In CI, a missing server fails the tests instead of skipping them. The exception is Redis
-        // in a build without the `redis` feature, because that build doesn't need a server.
+        // In CI, tests fail instead of being skipped if their server is missing. The exception is
+        // the Redis server, which is optional in a build without the `redis` feature.
         let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
         let is_ignored = self.is_missing && !is_required
             || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)

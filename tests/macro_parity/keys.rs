@@ -1,4 +1,4 @@
-//! Tests that different arguments never produce the same key, for any template and any values.
+//! Tests that different arguments never produce the same key, whatever the key template is.
 
 use distlock::__private::{Key, KeyBuilder};
 use std::collections::HashMap;
@@ -87,7 +87,7 @@ fn refuse_same(
 /// Tries every pair of short values made of easily confused characters: the separator, `%`, and the
 /// hex digits that encode the separator. Random tests find such pairs too rarely.
 #[test]
-fn all_pairs_of_short_values_give_different_keys() {
+fn no_two_pairs_of_short_values_produce_the_same_key() {
     for separator in TRICKY {
         let template = Template {
             first: String::new(),
@@ -137,7 +137,8 @@ fn pairs(texts: &[String]) -> impl Iterator<Item = [String; 2]> {
         .flat_map(|first| texts.iter().map(|second| [first.clone(), second.clone()]))
 }
 
-/// The characters for a template's literal text in tests that only check how values are encoded.
+/// The characters used for a template's literal text when a test only checks how the values are
+/// encoded.
 const HARMLESS: &[char] = &[':', '/', '%', 'A', '2', 'é'];
 
 proptest! {

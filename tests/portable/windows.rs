@@ -74,7 +74,7 @@ async fn different_paths_to_the_same_folder_share_the_same_locks() {
 }
 
 #[tokio::test]
-async fn a_read_only_record_and_a_missing_drive_produce_clear_errors() {
+async fn error_messages_explain_that_a_file_is_read_only_or_a_drive_is_unavailable() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -96,7 +96,7 @@ async fn a_read_only_record_and_a_missing_drive_produce_clear_errors() {
 }
 
 #[tokio::test]
-async fn a_damaged_record_and_a_deleted_folder_produce_clear_errors() {
+async fn error_messages_explain_that_a_file_is_corrupt_or_the_lock_folder_was_deleted() {
     let (folder, url) = folder();
     let locks = connect(&url).await;
     pay(&locks, "order", 1).await.unwrap();
@@ -127,7 +127,7 @@ async fn a_read_finds_a_record_even_while_its_file_is_being_replaced() {
     renames.await.unwrap();
 }
 
-/// The test simulates a rename, and prolongs the moment in which the file is missing.
+/// The test simulates a slow rename, during which the record's file is missing for a while.
 #[tokio::test]
 async fn a_read_waits_for_a_record_that_a_writer_is_replacing() {
     let (folder, url) = folder();

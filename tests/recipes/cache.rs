@@ -1,4 +1,5 @@
-//! Tests the cache stampede recipe, with a cache that takes 5 ms and a database that takes 1 s.
+//! Tests the cache stampede recipe, with a fake cache that responds in 5 ms and a fake database
+//! that responds in 1 s.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -103,7 +104,7 @@ async fn read_again(product: u64) -> anyhow::Result<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_saved_result_calls_run_one_at_a_time() {
+async fn waiting_calls_read_the_cache_one_at_a_time_if_the_refill_uses_a_plain_lock() {
     assert!(stampede(read_again).await > Duration::from_secs(3));
 }
 

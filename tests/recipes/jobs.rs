@@ -153,13 +153,14 @@ mod following_a_table {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn jobs_are_listed_only_at_startup() {
+    async fn jobs_without_a_tenant_are_cleaned_up_only_at_startup() {
         let (store, locks) = start().await;
         store.fire("report:8", report(8, PERIOD)).await.unwrap();
         follow(locks.clone());
         assert!(jobs_with(&locks, &[]).await.is_empty());
 
-        // This job has no tenant, so it would be removed if the jobs were listed a second time.
+        // This job has no tenant either, so it would be removed if the cleanup ran again after
+        // startup.
         store.fire("report:9", report(9, PERIOD)).await.unwrap();
         assert_eq!(jobs_with(&locks, &[1]).await, ["report:1", "report:9"]);
     }

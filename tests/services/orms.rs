@@ -11,19 +11,19 @@ use harness::postgres::Database;
 const LONG: Duration = Duration::from_mins(1);
 
 #[tokio::test]
-async fn diesel() {
+async fn the_diesel_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_diesel::pay(AsyncPgConnection::establish(url).await?, id).await)
         .await;
 }
 
 #[tokio::test]
-async fn sea_orm() {
+async fn the_sea_orm_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_sea_orm::pay(sea_orm::Database::connect(url).await?, id).await)
         .await;
 }
 
 #[tokio::test]
-async fn sqlx() {
+async fn the_sqlx_example_pays_once_and_cannot_write_after_losing_its_lock() {
     check(async |url, id| with_sqlx::pay(sqlx::PgPool::connect(url).await?, id).await).await;
 }
 
@@ -45,8 +45,9 @@ async fn check(pay: impl AsyncFn(&str, i64) -> Result<String, Error>) {
             "receipt for order 1"
         );
     }
-    // Delete the lock from the database. The inner call still reenters it, because the lock manager
-    // doesn't know that it is gone, so the database has to reject the write.
+    // Delete the lock from the database while holding it. The lock manager doesn't know that the
+    // lock is gone, so the nested call to `pay` still reenters the lock. It is then up to the
+    // database to reject the write.
     let late = locks.lock("order:2").run(async {
         database.run("DELETE FROM distlock_locks").await;
         pay(&url, 2).await

@@ -42,7 +42,8 @@ fn quoted<'a>(advice: &'a str, start: &str) -> &'a str {
         .expect(advice)
 }
 
-/// Pays for an order, and returns whether the customer was charged.
+/// Runs an idempotent command that simulates a payment. Returns `true` if the command ran, and
+/// `false` if a saved result caused it to be skipped.
 async fn charges(url: &str) -> bool {
     let ended = output(&mut distlock(url, "run order --idempotent 1h echo charged")).await;
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
@@ -54,7 +55,7 @@ async fn migrate(url: &str) {
 }
 
 #[tokio::test]
-async fn redis_keeps_its_data_when_persistence_is_turned_on() {
+async fn enabling_redis_persistence_as_advised_does_not_lose_existing_data() {
     let folder = Folder::new();
     std::fs::create_dir_all(folder.root()).unwrap();
     let file = folder.root().join("redis.conf");
@@ -202,8 +203,9 @@ async fn doctor_does_not_mistake_a_backup_tool_for_a_standby() {
     let url = format!("postgres://app@{}/postgres", server.address());
     migrate(&url).await;
 
-    // The `app` role can recognize a backup tool only by its name. An administrator can also see
-    // that a tool doesn't replay the WAL, and can therefore recognize it under any name.
+    // When `doctor` connects as `app`, it can recognize a backup tool only by name. As an
+    // administrator, it can also see that the tool doesn't replay the WAL, so the name no longer
+    // matters.
     let _receivewal = server.archiver("pg_receivewal").await;
     let _barman = server.archiver("barman_receive_wal").await;
     says(&url, "replicas", "ok: no replicas").await;
@@ -243,7 +245,7 @@ async fn other_checks_still_run_if_the_standby_status_cannot_be_read() {
 }
 
 #[tokio::test]
-async fn rebuilding_a_diverged_standby_clears_the_finding() {
+async fn doctor_reports_a_diverged_standby_until_it_is_rebuilt() {
     let options = Postgres::options().setting("wal_keep_size", "256MB");
     let former = options.start().await;
     migrate(&former.url()).await;
@@ -351,7 +353,7 @@ async fn etcd_still_accepts_writes_after_adding_a_member_as_advised() {
 }
 
 #[tokio::test]
-async fn following_the_advice_to_secure_and_move_the_directory_keeps_saved_results() {
+async fn saved_results_are_kept_when_the_directory_is_secured_and_moved_as_advised() {
     let folder = Folder::on_disk();
     let [old, new] = ["old", "new"].map(|name| folder.root().with_file_name(name));
     let url = format!("file://{}", old.display());

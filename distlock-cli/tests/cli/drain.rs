@@ -14,7 +14,7 @@ use super::*;
 const SCHEDULE: &str = "schedule job --drain --every 1s --attempts 3";
 
 #[tokio::test]
-async fn the_exit_code_decides_the_outcome_of_a_drained_run() {
+async fn a_run_that_finishes_while_draining_succeeds_or_fails_based_on_its_exit_code() {
     let server = Server::start().await;
     let locks = connect(&server).await;
     for code in [0, 3] {
@@ -177,7 +177,7 @@ async fn a_run_is_skipped_if_sigterm_arrives_while_its_start_is_being_recorded()
 }
 
 /// Schedules a script and waits for its first run to start. Returns the `distlock` process and the
-/// time for which that run was scheduled.
+/// run's scheduled time.
 async fn scheduled(server: &Server, options: &str, script: &str) -> (Child, String) {
     let mut child = distlock(&server.url(), &format!("{SCHEDULE} {options} sh -c"))
         .arg(format!("echo $DISTLOCK_DUE; {script}"))

@@ -45,7 +45,7 @@ async fn the_command_is_not_run_after_a_usage_error() {
 }
 
 #[tokio::test]
-async fn quiet_mode_and_the_conflict_exit_code_only_affect_skipped_commands() {
+async fn quiet_and_conflict_exit_code_flags_only_apply_when_the_command_is_skipped() {
     let server = Server::start().await;
     let _holder = script(&server.url(), "k", "echo; cat").await;
     for (line, expected, is_silent) in [
@@ -109,7 +109,8 @@ async fn the_name_option_lets_a_command_share_a_saved_result_with_rust_code() {
 #[tokio::test]
 async fn max_hold_sends_sigterm_and_holds_the_lock_until_the_command_exits() {
     let server = Server::start().await;
-    // The script inherits an ignored SIGTERM, so only its `sleep` exits on that signal.
+    // The script starts with SIGTERM ignored. Only its `sleep` restores the default handling, so
+    // the signal terminates `sleep` and the script continues.
     let text = "echo; env --default-signal=TERM sleep 600; echo asked; cat";
     let mut command = Command::new("env");
     command.args([
@@ -173,7 +174,7 @@ async fn max_hold_reports_when_it_leaves_a_key_in_doubt() {
         "{shown}"
     );
 
-    // The error message that is saved in the store must not include the advice about in-doubt keys.
+    // The advice about in-doubt keys must not be part of the error message saved in the store.
     let saved = shown.split_once("the attempt's error: ").unwrap().1;
     assert!(
         saved.contains("`--max-hold`") && !saved.contains("in doubt"),
@@ -215,7 +216,7 @@ async fn kill_after_sets_the_delay_between_sigterm_and_sigkill() {
 }
 
 #[tokio::test]
-async fn revoke_can_wait_for_the_holder() {
+async fn revoke_with_the_wait_flag_returns_only_after_the_holder_has_stopped() {
     let server = Server::start().await;
     let (_child, grandchild) = script(&server.url(), "k --ttl 10s --kill-after 1s", STUBBORN).await;
     assert_eq!(

@@ -67,7 +67,7 @@ async fn a_job_key_pasted_from_the_output_can_be_used_to_pause_and_resume_the_jo
 }
 
 #[tokio::test]
-async fn keys_in_advice_are_shell_quoted() {
+async fn keys_in_messages_and_hints_are_shell_quoted() {
     const WORD: &str = r"'if it should run, resume it;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
@@ -93,7 +93,7 @@ async fn keys_in_advice_are_shell_quoted() {
 }
 
 #[tokio::test]
-async fn pasting_a_key_that_status_truncated_causes_a_shell_syntax_error() {
+async fn a_truncated_key_in_the_status_output_causes_a_syntax_error_if_pasted_into_a_shell() {
     const FITTING: &str = "order:0f8fad5b-d9cb-469f-a165-70867728950e";
     let server = Server::start().await;
     let locks = connect(&server).await;
@@ -127,7 +127,7 @@ async fn pasting_a_key_that_status_truncated_causes_a_shell_syntax_error() {
     }
 }
 
-/// Finds the table rows that contain `next_cell`, and returns the text before that cell in each.
+/// For each table row that contains `next_cell`, returns the text that comes before `next_cell`.
 fn first_column<'a>(table: &'a str, next_cell: &str) -> Vec<&'a str> {
     let rows = table.lines().filter_map(|row| row.split_once(next_cell));
     rows.map(|(cell, _)| cell.trim_end()).collect()

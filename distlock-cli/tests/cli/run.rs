@@ -204,7 +204,7 @@ async fn background_processes_are_stopped_even_if_listing_them_fails_at_first() 
 }
 
 #[tokio::test]
-async fn a_daemon_outlives_the_command_without_holding_the_lock() {
+async fn distlock_does_not_wait_for_or_kill_a_daemon_when_the_command_exits_normally() {
     for daemon in ["setsid sleep 600", "set -m; sleep 600"] {
         let mut command = distlock(MEMORY, "run k bash -c");
         let Ended { code, stdout, .. } =
@@ -221,7 +221,7 @@ async fn a_daemon_outlives_the_command_without_holding_the_lock() {
 /// Imitates `timeout`, which signals its own process group and then exits with 124. The background
 /// process has already left that group, so it survives the signal.
 #[tokio::test]
-async fn a_background_process_that_escapes_the_timeout_command_is_stopped() {
+async fn a_detached_background_process_is_stopped_when_the_command_times_out() {
     let text = "setsid sleep 600 >&- 2>&- & echo $!; until [ $(cut -d' ' -f6 /proc/$!/stat) = $! ]; do :; done; exit 124";
     let Ended { code, stdout, .. } = output(distlock(MEMORY, "run k bash -c").arg(text)).await;
     assert_eq!((code, state(stdout.trim())), (Some(124), 'Z'));
@@ -238,10 +238,10 @@ async fn a_run_fails_if_its_background_process_is_interrupted() {
     assert_eq!(ended(child).await.signal, Some(Signal::TERM));
 }
 
-/// The script starts its work in a new session, as `su -c` does. SIGTERM terminates the script's
-/// shell, but the work keeps running.
+/// The script starts a worker process in a new session, as `su -c` does. SIGTERM terminates the
+/// script's shell, but the worker keeps running.
 #[tokio::test]
-async fn the_lock_is_held_until_a_detached_process_that_survives_a_signal_exits() {
+async fn distlock_waits_for_a_detached_process_that_keeps_running_after_sigterm() {
     let work = r#"exec 3<&0; setsid sh -c 'trap "echo TERM >&4" TERM; echo $$ >&4; while ! read -r _; do :; done' 4>&1 <&3 >&- 2>&- &"#;
     for (end, is_for_distlock) in [
         ("wait", true),
@@ -447,8 +447,8 @@ async fn a_run_that_succeeds_during_an_outage_is_saved_once_the_store_is_back() 
     .await;
     server.shut_down().await;
     drop(child.stdin.take());
-    // Keep the store down for longer than `distlock` would keep trying to release a lock if it had
-    // no result to save.
+    // Without a result to save, `distlock` soon gives up on releasing its lock. Keep the store down
+    // for longer than that, to check that it keeps retrying when it does have a result.
     tokio::time::sleep(std::time::Duration::from_secs(7)).await;
     server.relaunch().await;
     assert_eq!(ended(child).await.code, Some(0));

@@ -18,32 +18,32 @@ tests![
     duplicate_call_returns_the_saved_result(Results),
     error_panic_or_cancellation_leaves_the_key_in_doubt(Results),
     crash_leaves_the_key_in_doubt(Results),
-    definite_error_does_not_leave_the_key_in_doubt(Results),
+    an_error_marked_as_definite_does_not_leave_the_key_in_doubt(Results),
     key_is_not_in_doubt_if_the_function_never_started(Results),
-    recovered_result_is_saved(Results),
+    a_result_found_by_the_recover_callback_is_saved(Results),
     the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(Results),
     the_store_reports_the_age_of_an_in_progress_marker(Results),
     renewing_the_lock_does_not_rewrite_the_in_progress_marker(Results),
     a_successful_call_leaves_no_in_progress_marker_behind(Results),
     a_successful_call_takes_two_to_four_requests(Results),
-    a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(Results),
+    a_cancelled_call_updates_its_in_progress_marker_before_releasing_the_lock(Results),
     a_call_deletes_its_in_progress_marker_before_returning(Results),
     recover_replaces_an_unreadable_result(Results),
     recover_keeps_running_after_its_caller_is_dropped(Results),
     many_concurrent_calls_do_not_lose_their_locks(Results, Servers),
     lock_is_not_lost_on_a_slow_link(Results, Proxies),
-    late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(Results),
+    result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(Results),
     at_most_once_works_on_a_store_that_does_not_implement_replace_result(Results),
-    in_doubt_key_rejects_a_different_fingerprint(Results),
+    retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(Results),
     a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(Results),
     key_is_not_in_doubt_after_a_short_lived_result_expires(Results),
-    nested_attempts_under_the_same_lock_are_tracked_separately(Results)
+    consecutive_at_most_once_calls_under_one_outer_lock_are_tracked_separately(Results)
 ];
 
 pub(super) const KEEP: Duration = Duration::from_secs(86_400);
 
-/// The error that stands for a declined card, which is a definite failure. In these tests, any
-/// other error stands for a timeout, whose outcome is unknown.
+/// The error that represents a declined card, where the payment definitely didn't happen. Every
+/// other error in these tests represents a timeout, where the outcome is unknown.
 pub(super) const DECLINED: LockError = LockError::AlreadyInstalled;
 
 pub(super) fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
@@ -70,7 +70,8 @@ pub(super) async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
-/// Asserts that the key is in doubt, and returns the owner of the attempt that caused it.
+/// Asserts that the key is in doubt, and returns the owner name of the process that left it in
+/// doubt.
 async fn doubted(request: LockRequest) -> String {
     match charge(request, must_not_run()).await {
         Err(LockError::InDoubt {
@@ -210,7 +211,7 @@ async fn crash_leaves_the_key_in_doubt(cx: &Context) {
     first.finish().await.unwrap_err();
 }
 
-async fn definite_error_does_not_leave_the_key_in_doubt(cx: &Context) {
+async fn an_error_marked_as_definite_does_not_leave_the_key_in_doubt(cx: &Context) {
     for locks in [&cx.locks, &cx.other, &cx.locks] {
         assert!(matches!(
             charge(locks.lock("k"), fails(DECLINED)).await,
@@ -246,7 +247,7 @@ async fn key_is_not_in_doubt_if_the_function_never_started(cx: &Context) {
     );
 }
 
-async fn recovered_result_is_saved(cx: &Context) {
+async fn a_result_found_by_the_recover_callback_is_saved(cx: &Context) {
     assert_eq!(
         recover(cx.locks.lock("new"), TTL, Some(1), returns(2))
             .await
@@ -274,7 +275,8 @@ async fn recovered_result_is_saved(cx: &Context) {
     assert_eq!(charge(cx.locks.lock("k"), must_not_run()).await.unwrap(), 5);
 }
 
-/// A lookup that finds nothing is only trusted after the `settle` time has passed.
+/// If the `recover` callback finds no result, its answer is only trusted once the `settle` time has
+/// passed.
 async fn the_function_runs_again_once_recovery_confirms_that_the_work_was_not_done(cx: &Context) {
     const SETTLE: Duration = Duration::from_secs(2);
     let begin = Instant::now();
@@ -342,8 +344,8 @@ async fn renewing_the_lock_does_not_rewrite_the_in_progress_marker(cx: &Context)
     assert_eq!(first.finish().await.unwrap(), 7);
 }
 
-/// Covers each way to save a result: with the release, after queueing, with several keys, under an
-/// outer lock, and from `recover`.
+/// Covers every path that saves a result: a plain call, a call that waited in the queue, a
+/// multi-key call, a nested call, and a call whose `recover` callback finds the result.
 async fn a_successful_call_leaves_no_in_progress_marker_behind(cx: &Context) {
     let assert_no_mark = async |case: &str| {
         assert_mark_ends_with_result(cx, case).await;
@@ -407,7 +409,7 @@ async fn a_successful_call_takes_two_to_four_requests(cx: &Context) {
 
 /// A dropped call sends three requests. It checks for a saved result, updates its in-progress
 /// marker to show that the attempt has ended, and only then releases the lock.
-async fn a_dropped_call_records_the_end_of_its_attempt_before_releasing_the_lock(cx: &Context) {
+async fn a_cancelled_call_updates_its_in_progress_marker_before_releasing_the_lock(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let body = Body::default();
     let mut call = charge(locks.lock("k"), body.returns(1));
@@ -440,8 +442,8 @@ async fn a_call_deletes_its_in_progress_marker_before_returning(cx: &Context) {
         spy.inject(Fault::HoldRequestsTo("replace_result"));
         body.finish();
         cx.until_saved("k").await;
-        // The request that deletes the marker is being held back, so the call only returns within
-        // this timeout if it doesn't wait for that request.
+        // The spy is holding back any separate request to delete the marker. If the call returns
+        // anyway, it must already have cleaned up the marker along with the release.
         if let Ok(returned) = tokio::time::timeout(Duration::from_millis(200), &mut first).await {
             returned.unwrap().unwrap();
             assert_mark_ends_with_result(cx, "after an early return").await;
@@ -536,7 +538,7 @@ async fn many_concurrent_calls_do_not_lose_their_locks(cx: &Context) {
     bystander.finish().await.unwrap();
 }
 
-/// Returns a ttl within which the store can serve this many concurrent calls.
+/// Returns a ttl that is long enough for the store to serve `calls` concurrent calls.
 async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     let is_zookeeper = cx
         .fixture
@@ -563,7 +565,7 @@ async fn ttl_for_burst(cx: &Context, calls: usize) -> Duration {
     (begin.elapsed() * 2).clamp(SHORT_TTL, LONG)
 }
 
-/// Delays the store's replies so much that only a few round trips fit into each renewal.
+/// Adds so much latency that each renewal only has time for a few round trips.
 async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
     // Use a shorter delay on MySQL, where every renewal takes several round trips. This limitation
     // is documented in `docs/guarantees.md`.
@@ -599,7 +601,9 @@ async fn lock_is_not_lost_on_a_slow_link(cx: &Context) {
 
 /// The first call's lock expires, and a second caller acquires it without starting the work. The
 /// first call must keep trying to save its result until the lock is free again.
-async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Context) {
+async fn result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(
+    cx: &Context,
+) {
     let (locks, spy) = cx.spied().await;
     let first = Call::of(|work| charge(locks.lock("k"), work)).await;
     cx.expire("k").await;
@@ -623,8 +627,8 @@ async fn late_result_is_saved_even_if_a_retry_briefly_holds_the_lock(cx: &Contex
     );
 }
 
-/// Wraps a store without forwarding `replace_result`, so that in-progress markers are updated the
-/// same way as in earlier versions.
+/// Wraps a store without forwarding `replace_result`. In-progress markers are therefore updated by
+/// the trait's default implementation, which works the same way as earlier versions of distlock.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -656,7 +660,7 @@ async fn at_most_once_works_on_a_store_that_does_not_implement_replace_result(cx
     assert_ne!(mark(cx).await["state"], "running");
 }
 
-async fn in_doubt_key_rejects_a_different_fingerprint(_: &Context) {
+async fn retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(_: &Context) {
     #[distributed_lock(key = "order:<id>", idempotent = "1h", fingerprint = cents, recover = find(), settle = Duration::ZERO)]
     async fn pay(id: u32, cents: u32) -> Outcome {
         Err(LockError::NotInstalled)
@@ -704,7 +708,7 @@ async fn key_is_not_in_doubt_after_a_short_lived_result_expires(cx: &Context) {
     until("the second run", async || pay(2).await.unwrap() == 2).await;
 }
 
-async fn nested_attempts_under_the_same_lock_are_tracked_separately(cx: &Context) {
+async fn consecutive_at_most_once_calls_under_one_outer_lock_are_tracked_separately(cx: &Context) {
     under(cx.locks.lock("k"), async {
         charge(cx.locks.lock("k"), fails(DECLINED))
             .await

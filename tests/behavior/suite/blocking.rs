@@ -7,7 +7,7 @@ use super::*;
 
 tests![
     blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime,
-    a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked,
+    a_blocking_call_renews_its_lease_and_fails_if_its_lock_is_revoked,
     dropping_a_guard_or_panicking_releases_the_lock_immediately,
     an_async_call_receives_the_result_that_a_blocking_call_saved(Results),
     blocking_calls_support_reentrancy_and_fencing_tokens,
@@ -53,11 +53,13 @@ async fn blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime(c
                 assert!(other.lock("k").acquire_blocking().unwrap_err().is_busy());
                 Ok(7)
             };
-            // Make enough calls to exhaust Tokio's cooperative scheduling budget for one poll.
+            // Make enough calls within a single poll to exhaust Tokio's cooperative scheduling
+            // budget.
             (0..20).for_each(|_| assert_eq!(locked(&locks, &mut body).unwrap(), 7));
         };
         let caller = on_plain_thread(move || match &mut runtime {
-            // This runtime has neither I/O nor timers.
+            // The runtime is built without I/O or timer drivers, because a blocking call must not
+            // depend on them.
             Some(runtime) => runtime
                 .build()
                 .unwrap()
@@ -71,7 +73,7 @@ async fn blocking_and_async_calls_exclude_each_other_with_or_without_a_runtime(c
     }
 }
 
-async fn a_blocking_call_renews_its_lease_and_returns_an_error_if_revoked(cx: &Context) {
+async fn a_blocking_call_renews_its_lease_and_fails_if_its_lock_is_revoked(cx: &Context) {
     let (locks, (is_renewed, was_renewed)) = (cx.locks.clone(), oneshot::channel());
     let mut is_renewed = Some(is_renewed);
     let caller = on_plain_thread(move || {

@@ -1,12 +1,15 @@
-//! Tests a process that waits for so many keys that its waiters' heartbeats are sent in batches.
+//! Tests a process that is waiting for many keys at the same time, which makes it batch its
+//! waiters' heartbeats.
 
 use super::idempotent::replay;
 use super::*;
 use crate::spy::Spy;
 
-tests![idle_waiters_stop_polling_without_missing_events(
-    Servers, Queue, Shared, Results
-)];
+tests![
+    idle_waiters_stop_polling_but_still_notice_when_the_lock_becomes_free(
+        Servers, Queue, Shared, Results
+    )
+];
 
 /// Waits until no waiter has polled the store for `millis`. If `key` is set, only waiters for that
 /// key are considered.
@@ -21,7 +24,7 @@ async fn until_idle(spy: &Spy, key: Option<&str>, millis: u64) {
     .await;
 }
 
-async fn idle_waiters_stop_polling_without_missing_events(cx: &Context) {
+async fn idle_waiters_stop_polling_but_still_notice_when_the_lock_becomes_free(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     let (mut holders, mut waiters) = (Vec::new(), Vec::new());
     let modes = [
@@ -49,8 +52,8 @@ async fn idle_waiters_stop_polling_without_missing_events(cx: &Context) {
     })
     .await;
     let keeps_readers_out = async || {
-        // Stay idle for longer than a queue entry lasts without a heartbeat on Redis and
-        // PostgreSQL.
+        // On Redis and PostgreSQL, a queue entry expires unless it receives heartbeats. Stay idle
+        // long enough for that to happen if the heartbeats had stopped.
         until_idle(&spy, Some("0"), 5_500).await;
         Read.of(cx.other.lock("0"))
             .acquire()

@@ -11,9 +11,9 @@ use super::*;
 use crate::resolver::Name;
 
 tests![
-    a_process_follows_a_dns_change(Proxies),
-    an_idle_process_follows_a_dns_change_to_another_cluster(Proxies),
-    a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(Proxies),
+    a_process_switches_to_the_new_server_after_a_dns_change(Proxies),
+    an_idle_process_switches_to_the_new_cluster_after_a_dns_change(Proxies),
+    a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(Proxies),
     a_process_finds_the_new_primary_while_dns_flaps(Proxies),
     calls_succeed_when_dns_moves_to_another_address_of_the_same_server(Servers, Results),
     lock_survives_round_robin_dns_and_a_resolver_outage(Proxies),
@@ -37,8 +37,8 @@ fn hosts(url: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Exposes the servers of each URL at one of [`ADDRESSES`], using the same ports for all of them.
-/// Returns the first URL with its hosts replaced by `name`.
+/// Starts proxies that make the servers in `urls[i]` reachable at `ADDRESSES[i]`. Every address
+/// uses the same ports. Returns the proxies, and the first URL with its hosts replaced by `name`.
 async fn by_name(name: &Name, urls: &[String]) -> (String, Vec<Proxy>) {
     let (mut named, mut proxies) = (urls[0].clone(), Vec::new());
     for (index, host) in hosts(&urls[0]).into_iter().enumerate() {
@@ -66,9 +66,9 @@ fn share_trust(urls: &mut [String; 2]) -> Option<NamedTempFile> {
     Some(file)
 }
 
-/// The process must switch to the new servers even though the old ones keep running, and its
-/// connections to them stay open.
-async fn a_process_follows_a_dns_change(cx: &Context) {
+/// The old servers keep running and the connections to them stay open, but the process must still
+/// switch to the new servers.
+async fn a_process_switches_to_the_new_server_after_a_dns_change(cx: &Context) {
     let new = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), new.url()]);
     let _authorities = share_trust(&mut urls);
@@ -95,7 +95,7 @@ async fn a_process_follows_a_dns_change(cx: &Context) {
 
 /// This test only applies to Redis Cluster, whose nodes are reached by IP address and aren't
 /// monitored while the process is idle.
-async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
+async fn an_idle_process_switches_to_the_new_cluster_after_a_dns_change(cx: &Context) {
     if !cx.url().starts_with("redis-cluster") {
         return;
     }
@@ -120,7 +120,7 @@ async fn an_idle_process_follows_a_dns_change_to_another_cluster(cx: &Context) {
 async fn swing(name: &Name, addresses: [Ipv4Addr; 2]) {
     for address in addresses.into_iter().cycle().take(4) {
         name.answer(&[address]);
-        // This sleep is part of the scenario: it sets the length of each phase.
+        // Keep returning this address for longer than the interval between lookups.
         sleep(LOOKUP_PERIOD * 3 / 2).await;
     }
 }
@@ -145,7 +145,9 @@ async fn call_during(locks: &LockManager, event: impl Future<Output = ()>) {
     }
 }
 
-async fn a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(cx: &Context) {
+async fn a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(
+    cx: &Context,
+) {
     let replica = cx.on_other_servers().await;
     let (name, mut urls) = (Name::new(ADDRESSES[0]), [cx.url(), replica.url()]);
     let _authorities = share_trust(&mut urls);
@@ -153,8 +155,8 @@ async fn a_process_stays_on_the_primary_while_dns_flaps_to_a_replica(cx: &Contex
     let locks = cx.builder_at(&url).build().await.unwrap();
     let call = Call::start(locks.lock("k").ttl(SHORT_TTL)).await;
     replica.servers().demote().await;
-    // Give the process time to connect to its sentinels. It connects when it first polls them,
-    // which takes a second.
+    // Give the process time to connect to the sentinels. It only connects on its first poll, which
+    // happens after a second.
     name.answer(&ADDRESSES[..1]);
     until("a lookup", async || name.lookups() > 0).await;
     sleep(LOOKUP_PERIOD / 2).await;
@@ -189,8 +191,8 @@ async fn a_process_finds_the_new_primary_while_dns_flaps(cx: &Context) {
     assert_eq!(call.finish().await.unwrap(), 7);
 }
 
-/// Some calls are in flight whenever the address changes, and they must succeed without the `retry`
-/// option.
+/// Every address change happens while calls are in flight. Those calls must succeed without the
+/// `retry` option.
 async fn calls_succeed_when_dns_moves_to_another_address_of_the_same_server(cx: &Context) {
     let name = Name::new(ADDRESSES[0]);
     let (url, proxies) = by_name(&name, &ADDRESSES.map(|_| cx.url())).await;
@@ -263,8 +265,8 @@ async fn stale_address_is_not_reused_after_the_dns_record_is_removed(cx: &Contex
     // uses that server. A success is allowed, because Sentinel and Cluster use the name only for
     // discovery and may still reach the original servers.
     for _ in 0..5 {
-        // Use a new runtime, because a call on the test's runtime would discard its dead connection
-        // first.
+        // Use a new runtime to force a new connection. A call on the test's runtime would first
+        // have to discard that runtime's dead connection.
         let request = locks.lock("k").ttl(SHORT_TTL);
         let on_new_runtime = || {
             let runtime = tokio::runtime::Runtime::new().unwrap();

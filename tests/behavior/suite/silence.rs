@@ -9,7 +9,7 @@ use super::*;
 tests![
     renewal_recovers_from_a_dead_connection(Proxies),
     renewals_recover_from_a_pool_of_dead_connections(Proxies),
-    save_recovers_from_dead_connections(Proxies, Results),
+    result_is_saved_even_if_all_pooled_connections_are_dead(Proxies, Results),
     release_recovers_from_dead_connections(Proxies)
 ];
 
@@ -17,8 +17,8 @@ tests![
 /// machine.
 const RENEWED_TTL: Duration = Duration::from_secs(12);
 
-/// A reply delay that is long enough for batches to overlap, but shorter than the command timeout
-/// of the lock manager that `Context::impatient` returns.
+/// The reply delay to pass to `fill_pool`. It is long enough for requests to overlap, but shorter
+/// than the command timeout that `Context::impatient` sets.
 const SHORT_DELAY: Duration = Duration::from_millis(120);
 
 async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
@@ -34,7 +34,7 @@ async fn renewal_recovers_from_a_dead_connection(cx: &Context) {
     assert_is_renewed(guard.lease()).await;
 }
 
-/// A connection pool is harder to recover than a single connection, because each retry could pick
+/// Recovering is harder with a pool than with a single connection, because each retry could pick
 /// another dead connection, and the unanswered requests could exhaust the pool.
 async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     fill_pool(cx, &cx.locks, Duration::from_millis(200)).await;
@@ -46,7 +46,7 @@ async fn renewals_recover_from_a_pool_of_dead_connections(cx: &Context) {
     join_all(guards.iter().map(|guard| assert_is_renewed(guard.lease()))).await;
 }
 
-async fn save_recovers_from_dead_connections(cx: &Context) {
+async fn result_is_saved_even_if_all_pooled_connections_are_dead(cx: &Context) {
     let locks = cx.impatient().await;
     fill_pool(cx, &locks, SHORT_DELAY).await;
     let call = Call::idempotent(locks.lock("k").wait(LONG)).await;

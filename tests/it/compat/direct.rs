@@ -86,7 +86,7 @@ async fn fencing_tokens_increase_across_single_key_and_multi_key_requests() {
     assert!(tokens[0] < tokens[1] && tokens[1] < tokens[2], "{tokens:?}");
 }
 
-/// A second release of the same waiter has no effect.
+/// Also checks that releasing the same waiter a second time has no effect.
 #[tokio::test]
 async fn releasing_a_waiter_removes_it_from_the_queue() {
     let (backend, ben) = (held_by_anna().await, entry(BEN).with_waiter(MANAGER));
@@ -127,7 +127,7 @@ async fn release_notifies_the_first_waiter() {
 
 #[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
-async fn a_managers_locks_can_be_released_by_value_through_its_backend() {
+async fn a_lock_acquired_through_a_manager_can_be_released_directly_through_its_backend() {
     let server = Server::start().await;
     let locks = LockManager::builder()
         .url(server.url())

@@ -23,8 +23,8 @@ async fn attribute_calls(runs: &Runs) {
             cents: 1200
         }
     );
-    // These strings are on either side of the 100-byte limit, counting their JSON quotes. The first
-    // fingerprint is stored verbatim, and the second is hashed.
+    // Including their JSON quotes, these strings are 100 and 101 bytes long. The limit is 100
+    // bytes, so the first fingerprint is stored verbatim and the second is hashed.
     assert_eq!(shop::note(1, &"a".repeat(98), runs).await.unwrap(), 98);
     assert_eq!(shop::note(2, &"a".repeat(99), runs).await.unwrap(), 99);
     assert_eq!(
@@ -133,7 +133,9 @@ pub(super) async fn a_call_with_a_different_list_of_keys_is_rejected(
     assert_refused(run(locks.lock_all(["job:plain", "job:a"]).idempotent(DAY)).await);
 }
 
-pub(super) async fn forgotten_record_is_replaced(Fixture { locks, .. }: &Fixture) {
+pub(super) async fn a_call_runs_again_after_forget_deletes_its_old_result(
+    Fixture { locks, .. }: &Fixture,
+) {
     let runs = Runs::default();
     assert!(
         locks.forget("order:1").await.unwrap(),

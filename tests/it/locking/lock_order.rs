@@ -80,7 +80,7 @@ async fn nesting_in_opposite_orders_warns_once_and_names_both_functions() {
 }
 
 #[tokio::test]
-async fn cycles_of_any_length_are_found() {
+async fn lock_order_cycles_of_any_length_log_a_deadlock_warning() {
     let three = [
         order(1, stock(1, done())),
         stock(1, user(1, done())),
@@ -109,7 +109,8 @@ async fn locks_that_are_always_acquired_in_the_same_order_cause_no_warning() {
     let calls = [
         order(1, stock(1, user(1, done()))),
         order(2, user(2, done())),
-        // Reentrant calls never wait, and neither does a call without `wait`.
+        // Reentrant calls and calls without the `wait` option never wait for a lock, so they can't
+        // cause a deadlock.
         order(1, stock(1, order(1, done()))),
         both(1, stock(1, order(1, done()))),
         order(1, both(1, done())),

@@ -15,7 +15,7 @@ async fn under<T>(
 }
 
 #[tokio::test]
-async fn losing_a_nested_calls_extra_key_does_not_stop_the_outer_call() {
+async fn the_outer_call_keeps_running_if_a_lock_held_only_by_a_nested_call_is_lost() {
     let store = TestStore::new();
     let locks = LockManager::builder()
         .store(store.clone())
@@ -78,7 +78,8 @@ nest!(third, fourth);
 nest!(second, third);
 nest!(outermost, second);
 
-/// A Tokio worker has a 2 MiB stack. If that is too small, the stack overflow aborts the process.
+/// A Tokio worker has a 2 MiB stack. If the calls need more than that, the stack overflows and the
+/// test process aborts.
 #[test]
 fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -78,7 +78,8 @@ impl Probe {
         self.manager.list("").into_vec().await.unwrap().is_empty()
     }
 
-    /// Asserts that a call locks `key` only once it is polled, and only while its body runs.
+    /// Asserts that a call doesn't lock `key` until its future is polled, and holds the lock only
+    /// while its body runs.
     async fn locks<F: Future<Output = Result<String, Failure>>>(
         &self,
         key: &str,
@@ -414,7 +415,7 @@ async fn span_around(id: u8, probe: Probe) -> Result<String, Failure> {
 }
 
 #[tokio::test]
-async fn functions_with_spans_are_locked_while_their_body_runs() {
+async fn functions_with_tracing_spans_hold_the_lock_while_their_body_runs() {
     let probe = Probe::start().await;
     probe.locks("span:1", |probe| span_inside(1, probe)).await;
     probe.locks("span:1", |probe| span_around(1, probe)).await;

@@ -48,15 +48,15 @@ impl App {
     }
 }
 
-/// Locks the same key as `pay`, so this only succeeds if it inherits the lock manager of `pay` and
-/// reenters the lock.
+/// Locks the same key as `pay`. When `pay` calls this function, the call only succeeds if it
+/// inherits `pay`'s lock manager and reenters the lock.
 #[distributed_lock(key = "order:<id>")]
 async fn reenter(id: u64) -> Result<(), LockError> {
     Ok(())
 }
 
-/// Acquires a lock without specifying a lock manager, and returns whether that lock is in the store
-/// of `locks`.
+/// Acquires a lock without specifying a lock manager, and returns whether `locks` sees that lock as
+/// held.
 #[distributed_lock(key = "nested", global)]
 async fn is_held_in(locks: &LockManager) -> Result<bool, LockError> {
     Ok(locks.status("nested").await?.is_held())
@@ -79,7 +79,7 @@ async fn a_scoped_manager_takes_precedence_over_the_callers_manager() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_still_passes_its_manager_to_nested_calls() {
+async fn a_call_finishing_in_the_background_still_passes_its_manager_to_nested_calls() {
     let app = App::new(LockManager::in_memory());
     let mut call = Box::pin(app.clone().pay(1));
     assert!(futures_util::poll!(&mut call).is_pending());
@@ -117,7 +117,7 @@ async fn crash_panics_if_the_call_uses_another_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_job_can_be_run_by_the_fire_method_and_by_the_scheduler() {
+async fn the_same_job_can_be_fired_manually_in_a_test_and_run_by_the_scheduler() {
     follow_tokio_clock(SystemTime::now());
     let store = TestStore::new();
     let app = App::on(&store);

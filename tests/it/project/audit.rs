@@ -11,7 +11,7 @@ static PAGE: LazyLock<String> = LazyLock::new(|| read_file("ARCHITECTURE.md"));
 static FAULTS: LazyLock<String> = LazyLock::new(|| read_file("xtask/src/faults.txt"));
 
 #[test]
-fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
+fn every_documented_invariant_refers_to_code_tests_and_injected_bugs_that_exist() {
     let sources = files(&["distlock-runtime/src", "tests"], "rs");
     let invariants: Vec<_> = section("Invariants").split("\n- ").skip(1).collect();
     assert!(!invariants.is_empty(), "the page lists no invariants");
@@ -46,7 +46,7 @@ fn each_invariant_names_existing_code_a_test_and_a_planted_fault() {
 }
 
 #[test]
-fn the_reading_lists_have_accurate_sizes() {
+fn the_line_counts_in_the_audit_section_of_the_architecture_doc_are_up_to_date() {
     let rows = section("What to read for an audit")
         .lines()
         .filter(|line| line.starts_with("| ") && !line.starts_with("| Part |"));
@@ -86,8 +86,8 @@ fn section(heading: &str) -> &'static str {
     rest.split("\n## ").next().unwrap()
 }
 
-/// Returns the text of each of an invariant's nested list items that starts with `label`. Panics if
-/// there is none.
+/// Finds the items in an invariant's nested list that start with `label`, and returns their text.
+/// Panics if there are none.
 fn fields<'a>(invariant: &'a str, label: &str) -> Vec<&'a str> {
     let fields: Vec<_> = invariant
         .split("\n  - ")
@@ -126,7 +126,8 @@ fn defines(file: &File, test: &str) -> bool {
     (is_in_path || is_inline) && file.text.contains(&format!("fn {function}("))
 }
 
-/// Returns whether `faults.txt` plants a fault in the file at `path`, and expects `test` to fail.
+/// Returns whether `faults.txt` has an entry that injects a bug into the file at `path` and expects
+/// `test` to fail.
 fn has_fault(path: &Path, test: &str) -> bool {
     FAULTS.split("\n\n").any(|fault| {
         let file = fault.lines().next().unwrap();

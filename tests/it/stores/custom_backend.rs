@@ -15,7 +15,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 const TTL: Duration = Duration::from_secs(30);
 
-/// The delay of a request on a connection that never responds.
+/// A delay that is long enough to simulate a connection that never responds.
 const NEVER: Duration = Duration::from_secs(86_400);
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn an_unanswered_save_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_cancelled_acquisition_is_released_after_its_write_finishes() {
+async fn a_lock_is_released_if_its_write_completes_after_the_call_was_cancelled() {
     let (locks, database) = connect(COMMAND_TIMEOUT).await;
     let delay = COMMAND_TIMEOUT * 9 / 10;
     database.delay_next(Request::Write, delay);
@@ -140,7 +140,7 @@ async fn a_cancelled_acquisition_is_released_after_its_write_finishes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_waits_for_a_slow_request_that_is_still_active() {
+async fn a_lock_is_not_lost_when_a_slow_read_delays_its_renewal() {
     let (locks, database) = connect(2 * TTL).await;
     let guard = locks.lock("k").acquire().await.unwrap();
 
@@ -190,7 +190,8 @@ struct State {
 }
 
 impl Database {
-    /// Delays the next request of this kind for the key `k`. Pings read a different key.
+    /// Delays the next request of this kind for the key `k`. Pings aren't affected, because they
+    /// read a different key.
     fn delay_next(&self, request: Request, delay: Duration) {
         self.state.lock().unwrap().next_delay = Some((request, delay));
     }
@@ -245,7 +246,8 @@ impl Backend for Database {
         let state = self.state.clone();
         let key = key.to_owned();
 
-        // As on a network, the write arrives even if this future is dropped.
+        // Spawn the write so that it completes even if this future is dropped, just like a request
+        // that has already been sent over a network.
         let write = tokio::spawn(async move {
             sleep(delay).await;
             state.lock().unwrap().put_if(key, old, change.record)

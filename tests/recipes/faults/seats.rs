@@ -15,8 +15,8 @@ const NO_PRIMARY_KEY: &str = "ALTER TABLE sales DROP CONSTRAINT sales_pkey";
 
 const SEAT: &str = "12A";
 
-/// A made-up ticket. The store keeps no record of used tickets, so this behaves just like a ticket
-/// that has already been used.
+/// Stands in for a ticket that has already been used. A made-up value is enough, because the store
+/// keeps no record of used tickets.
 const SPENT: &str = "0f8fad5b-d9cb-469f-a165-70867728950e";
 
 scenarios! {
@@ -86,7 +86,7 @@ async fn new_ticket() -> String {
 }
 
 #[tokio::test]
-async fn a_repeated_confirmation_succeeds_only_for_the_buyer() {
+async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
     with_tables(&[SALES], async {
         let (locks, database, ticket) = (locks(), pool(), new_ticket().await);
         assert!(is_busy(&hold(&locks, &database, SEAT).await.unwrap_err()));

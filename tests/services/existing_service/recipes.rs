@@ -15,7 +15,7 @@ use crate::{BARE, LONG, connect};
 /// Every code block in the guide must also exist in this package, because it would otherwise never
 /// be compiled or run.
 #[test]
-fn the_guides_code_is_copied_from_this_package() {
+fn every_code_block_in_the_guide_matches_the_example_source_code() {
     let trimmed = |code: &str| code.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let sources = [
         include_str!("../../../examples/existing_service/src/after.rs"),
@@ -50,7 +50,7 @@ fn section<'a>(page: &'a str, heading: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn taking_both_locks_during_a_migration_excludes_old_and_new_versions() {
+async fn holding_both_locks_during_a_migration_blocks_old_and_new_versions_of_the_service() {
     let database = Database::create().await;
     database.run("CREATE TABLE imports (tenant bigint)").await;
     let locks = connect(&database.url()).await;
@@ -69,8 +69,9 @@ async fn taking_both_locks_during_a_migration_excludes_old_and_new_versions() {
     .await;
     assert_eq!(count("imports").await, 0);
 
-    // Block the import, so that it still holds both locks when the test tries to acquire them on
-    // behalf of the previous and the next version of the service.
+    // Block the import, so that it keeps holding both locks. The test then tries to acquire the
+    // advisory lock as the old version of the service would, and the distlock lock as the next
+    // version would.
     let mut blocker = pool.begin().await.unwrap();
     let block = sqlx::query("LOCK TABLE imports");
     block.execute(&mut *blocker).await.unwrap();

@@ -8,16 +8,16 @@ use crate::run::Run;
 
 /// The simulations that need the most CPU time.
 const LONG_SIMULATIONS: &[&str] = &[
-    "sim::at_most_once::charges_once_despite_crashes_when_markers_are_written_separately",
-    "sim::at_most_once::charges_once_wherever_the_payment_or_its_recovery_crashes",
+    "sim::at_most_once::a_payment_is_charged_once_after_a_crash_if_its_marker_is_written_in_a_separate_request",
+    "sim::at_most_once::a_payment_is_charged_once_after_a_crash_at_any_step_of_the_call_or_its_recovery",
     "sim::each_request::a_retry_recovers_from_a_crash",
     "sim::each_request::a_retry_with_a_different_amount_is_rejected",
     "sim::each_request::a_retry_with_a_different_amount_is_still_rejected_after_recovery",
     "sim::each_request::the_amount_may_change_if_the_first_attempt_did_not_charge",
-    "sim::each_request::forget_allows_one_more_charge",
+    "sim::each_request::a_payment_can_be_charged_again_after_its_key_is_forgotten",
     "sim::each_request::forget_doubt_lets_an_uncharged_payment_run_again",
-    "sim::each_request::a_retry_charges_if_neither_lookup_finds_a_charge",
-    "sim::each_request::a_wrong_lookup_in_recover_does_not_cause_a_second_charge",
+    "sim::each_request::a_retry_runs_the_payment_if_neither_it_nor_the_recovery_job_finds_an_earlier_charge",
+    "sim::each_request::a_retry_does_not_charge_again_even_if_the_recovery_job_missed_the_first_charge",
     "sim::each_request::recover_allows_a_new_attempt_if_it_finds_no_charge",
     "sim::each_request::resolve_saves_a_result_for_an_in_doubt_key",
     "sim::each_request::a_second_resolve_overwrites_the_first",
@@ -32,11 +32,11 @@ const LONG_SIMULATIONS: &[&str] = &[
     "sim::jobs::start_up::the_periodic_re_registration_of_jobs_does_not_delay_their_runs",
     "sim::jobs::start_up::constant_overload_does_not_starve_a_catch_up_run",
     "sim::jobs::start_up::due_runs_take_priority_over_the_periodic_re_registration_of_jobs",
-    "sim::jobs::status::a_run_waiting_for_another_lock_holder_is_not_reported_as_a_problem",
+    "sim::jobs::status::a_run_waiting_for_another_caller_to_release_the_lock_is_not_reported_as_a_problem",
     "sim::jobs::takeover::a_retry_that_is_too_late_is_recorded_as_skipped",
-    "sim::jobs::takeover::a_revoked_run_is_not_retried_once_the_next_run_is_due",
-    "sim::jobs::takeover::a_stale_revoked_run_is_not_retried_after_a_restart",
-    "sim::jobs::takeover::a_stale_revoked_run_is_not_retried_even_if_it_blocks_its_thread",
+    "sim::jobs::takeover::a_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due",
+    "sim::jobs::takeover::a_run_whose_lock_is_revoked_is_not_retried_after_a_restart_if_the_next_run_is_due",
+    "sim::jobs::takeover::a_blocked_run_whose_lock_is_revoked_is_not_retried_if_the_next_run_is_already_due",
     "sim::jobs::traps::attempts_are_counted_across_all_replicas",
     "sim::jobs::traps::at_most_one_run_queues_behind_a_slow_run",
     "sim::jobs::turns::",
@@ -70,7 +70,7 @@ pub(super) fn is_long(test: &str) -> bool {
     entries.any(|entry| selects(entry, test))
 }
 
-/// Checks that each entry for this program still matches one of its tests.
+/// Checks that every list entry for `program` still matches at least one test.
 pub(super) fn check(run: &Run, program: &Program) {
     let entries = match &*program.name {
         "distlock_runtime" => [LONG_SIMULATIONS, DEPEND_ON_FEATURES].concat(),

@@ -96,7 +96,7 @@ fn a_triggered_run_can_start_between_retries_and_is_not_retried() {
 }
 
 #[test]
-fn a_trigger_is_withdrawn_if_no_replica_is_up() {
+fn triggering_a_job_with_no_live_replicas_fails_and_does_not_run_it_later() {
     script(async |world| {
         for replica in world.three_replicas(SECOND).await {
             replica.shut_down(MINUTE).await;
@@ -231,7 +231,8 @@ fn a_timed_pause_expires_automatically() {
     });
 }
 
-/// The runs are dropped even though no replica was up to skip them during the pause.
+/// The missed runs are dropped, even though no replica was running during the pause to record them
+/// as skipped.
 #[test]
 fn runs_missed_during_a_pause_are_not_caught_up() {
     script(async |world| {

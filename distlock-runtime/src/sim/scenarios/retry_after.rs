@@ -5,8 +5,8 @@ use tokio::time::sleep;
 use super::slow_store::with_slow_store;
 use super::*;
 
-/// Tries the lock managers in turn until one acquires the lock, sleeping for each error's
-/// `retry_after`. Returns those delays in seconds.
+/// Tries each lock manager in turn until one acquires the lock. After each error, sleeps for the
+/// error's `retry_after`. Returns those delays in seconds.
 async fn pauses_until_granted(replicas: &[LockManager]) -> Vec<u64> {
     let mut pauses = Vec::new();
     for locks in replicas.iter().cycle() {
@@ -74,7 +74,7 @@ fn a_client_needs_at_most_eight_retries_for_a_lock_held_for_thirty_seconds() {
 }
 
 #[test]
-fn retry_after_stays_at_one_second_for_many_short_holds() {
+fn retry_after_stays_at_one_second_if_the_lock_is_held_often_but_briefly() {
     scenario(async |holder, store| {
         let other = manager(&store).await;
         for _ in 0..100 {

@@ -15,8 +15,9 @@ async fn pay(request: LockRequest, receipt: u32) -> Result<u32, LockError> {
     request.idempotent(KEEP).run(async { Ok(receipt) }).await
 }
 
-/// Pays with receipt 1 and retains the lock, as `Lease::spawn_blocking` does, so the result is
-/// saved separately from the release.
+/// Simulates a payment that returns receipt number 1. The payment retains its lock, as
+/// `Lease::spawn_blocking` does. The result is therefore saved in its own request, rather than in
+/// the request that releases the lock.
 async fn pay_and_retain(locks: &LockManager) -> Result<u32, LockError> {
     let mut retentions = Vec::new();
     let retain = async {
@@ -47,7 +48,7 @@ fn a_call_returns_its_result_even_if_the_save_times_out() {
 }
 
 #[test]
-fn a_save_times_out_even_if_the_lock_stays_held() {
+fn saving_a_result_times_out_even_if_the_lock_is_kept_after_the_function_returns() {
     with_slow_store(async |locks, store| {
         lose_saves(&store);
         assert_eq!(pay_and_retain(&locks).await.unwrap(), 1);
@@ -108,7 +109,7 @@ fn a_nested_calls_result_is_replayed_even_if_the_call_is_dropped_while_saving() 
 }
 
 #[test]
-fn a_nested_call_waits_for_its_save_beyond_the_command_timeout() {
+fn a_nested_call_keeps_waiting_for_its_result_to_be_saved_after_the_command_timeout() {
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             lose_saves(&store);
@@ -138,7 +139,8 @@ fn a_nested_call_reports_a_lost_lock_if_its_save_is_rejected() {
             Ok(())
         };
 
-        // The outer function keeps running, so that it can check the outcome of the nested call.
+        // Use `OnLost::Finish` so that the outer function keeps running after the lock is lost, and
+        // can check the outcome of the nested call.
         let outer = locks.lock("k").on_lost(OnLost::Finish).run(async {
             let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
             assert_eq!(loss(nested).await.0, LostReason::Gone);

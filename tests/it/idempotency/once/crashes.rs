@@ -88,8 +88,8 @@ async fn the_crash_test_detects_a_recover_function_that_leaves_the_work_incomple
     );
 }
 
-/// Each state lists the number of charges, the number of bookings, and whether the key is free, is
-/// in doubt or has a result.
+/// Each expected state is a tuple of the number of charges, the number of bookings, and the state
+/// of the key (free, in doubt, or with a saved result).
 #[rstest::rstest]
 #[case::success(false, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt"), (1, 1, "doubt"), (1, 1, "result")])]
 #[case::error(true, &[(0, 0, "free"), (0, 0, "doubt"), (1, 0, "doubt")])]
@@ -131,7 +131,7 @@ async fn a_correct_function_passes_at_every_crash_point(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_scenario_fails_if_it_never_simulates_a_crash_on_the_given_store() {
+async fn a_crash_test_fails_if_it_never_simulates_a_crash_on_the_given_store() {
     let message = failure(async |_| ()).await;
     assert!(message.contains("never called `crash`"), "{message}");
 
@@ -147,7 +147,7 @@ async fn a_scenario_fails_if_it_never_simulates_a_crash_on_the_given_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_mentions_start_paused_only_if_the_clock_jumped() {
+async fn a_failed_crash_test_suggests_removing_start_paused_only_if_the_clock_jumped() {
     #[once(key = "order", max_hold = "1m", on_drop = cancel)]
     async fn wait_for_socket() -> Result<(), LockError> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await;

@@ -12,8 +12,9 @@ use tracing::Level;
 use super::*;
 use crate::events::{capture_logs, logs_containing};
 
-/// Defines and calls one version of the `pay` function, which returns the line number of the call.
-/// Extra attribute arguments go before the `;`.
+/// Defines and calls one version of the `pay` function. The function returns the line number of the
+/// macro invocation, which shows which version produced a result. Extra attribute arguments go
+/// before the `;`.
 macro_rules! pay {
     ($locks:expr, $($more:ident $arguments:tt)?; $($name:ident: $type:ty = $value:expr),*) => {{
         #[once(key = "order:<id>", name = "pay" $(, $more $arguments)?)]
@@ -77,7 +78,7 @@ async fn a_parameter_that_is_only_partly_in_the_key_is_still_compared() {
 }
 
 #[tokio::test]
-async fn a_renamed_parameter_in_the_key_is_still_compared() {
+async fn a_parameter_used_in_the_key_is_still_compared_after_it_is_renamed() {
     #[once(key = "order:<order>", name = "pay")]
     async fn before(order: Order) -> Result<u32, LockError> {
         Ok(1)
@@ -183,8 +184,8 @@ async fn a_manually_resolved_result_is_replayed_after_a_signature_change() {
     assert_differs_in(retry(900).await, "cents");
 }
 
-/// Versions of distlock at commit `2e3d392` stored a single hash for the tuple of all parameters.
-/// The test creates such a record by passing an explicit `fingerprint`.
+/// At commit `2e3d392`, distlock stored a single hash for the tuple of all parameters. The test
+/// creates such a record by passing an explicit `fingerprint`.
 #[tokio::test]
 async fn a_record_without_parameter_names_is_compared_by_position() {
     let locks = LockManager::in_memory();
@@ -287,7 +288,7 @@ async fn warnings_about_rejected_requests_are_rate_limited() {
 
 /// Checks that the advice in the payments guide works.
 #[tokio::test(start_paused = true)]
-async fn skipping_the_card_token_lets_a_retry_with_a_new_token_recover() {
+async fn a_retry_with_a_new_card_token_succeeds_if_the_token_parameter_is_skipped() {
     #[once(key = "order:<id>", skip(token), recover = std::future::ready(Ok::<_, LockError>(None)), settle = "20s")]
     async fn pay(id: u64, cents: u64, token: &str) -> Result<String, LockError> {
         if token == "first" {

@@ -68,7 +68,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn the_client_never_fails_over_to_a_host_that_was_a_second_primary() {
+async fn the_client_never_fails_over_to_a_host_that_was_writable_alongside_the_primary() {
     events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     drop((connect(&primary.url()).await, connect(&replica.url()).await));
@@ -129,8 +129,8 @@ async fn calls_to_the_second_host_fail_while_the_first_is_also_writable() {
     }
 }
 
-/// The old primary blocks while it waits for a missing replica. This simulates the primary of a
-/// replication group that has lost its majority.
+/// Commits on the old primary hang, because they wait for an acknowledgement from a replica that
+/// doesn't exist. This simulates the primary of a replication group that has lost its majority.
 #[tokio::test]
 async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
@@ -184,7 +184,7 @@ async fn a_galera_node_without_a_quorum_is_skipped_in_favor_of_the_next_host() {
 }
 
 #[tokio::test]
-async fn doctor_reports_a_host_that_could_not_take_over() {
+async fn doctor_warns_about_hosts_that_would_be_unusable_after_a_failover() {
     // Disable the binary log, which MySQL enables by default, because `doctor` would otherwise need
     // permission to list the replicas.
     let (primary, replica) = tokio::join!(Mysql::start("--skip-log-bin"), Mysql::start(""));
@@ -216,10 +216,10 @@ async fn doctor_reports_a_host_that_could_not_take_over() {
     );
 }
 
-/// distlock treats a replica as promoted only if it has stopped replicating and has made its own
-/// writes since. Processes that are already running keep using the primary.
+/// distlock only considers a replica promoted if the replica has stopped replicating and has since
+/// accepted writes of its own. Processes that are already running keep using the primary.
 #[tokio::test]
-async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
+async fn a_new_process_rejects_the_primary_if_a_mariadb_replica_seems_to_have_been_promoted() {
     let (primary, replica) = tokio::join!(
         Mysql::start("--log-bin=changes --server-id=1"),
         Mysql::start("--log-bin=changes --server-id=2")
@@ -232,7 +232,7 @@ async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
     })
     .await;
 
-    // `diagnose` checks the other host immediately.
+    // `diagnose` makes the lock manager check the other host immediately.
     let status = async |locks: &LockManager| {
         locks.diagnose().await;
         locks.status("k").await
@@ -252,7 +252,7 @@ async fn a_new_process_fails_if_a_mariadb_replica_looks_promoted() {
 }
 
 #[tokio::test]
-async fn a_login_rejected_by_the_primary_fails_instead_of_using_the_next_host() {
+async fn the_client_does_not_fall_back_to_the_next_host_if_the_primary_rejects_its_login() {
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     primary.run("ALTER USER app IDENTIFIED BY 'rotated'").await;
     let error =
@@ -301,7 +301,7 @@ async fn mutual_exclusion_holds_behind_a_proxy_and_on_an_old_server() {
 
 #[tokio::test]
 async fn an_uncontended_call_takes_two_round_trips_unless_the_clock_has_jumped() {
-    // Disable prepared statements, because the proxy can only fake the clock in a statement's text.
+    // Disable prepared statements, because the proxy fakes the clock jump by editing the SQL text.
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((AtomicUsize::new(0), AtomicBool::new(false)));
     let (requests, has_jumped) = &*state;
@@ -363,7 +363,8 @@ async fn a_write_that_waits_for_a_connection_still_takes_one_round_trip() {
         // The two literals below are the strings `key` and `slow` in hex.
         count.fetch_add(replace(query, "x'6b6579'", "x'6b6579'").into(), SeqCst);
         if replace(query, "x'736c6f77'", "x'736c6f77'") {
-            // Sleeping blocks the proxy for all connections, which delays the next login.
+            // This blocking sleep stalls every connection through the proxy, which delays the next
+            // login.
             std::thread::sleep(Duration::from_millis(300));
         }
     })
@@ -407,7 +408,7 @@ async fn a_prepared_write_takes_one_round_trip_unless_the_clock_has_jumped() {
 }
 
 #[tokio::test]
-async fn connections_close_cleanly_and_rejected_logins_back_off() {
+async fn the_client_closes_connections_cleanly_and_backs_off_after_a_rejected_login() {
     let server = Mysql::start(WITHOUT_TLS).await;
     // Count only the log lines about the `app` user, because the test's own connections don't close
     // cleanly.
@@ -454,8 +455,8 @@ async fn connections_close_cleanly_and_rejected_logins_back_off() {
                 .contains("Access denied")
         );
     }
-    // Each rejected login adds one to `Aborted_connects`. The upper bound would also catch a client
-    // that aborts a handshake before each login.
+    // Each rejected login increments `Aborted_connects`. So does an aborted handshake, so the upper
+    // bound would also catch a client that aborts a handshake before each login.
     let refused = status(&server, "Aborted_connects").await - before;
     assert!(
         (1..=begin.elapsed().as_secs() + 1).contains(&refused),
@@ -485,8 +486,8 @@ async fn unbatched_writes_use_prepared_statements_if_the_server_allows_it() {
     }
 }
 
-/// A lock holder keeps its connection open, because the server may be full by the time it needs a
-/// new one.
+/// While a lock is held, the client keeps its connection open, because the server might be at its
+/// connection limit by the time the client tried to reconnect.
 #[tokio::test]
 async fn a_connection_stays_open_only_while_a_lock_is_held() {
     let server = Mysql::start("").await;
@@ -591,14 +592,14 @@ async fn writes_commit_even_if_the_connection_starts_in_a_transaction() {
 }
 
 #[tokio::test]
-async fn a_wrong_clock_estimate_does_not_affect_other_writes_in_the_batch() {
+async fn a_write_with_a_wrong_estimate_of_the_server_time_does_not_affect_the_rest_of_its_batch() {
     const KEYS: usize = 40;
     let server = Mysql::start("--max-prepared-stmt-count=0").await;
     let state = Arc::new((std::sync::Mutex::new([0; KEYS]), AtomicBool::new(false)));
     let (requests, was_mixed) = &*state;
     let shared = state.clone();
     let url = editing(&server, move |_, query| {
-        // Corrupt the client's estimate of the server's time in every write that includes one.
+        // Some writes include the client's estimate of the server's time. Corrupt that estimate.
         if replace(query, " BETWEEN 1", " BETWEEN 9") && replace(query, " OR n", " OR n") {
             shared.1.store(true, SeqCst);
         }
@@ -653,8 +654,8 @@ async fn a_permanent_server_error_is_reported_without_a_flood_of_logins() {
         let error = pay_at_most_once(request).await.unwrap_err();
         assert!(error.to_string().contains(code), "{error}");
 
-        // Allow for a few extra logins by the circuit breaker's pings and the cleanup, which both
-        // pause between attempts.
+        // The limit leaves room for logins from the circuit breaker's pings and from the cleanup.
+        // Both pause between attempts, so they only add a few.
         let logins = proxy.connections() - before;
         assert!(logins <= 50 * (begin.elapsed().as_secs() + 1), "{logins}");
     }

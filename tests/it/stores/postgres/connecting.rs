@@ -1,4 +1,4 @@
-//! Tests which PostgreSQL URLs are accepted, and which errors the others return.
+//! Tests which PostgreSQL URLs are accepted, and which errors are returned for the rejected ones.
 
 use std::process::Command;
 
@@ -150,8 +150,9 @@ async fn certificate_verification_follows_sslmode() {
     ));
     let read = |name: &str| std::fs::read(files.path().join(name)).unwrap();
     let server = Postgres::options().tls(&read("cert.pem"), &read("key.pem"));
-    // Make `serializable` the default. distlock rejects that level behind a pooler, so each
-    // successful connection also shows that it doesn't mistake a TLS connection for a pooler.
+    // Make `serializable` the default isolation level. distlock rejects this default when it is
+    // behind a pooler, so each successful connection also proves that distlock doesn't mistake TLS
+    // for a pooler.
     let server = server
         .setting("default_transaction_isolation", "serializable")
         .start()
@@ -255,7 +256,7 @@ async fn a_quoted_url_with_an_unescaped_password_still_respects_sslmode() {
 }
 
 #[tokio::test]
-async fn a_read_only_host_is_skipped_and_all_errors_are_shown() {
+async fn a_read_only_host_is_skipped_and_a_failed_connect_reports_the_error_from_each_host() {
     let first = Postgres::options()
         .setting("default_transaction_read_only", "on")
         .start()
@@ -319,7 +320,7 @@ async fn connection_settings_are_read_from_the_environment() {
     "X.509 version 1"
 )]
 #[tokio::test]
-async fn the_error_explains_a_certificate_that_only_openssl_accepts(
+async fn the_error_explains_why_a_certificate_that_openssl_accepts_was_rejected(
     #[case] issue: &str,
     #[case] expected: &str,
 ) {
@@ -332,8 +333,8 @@ async fn the_error_explains_a_certificate_that_only_openssl_accepts(
             .unwrap()
     };
     openssl("ecparam -genkey -name prime256v1 -out key.pem");
-    // Since OpenSSL 3.2, a version 1 certificate needs an option that older versions don't
-    // recognize.
+    // Since OpenSSL 3.2, creating a version 1 certificate requires `-x509v1`. Older versions don't
+    // recognize that option, so fall back to the command in `issue`.
     if !expected.contains("version 1")
         || !openssl("req -x509v1 -config /dev/null -key key.pem -subj /CN=localhost -out cert.pem")
             .status

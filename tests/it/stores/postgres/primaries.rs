@@ -15,7 +15,8 @@ use crate::calls::{SHORT_TTL, hold, lock_and_release};
 use crate::events::{capture_logs, logs_containing};
 use crate::fixture::{LONG, builder};
 
-/// After being idle for this long, a lock manager checks the other hosts before its next request.
+/// If a lock manager has been idle for this long, it checks the other hosts before it sends its
+/// next request.
 const IDLE_TIME: Duration = Duration::from_secs(8);
 
 /// Starts a primary with distlock's tables, and an asynchronous standby. The user `app` isn't
@@ -197,7 +198,7 @@ async fn a_running_process_stops_using_a_primary_that_was_replaced(
 }
 
 #[tokio::test]
-async fn an_idle_process_sends_nothing_and_then_finds_the_promoted_server() {
+async fn an_idle_process_finds_the_promoted_server_on_its_next_call_without_polling() {
     let (former, promoted) = pair().await;
     let proxy = Proxy::before_postgres(&promoted).await;
     let url = url("postgres", &former.address(), &proxy.address());
@@ -223,8 +224,8 @@ async fn a_new_process_rejects_two_primaries_that_it_cannot_tell_apart() {
     promoted.promote().await;
     let url = url("app", &former.address(), &promoted.address());
 
-    // Retry, because on a slow machine the lock manager may choose a primary before its login to
-    // the second server has finished.
+    // Retry, because on a slow machine the lock manager may pick a primary before it has finished
+    // logging in to the second server.
     let error = soon("a connection to fail", async {
         loop {
             if let Err(error) = builder(&url).build().await {
@@ -259,7 +260,7 @@ async fn the_client_returns_to_the_primary_once_a_promoted_standby_is_rebuilt() 
 }
 
 #[tokio::test]
-async fn a_demoted_standby_on_a_later_timeline_only_causes_a_warning() {
+async fn a_standby_that_was_promoted_and_then_demoted_only_causes_a_warning() {
     let (primary, stray) = pair().await;
     stray.promote().await;
     let running = connect("postgres", &primary, &stray).await;
@@ -336,15 +337,15 @@ async fn the_client_does_not_return_to_the_old_server_after_a_logical_cutover() 
 }
 
 #[tokio::test]
-async fn a_stray_promoted_host_is_not_used_alongside_a_healthy_pair() {
+async fn connecting_fails_if_a_host_was_promoted_while_the_primary_still_has_a_standby() {
     let (primary, third) = pair().await;
     let standby = primary.standby(true).await;
     third.promote().await;
     let pair = format!("{},{}", primary.address(), standby.address());
     let url = url("postgres", &pair, &third.address());
 
-    // Retry, because on a slow machine the lock manager may choose a primary before all of its
-    // logins have finished.
+    // Retry, because on a slow machine the lock manager may pick a primary before it has finished
+    // logging in to all the servers.
     eventually("a connection to fail", async || {
         let locks = builder(&url).build().await;
         locks.is_err_and(|error| error.to_string().contains("won't use either"))
@@ -357,7 +358,7 @@ async fn a_stray_promoted_host_is_not_used_alongside_a_healthy_pair() {
 
 #[rstest]
 #[tokio::test]
-async fn an_idle_process_waits_for_a_slow_standby_only_if_it_was_promoted(
+async fn the_first_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it_was_promoted(
     #[values(false, true)] is_promoted: bool,
 ) {
     let (primary, standby) = pair().await;
@@ -370,7 +371,7 @@ async fn an_idle_process_waits_for_a_slow_standby_only_if_it_was_promoted(
         (locks_on(&locks, server).await, begin.elapsed())
     };
 
-    // A call that waits for the other host gives it one second to respond.
+    // If a call waits for the other host at all, it waits for up to one second.
     let second = Duration::from_secs(1);
     if is_promoted {
         proxy.delay(Way::Replies, Duration::from_millis(80));

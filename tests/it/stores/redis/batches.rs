@@ -1,5 +1,5 @@
-//! Tests that concurrent calls are batched into one Redis script. In each test, the calls become
-//! ready at the same time, because a single task polls them all.
+//! Tests that concurrent calls are batched into one Redis script. To make the calls land in the
+//! same batch, each test polls them all from one task.
 
 use futures_util::future::try_join_all;
 
@@ -21,7 +21,7 @@ async fn scripts(server: &Server) -> u64 {
     scripts.map(|(_, count)| count).sum()
 }
 
-/// Pays 100 new orders, and returns how many scripts the server ran for them.
+/// Makes idempotent calls for 100 new orders, and returns how many scripts the server ran for them.
 async fn pay_all(server: &Server, manager: &LockManager, name: &str) -> u64 {
     let pay_each = |factor: usize| {
         try_join_all((0..100).map(move |id: usize| async move {
@@ -52,7 +52,7 @@ async fn calls_are_batched_even_after_the_script_cache_is_flushed() {
 }
 
 #[tokio::test]
-async fn permits_are_counted_within_a_batch() {
+async fn batched_requests_do_not_exceed_the_permit_limit() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all((0..20).map(|_| manager.lock("k").permits(5).acquire())).await;
@@ -81,8 +81,8 @@ async fn a_failing_request_does_not_fail_its_batch(#[case] pattern: &str, #[case
     assert!(error.to_string().contains(said), "{error}");
 }
 
-/// Users connect with `protocol=resp2` when they go through a proxy, so the server behind such a
-/// URL may be sharded.
+/// `protocol=resp2` is typically used to connect through a proxy, so the client has to assume that
+/// the server may be sharded.
 #[tokio::test]
 async fn requests_are_not_batched_unless_the_server_is_known_to_be_standalone() {
     let server = Server::start().await;
@@ -132,7 +132,7 @@ async fn a_batched_release_does_not_free_another_holders_lock() {
 /// Even in a batch, each caller must learn whether its own lock was still held, and a waiter must
 /// receive the released lock.
 #[tokio::test]
-async fn plain_releases_are_batched() {
+async fn concurrent_releases_of_exclusive_locks_are_batched() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let guards = join_all((0..100).map(|id| hold(manager.lock(id.to_string()).ttl(10 * LONG))));
@@ -214,7 +214,7 @@ async fn a_failed_batch_does_not_report_a_lost_lock() {
 }
 
 #[tokio::test]
-async fn a_batched_call_that_is_replayed_or_refused_takes_one_command() {
+async fn a_batched_call_needs_only_one_command_if_it_finds_a_saved_result_or_a_held_lock() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     pay(&manager, "paid", 1).await.unwrap();

@@ -1,4 +1,5 @@
-//! Tests listings on Redis, where listings that start at the same time share one `SCAN`.
+//! Tests listing locks, jobs and results on Redis. Listings that start at the same time share one
+//! `SCAN`.
 
 use distlock::KeyLayout;
 use futures_util::{FutureExt, TryStreamExt};
@@ -37,7 +38,7 @@ async fn save(manager: &LockManager, key: &str) {
 }
 
 #[tokio::test]
-async fn three_listings_cost_one_scan_and_download_no_results() {
+async fn concurrent_listings_share_one_scan_and_do_not_download_saved_results() {
     let server = Server::start().await;
     fill(&server, "").await;
     let manager = connect(&server.url()).await;
@@ -71,7 +72,7 @@ async fn three_listings_cost_one_scan_and_download_no_results() {
 
 #[rstest]
 #[tokio::test]
-async fn each_listing_returns_only_its_own_keys(
+async fn listings_do_not_mix_up_locks_jobs_and_in_progress_markers(
     #[values(KeyLayout::Tagged, KeyLayout::Bare)] layout: KeyLayout,
 ) {
     let server = Server::start().await;
@@ -105,7 +106,8 @@ async fn a_stalled_or_dropped_listing_does_not_block_a_shared_scan(
     fill(&server, "%25distlock.job").await;
     let manager = connect(&server.url()).await;
 
-    // A listing's first poll joins the shared scan, and its second poll sends a request.
+    // Polling a listing once makes it join the shared scan. Polling it again makes it send a
+    // request.
     let [mut stalled, mut other] = [JOB; 2].map(|suffix| Box::pin(results(&manager, suffix)));
     assert!(stalled.as_mut().now_or_never().is_none());
     assert!(other.as_mut().now_or_never().is_none());

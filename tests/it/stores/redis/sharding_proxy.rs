@@ -10,7 +10,8 @@ use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
 use super::marks::assert_mark_expires_first;
 use super::*;
 
-/// A snippet of `heartbeat.lua`. A shard receives the script's source with its first heartbeat.
+/// A snippet of `heartbeat.lua`. It can be used to detect heartbeats, because the first heartbeat
+/// that is sent to a shard includes the script's source.
 const HEARTBEAT_SCRIPT: &str = "function keep(lock, queue, reservation";
 
 struct Sharded {
@@ -54,10 +55,13 @@ fn orders(count: u32) -> Vec<String> {
 
 #[rstest]
 #[tokio::test]
-async fn every_key_of_a_multi_key_lock_is_held(#[values("resp2", "resp3")] protocol: &str) {
+async fn a_multi_key_lock_holds_all_of_its_keys_across_shards(
+    #[values("resp2", "resp3")] protocol: &str,
+) {
     let proxy = Sharded::start(protocol).await;
     let (locks, other) = (connect(&proxy.url).await, connect(&proxy.url).await);
-    // The last two keys have the same slot, and are on different shards.
+    // The last two keys hash to the same Redis Cluster slot, but the proxy puts them on different
+    // shards.
     let mut keys = orders(6);
     keys.extend(["order:198", "order:2160"].map(String::from));
 
@@ -72,7 +76,7 @@ async fn every_key_of_a_multi_key_lock_is_held(#[values("resp2", "resp3")] proto
 
 #[rstest]
 #[tokio::test]
-async fn each_lock_is_renewed(#[values("resp2", "resp3")] protocol: &str) {
+async fn locks_on_different_shards_are_all_renewed(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(8);
@@ -109,7 +113,9 @@ async fn waiter_heartbeats_reach_the_right_shards(#[values("resp2", "resp3")] pr
 
 #[rstest]
 #[tokio::test]
-async fn each_order_is_charged_once(#[values("resp2", "resp3")] protocol: &str) {
+async fn at_most_once_calls_run_only_once_behind_a_sharding_proxy(
+    #[values("resp2", "resp3")] protocol: &str,
+) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
     let keys = orders(32);
@@ -218,7 +224,7 @@ async fn a_listing_error_mentions_the_proxy_and_leaks_no_keys() {
     );
 }
 
-/// Forwards only the documented methods, as an application's wrapper would.
+/// A custom store that forwards only the methods that the docs tell wrappers to forward.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,

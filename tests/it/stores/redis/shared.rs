@@ -1,10 +1,10 @@
-//! Tests the sorted set that stores the holders of a shared lock, and the reservation with which a
-//! retrying writer keeps new readers out.
+//! Tests how shared locks are stored. A sorted set lists the lock's holders, and a writer that is
+//! retrying sets a reservation key to keep new readers out.
 
 use super::*;
 
 #[tokio::test]
-async fn the_key_lives_as_long_as_its_longest_lease() {
+async fn the_key_of_a_shared_lock_expires_when_its_longest_lease_does() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let reader = |ttl| hold(Read.lock(&manager, "k").ttl(ttl));
@@ -18,7 +18,8 @@ async fn the_key_lives_as_long_as_its_longest_lease() {
     assert!((1..601_000).contains(&server.pttl(&redis_key("k")).await));
 }
 
-/// Simulates a holder whose process was paused.
+/// The test expires one holder's entry by hand, as would happen if the holder's process were
+/// paused.
 #[rstest]
 #[tokio::test]
 async fn a_renewal_does_not_revive_an_expired_holder(#[values(Read, Permits(2))] mode: Mode) {
@@ -103,7 +104,7 @@ async fn a_busy_error_mentions_the_holders_lower_permit_limit() {
 
 /// An owner's name may contain any of the characters that separate the fields of a holder's entry.
 #[tokio::test]
-async fn owners_may_contain_separators() {
+async fn owner_names_may_contain_separator_characters() {
     let server = Server::start().await;
     for owner in [
         "r:a/b",
