@@ -130,19 +130,35 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
         return grant(records, locks, now);
     };
 
-    // If any of the keys has a reservation or a cooldown, don't reserve any of them. Otherwise, the
-    // keys could take turns being reserved and never all be free at the same time.
-    if records
-        .iter()
-        .flat_map(|record| &record.queue)
-        .all(|entry| entry.role == CallerRole::Waits)
-    {
-        for (record, lock) in records.iter_mut().zip(locks) {
-            record.reserve(lock, now);
+    reserve_together(records, locks, now);
+    Acquired::Refused(refusal)
+}
+
+/// Reserves the keys of a refused call, so that all their reservations expire together. Otherwise,
+/// the keys could take turns being reserved and never all be free at the same time.
+fn reserve_together(records: &mut [Record], locks: &[Lock<'_>], now: Now) {
+    let is_unreserved = |record: &Record| record.waiters().count() == record.queue.len();
+    let existing = records.iter().zip(locks).find_map(|(record, lock)| {
+        let is_ours = |entry: &&Caller| entry.reserves() && entry.mode.is_like(lock.mode);
+        record.queue.iter().find(is_ours)
+    });
+
+    // Records are written one at a time, so a conflict can leave only the first keys reserved. In
+    // that case, reserve the others for the time that the first reservation has left.
+    let max_pause = match existing {
+        Some(entry) => entry
+            .until
+            .saturating_since(now.time)
+            .saturating_sub(RETRY_SLACK),
+        None if records.iter().all(is_unreserved) => Duration::MAX,
+        None => return,
+    };
+
+    for (record, lock) in records.iter_mut().zip(locks) {
+        if is_unreserved(record) {
+            record.reserve(lock, lock.reserved_pause().min(max_pause), now);
         }
     }
-
-    Acquired::Refused(refusal)
 }
 
 /// Adds the caller as a holder of every lock. [`Record::refusal`] must have returned `None` for
@@ -476,8 +492,7 @@ impl Record {
     /// Reserves the key until a refused caller's next attempt, if the lock is currently shared in a
     /// different mode. The holders' leases could overlap indefinitely, so without a reservation the
     /// lock might never become free.
-    fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
-        let pause = lock.reserved_pause();
+    fn reserve(&mut self, lock: &Lock<'_>, pause: Duration, now: Now) {
         let is_shared = self
             .holders
             .iter()

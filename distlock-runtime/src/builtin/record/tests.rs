@@ -10,12 +10,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::backend::{Backend, Change, Found, Page, Search};
+use super::rules::{self, Now, Record};
 use super::store::RecordStore;
-use crate::base::clock::unix_micros;
+use crate::base::clock::{Time, unix_micros};
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::sweeping::WRITES_PER_PAGE;
-use crate::store::{Lock, Store};
+use crate::store::{Lock, LockMode, Store};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -158,4 +159,43 @@ async fn a_shutdown_waits_for_the_sweep() {
 
     drop(background);
     store.disconnect().await;
+}
+
+/// A refused writer reserves two keys, but its write to the second record loses a race with a
+/// reader. The step then applies the rule again.
+#[test]
+fn a_conflict_does_not_leave_only_one_of_two_keys_reserved() {
+    let start = Time::now();
+    let after = |millis| Now {
+        time: start.saturating_add(Duration::from_millis(millis)),
+        unix_micros: 0,
+    };
+    let locks = |token, mode, next_try| {
+        ["a", "b"].map(|key| Lock {
+            mode,
+            next_try,
+            ..Lock::new(key, token, Duration::from_secs(30))
+        })
+    };
+    let writer = locks(
+        "writer",
+        LockMode::Exclusive,
+        Some(Duration::from_millis(800)),
+    );
+
+    let mut records = [Record::default(), Record::default()];
+    rules::acquire(
+        &mut records,
+        &locks("reader", LockMode::Read, None),
+        after(0),
+    );
+    let unreserved = records[1].clone();
+    rules::acquire(&mut records, &writer, after(0));
+    records[1] = unreserved;
+
+    rules::acquire(&mut records, &writer, after(10));
+
+    let [first, second] = records.map(|record| record.queue.first().map(|entry| entry.until));
+    assert!(first.is_some(), "the first key isn't reserved");
+    assert_eq!(second, first, "the reservations must expire together");
 }
