@@ -9,7 +9,15 @@ async fn calls_survive_an_outage(#[values("BUSY", "LOADING", "MISCONF", "READONL
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
     let ending = Call::holding_with_outcome(&manager, "ending", FOREVER, Ok(7)).await;
-    let held = Call::holding(&manager, code, 2 * SHORT_TTL).await;
+
+    // Redis 6 can't finish loading early. The lock must therefore outlive a ten-second outage, and
+    // its first renewal must still fall within that outage.
+    let ttl = if code == "LOADING" && server.is_redis_6() {
+        Duration::from_secs(24)
+    } else {
+        2 * SHORT_TTL
+    };
+    let held = Call::holding(&manager, code, ttl).await;
     match code {
         "BUSY" => server.busy().await,
         "LOADING" => server.loading().await,
