@@ -92,6 +92,31 @@ async fn a_heartbeat_that_arrives_after_its_waiter_was_cancelled_leaves_no_keys_
     until_empty(&server).await;
 }
 
+/// A call that waited for several keys requests them again together, and is cancelled while that
+/// request is delayed. Its releases find the keys held, but the request will still set them again.
+#[rstest]
+#[tokio::test]
+async fn a_late_request_for_keys_that_the_call_already_held_leaves_no_lock(
+    #[values(Plain, Read)] mode: Mode,
+) {
+    let (server, link, manager) = proxied().await;
+    let guard = hold(connect(&server.url()).await.lock("b")).await;
+    // Use a long ttl, so that a leaked lock can't expire during the test.
+    let request = mode.of(manager.lock_all(["a", "b"]));
+    let waiter = tokio::spawn(request.ttl(Duration::from_secs(600)).wait(LONG).acquire());
+    until_waiters(&server, "b", 1).await;
+
+    // Stay below the timeout, because a release that timed out would be repeated for both keys.
+    link.arm("{a}", 0, Trip::Late(TIMEOUT / 2));
+    guard.release().await.unwrap();
+    link.tripped(1).await;
+    waiter.abort();
+    drop(waiter.await);
+
+    link.delivered().await;
+    until_empty(&server).await;
+}
+
 #[tokio::test]
 async fn a_late_request_does_not_shorten_the_next_lease() {
     let (server, link, manager) = proxied().await;

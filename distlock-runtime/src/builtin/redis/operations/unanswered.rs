@@ -55,6 +55,8 @@ struct PendingRequests {
     requests: Vec<Option<Arc<Connection>>>,
     /// Whether another request for the lock was granted, and the lock wasn't released since.
     granted: bool,
+    /// Whether the caller may have held the lock before it sent one of the requests.
+    held_before: bool,
 }
 
 /// A guard for an acquisition in flight. If the guard is dropped before a reply arrives, it records
@@ -153,7 +155,7 @@ enum Origin {
     Grant,
     /// There is only one unanswered request, so it must have arrived and set the lock.
     OnlyRequest,
-    /// Any of several requests, or a handover from the queue.
+    /// Any of several requests, a handover from the queue, or an earlier acquisition.
     Unknown,
 }
 
@@ -191,9 +193,11 @@ impl Drop for InFlight<'_> {
         };
 
         for lock in self.locks {
-            self.unanswered
-                .0
-                .change(lock, |entry| entry.get_or_insert_default().add(&connection));
+            self.unanswered.0.change(lock, |entry| {
+                let entry = entry.get_or_insert_default();
+                entry.add(&connection);
+                entry.held_before |= lock.may_be_held;
+            });
         }
     }
 }
@@ -250,6 +254,7 @@ impl PendingRequests {
     fn origin(&self, lock: &Lock<'_>) -> Origin {
         match self.requests.as_slice() {
             _ if self.granted => Origin::Grant,
+            _ if self.held_before => Origin::Unknown,
             // For a waiter, holding the lock doesn't prove that the request arrived. The queue may
             // have handed over the lock while the request was still in flight.
             [_] if !lock.waits => Origin::OnlyRequest,
