@@ -24,6 +24,13 @@ const SECOND: Duration = Duration::from_secs(1);
 /// for a year and so wouldn't expire during the test. Each run of the job still creates a new key.
 const JOB: &str = "job";
 
+/// The longest that a shutdown waits for a cleanup, measured from the start of the cleanup.
+const CLEANUP_AT_SHUTDOWN: Duration = Duration::from_millis(250);
+
+/// How many rounds of processes in a row may delete nothing. On ZooKeeper, each process checks 16
+/// of the 256 folders at random, so a round of eight misses the last object 60 % of the time.
+const MAX_IDLE_ROUNDS: u32 = 30;
+
 async fn expired_objects_do_not_accumulate(test: &Context) {
     // Some counts cover the whole server, so this test needs dedicated servers.
     let cx = &test.on_other_servers().await;
@@ -185,27 +192,55 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
         let run = object.name.split_once("job@").map(|(_, run)| run);
         object.name.contains("period") || run.is_some_and(|run| run.starts_with(char::is_numeric))
     };
-    let (mut fewest, mut fell) = (usize::MAX, Instant::now());
+    let (mut fewest, mut fell, mut idle_rounds) = (usize::MAX, Instant::now(), 0);
+    let mut lifetime = Duration::ZERO;
     loop {
-        let poll = Instant::now();
+        let round = Instant::now();
+        test.restart_deadline();
         cx.fixture.age(&cx.namespace).await;
-        join_all((0..8).map(async |_| process(cx).await.shutdown(LONG).await)).await;
+        let is_slow = run_short_processes(cx, lifetime).await >= CLEANUP_AT_SHUTDOWN;
         let mut left = cx.fixture.inventory(&cx.namespace).await;
         left.retain(is_dead);
         if left.is_empty() {
             return;
         }
 
-        // Extend the time limits as long as the cleanup is making progress. Each process only
-        // spends a limited time on cleanup, so a slow machine needs more iterations.
         if left.len() < fewest {
-            (fewest, fell) = (left.len(), Instant::now());
-            test.restart_deadline();
+            (fewest, fell, idle_rounds) = (left.len(), Instant::now(), 0);
+        } else {
+            idle_rounds += 1;
         }
-        assert!(fell.elapsed() < LONG, "objects are left: {left:?}");
+        assert!(
+            fell.elapsed() < LONG || idle_rounds < MAX_IDLE_ROUNDS,
+            "objects are left: {left:?}"
+        );
+
+        // On a slow machine, the shutdowns reach their limit and cut off every cleanup. Only in
+        // that case, let the next processes live longer.
+        lifetime = if is_slow {
+            CLEANUP_AT_SHUTDOWN * idle_rounds
+        } else {
+            Duration::ZERO
+        };
         // Pause to leave CPU time for the other tests.
-        sleep(poll.elapsed().min(SECOND)).await;
+        sleep(round.elapsed().min(SECOND)).await;
     }
+}
+
+/// Starts eight processes, and shuts each one down `lifetime` after it has connected. Returns how
+/// long it took to connect them and shut them down.
+async fn run_short_processes(cx: &Context, lifetime: Duration) -> Duration {
+    let begin = Instant::now();
+    let run = async |_| {
+        let locks = process(cx).await;
+        if !lifetime.is_zero() {
+            sleep(lifetime).await;
+        }
+        locks.shutdown(LONG).await;
+    };
+
+    join_all((0..8).map(run)).await;
+    begin.elapsed().saturating_sub(lifetime)
 }
 
 type Counts = BTreeMap<&'static str, usize>;
