@@ -356,8 +356,7 @@ impl Acquisition {
     /// Builds the `Lock`s for a store request with the given `timeout`.
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
-        let may_be_held = !self.others.is_empty();
-        let asked_before = self.request.attempts() > 1 || may_be_held;
+        let asked_before = self.request.attempts() > 1 || !self.others.is_empty();
 
         let lock = |key: &'a Key, token: &'a Token| {
             let result = self.result().filter(|result| result.key == *key);
@@ -365,7 +364,6 @@ impl Acquisition {
                 waits: token.waits,
                 asked_at: token.asked_at,
                 asked_before,
-                may_be_held,
                 save: result.map(|result| Save {
                     result: &result.text,
                     keep: result.keep,

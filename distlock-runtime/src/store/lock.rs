@@ -95,9 +95,6 @@ pub struct Lock<'a> {
     /// request can have set it with this token. If so, the store may refuse the caller after a
     /// cheap read, without looking up the holder's name or a saved result.
     pub(crate) expects_refusal: bool,
-    /// Whether the caller may already hold the lock with this token. A call that has waited for
-    /// several locks one by one requests them again together.
-    pub(crate) may_be_held: bool,
 }
 
 /// The [`Lock::next_try`] of a caller that waits in the store's queue if it is refused.
@@ -159,7 +156,6 @@ impl<'a> Lock<'a> {
             was_ours: false,
             is_standby: false,
             expects_refusal: false,
-            may_be_held: false,
         }
     }
 

@@ -325,6 +325,37 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
     Ok(())
 }
 
+/// A call retries although its first request has set the lock, for example because that grant came
+/// too late to use. A release that overtakes the retry finds the lock held, but the retry will
+/// still set it again.
+#[tokio::test]
+async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
+    let (server, link, manager) = proxied().await;
+    let (store, mut retry) = (manager.store(), lock("k", OURS));
+    retry.timeout = LONG;
+    granted(&*store, retry).await;
+    retry.asked_before = true;
+    // Load the script that a retry uses, so that the delayed request can run.
+    granted(&*store, retry).await;
+
+    link.arm("{k}", 0, Trip::Late(TIMEOUT));
+    tokio::select! {
+        () = granted(&*store, retry) => {}
+        () = link.tripped(1) => {}
+    }
+
+    // Release from another runtime, because it has its own connection.
+    let release = move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().unwrap();
+        runtime.block_on(released(&*store, &[retry]));
+    };
+    tokio::task::spawn_blocking(release).await.unwrap();
+
+    link.delivered().await;
+    until_empty(&server).await;
+}
+
 /// While a runtime is idle, its connection neither reads replies nor enforces timeouts. A release
 /// must not wait forever for a request on such a connection.
 #[tokio::test]

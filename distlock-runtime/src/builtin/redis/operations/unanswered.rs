@@ -55,8 +55,9 @@ struct PendingRequests {
     requests: Vec<Option<Arc<Connection>>>,
     /// Whether another request for the lock was granted, and the lock wasn't released since.
     granted: bool,
-    /// Whether the caller may have held the lock before it sent one of the requests.
-    held_before: bool,
+    /// Whether one of the requests wasn't the call's first. An earlier request may have set the
+    /// lock, even if it isn't listed here.
+    asked_before: bool,
 }
 
 /// A guard for an acquisition in flight. If the guard is dropped before a reply arrives, it records
@@ -153,7 +154,7 @@ impl Unanswered {
 enum Origin {
     /// A request that we know was granted set the lock. The unanswered requests may still arrive.
     Grant,
-    /// There is only one unanswered request, so it must have arrived and set the lock.
+    /// The call sent only one request, so that request must have arrived and set the lock.
     OnlyRequest,
     /// Any of several requests, a handover from the queue, or an earlier acquisition.
     Unknown,
@@ -196,7 +197,7 @@ impl Drop for InFlight<'_> {
             self.unanswered.0.change(lock, |entry| {
                 let entry = entry.get_or_insert_default();
                 entry.add(&connection);
-                entry.held_before |= lock.may_be_held;
+                entry.asked_before |= lock.asked_before;
             });
         }
     }
@@ -254,7 +255,7 @@ impl PendingRequests {
     fn origin(&self, lock: &Lock<'_>) -> Origin {
         match self.requests.as_slice() {
             _ if self.granted => Origin::Grant,
-            _ if self.held_before => Origin::Unknown,
+            _ if self.asked_before => Origin::Unknown,
             // For a waiter, holding the lock doesn't prove that the request arrived. The queue may
             // have handed over the lock while the request was still in flight.
             [_] if !lock.waits => Origin::OnlyRequest,

@@ -62,6 +62,29 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     .await;
 }
 
+/// A call that waited for several keys requests them again together, and is cancelled while that
+/// request is delayed. Its releases find the keys held, but the request will still set them again.
+#[tokio::test]
+async fn a_late_request_for_keys_that_the_call_already_held_leaves_no_lock() {
+    let five = Five::start().await;
+    let manager = over(&five.links).await;
+    let guard = hold(over(&five.links).await.lock("b")).await;
+    until_on_all(&five.servers, "b").await;
+    let waiter = tokio::spawn(manager.lock_all(["a", "b"]).wait(LONG).acquire());
+    until_on_all(&five.servers, "a").await;
+
+    for link in &five.links {
+        link.arm("{a}", 0, Trip::Late(TIMEOUT / 2));
+    }
+    release(guard).await;
+    join_all(five.links.iter().map(|link| link.tripped(1))).await;
+    waiter.abort();
+    drop(waiter.await);
+
+    join_all(five.links.iter().map(Proxy::delivered)).await;
+    join_all(five.servers.iter().map(until_empty)).await;
+}
+
 /// Some requests were sent from a runtime that is now idle. The servers have replied, but nothing
 /// is reading the replies. The client must not conclude that those servers are unresponsive.
 #[test]
