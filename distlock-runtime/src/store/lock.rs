@@ -42,7 +42,8 @@ pub struct Lock<'a> {
     /// lost.
     pub asked_before: bool,
     /// The longest that the caller will back off before retrying if this attempt is refused. `None`
-    /// means that no reservation is needed, for example because this is the last attempt.
+    /// means that no reservation is needed, usually because this is the last attempt. The caller
+    /// may still retry.
     ///
     /// If readers or permit holders share the lock and this caller needs another kind of lock, the
     /// store stops admitting more of those holders until the retry. Without this reservation, new
@@ -175,8 +176,8 @@ impl<'a> Lock<'a> {
     }
 
     /// Returns how long to reserve the lock for this caller if it is refused. This is the time
-    /// until its next attempt, capped at one second. It is zero if the caller will give up or join
-    /// the queue instead of retrying.
+    /// until its next attempt, capped at one second. It is zero if the caller needs no reservation
+    /// or will join the queue.
     pub(crate) fn reserved_pause(&self) -> Duration {
         self.next_try
             .unwrap_or_default()

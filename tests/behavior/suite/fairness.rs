@@ -8,6 +8,7 @@ use super::*;
 tests![
     readers_do_not_starve_writers(Shared),
     readers_do_not_starve_a_writer_that_needs_two_keys(Shared),
+    readers_do_not_starve_a_writer_whose_keys_were_reserved_at_different_times(Shared),
     retrying_writer_does_not_starve_readers(Shared),
     a_lock_reserved_by_a_retrying_writer_rejects_readers_until_the_reservation_expires(Shared),
     a_retrying_caller_that_has_reserved_the_lock_goes_ahead_of_queued_waiters(Shared, Queue),
@@ -53,26 +54,31 @@ async fn readers_do_not_starve_writers(cx: &Context) {
     .await;
 }
 
-/// Readers start using the second key after the writer has reserved the first. The writer must
-/// reserve both keys together. If the two reservations started and expired at different times, the
-/// keys would never be free at the same moment.
-async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
-    let every = |millis| {
-        let pause = Duration::from_millis(millis);
-        Backoff::new(pause, pause).unwrap()
-    };
-    let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
-    let first = hold(reader("a")).await;
+fn every(millis: u64) -> Backoff {
+    let pause = Duration::from_millis(millis);
+    Backoff::new(pause, pause).unwrap()
+}
+
+/// Returns a request for the keys `a` and `b` that retries with the longest default pause.
+fn two_key_writer(cx: &Context) -> LockRequest {
     let request = cx.locks.lock_all(["a", "b"]);
     // Use `wait` on Redis Cluster, as `docs/reference/limits.md` advises, because a cluster can't
     // reserve keys in two slots together.
     let address = cx.fixture.address("");
-    let request = if address.is_some_and(|(url, _)| url.contains("cluster://")) {
+    if address.is_some_and(|(url, _)| url.contains("cluster://")) {
         request.wait(LONG)
     } else {
         request.backoff(every(800)).retry(60)
-    };
-    let writer = start(hold(request).boxed()).await;
+    }
+}
+
+/// Readers start using the second key after the writer has reserved the first. The writer must
+/// reserve both keys together. If the two reservations started and expired at different times, the
+/// keys would never be free at the same moment.
+async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
+    let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
+    let first = hold(reader("a")).await;
+    let writer = start(hold(two_key_writer(cx)).boxed()).await;
     until("a refused reader", async || {
         reader("a").run(returns(1)).await.is_err()
     })
@@ -81,6 +87,21 @@ async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
     let relays =
         async { tokio::join!(relay(first, || reader("a")), relay(second, || reader("b"))) };
     poll_until(relays, writer.map(Result::unwrap)).await;
+}
+
+/// Another writer reserves the first key, one pause before our writer starts. If our writer renewed
+/// each reservation as soon as it could, the two keys would take turns being reserved forever.
+async fn readers_do_not_starve_a_writer_whose_keys_were_reserved_at_different_times(cx: &Context) {
+    let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
+    let (first, second) = (hold(reader("a")).await, hold(reader("b")).await);
+
+    // Cancel the other writer during its first pause, which leaves its reservation behind.
+    let other = cx.locks.lock("a").backoff(every(800)).retry(1).acquire();
+    drop(tokio::time::timeout(Duration::from_millis(750), other).await);
+
+    let relays =
+        async { tokio::join!(relay(first, || reader("a")), relay(second, || reader("b"))) };
+    poll_until(relays, hold(two_key_writer(cx))).await;
 }
 
 async fn retrying_writer_does_not_starve_readers(cx: &Context) {

@@ -134,23 +134,24 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
     Acquired::Refused(refusal)
 }
 
-/// Reserves the keys of a refused call, so that all their reservations expire together. Otherwise,
-/// the keys could take turns being reserved and never all be free at the same time.
+/// Reserves the keys of a refused call, without outlasting a reservation that one of them already
+/// has. Otherwise, the keys could take turns being reserved and never all be free at the same time.
 fn reserve_together(records: &mut [Record], locks: &[Lock<'_>], now: Now) {
     let is_unreserved = |record: &Record| record.waiters().count() == record.queue.len();
     let existing = records.iter().zip(locks).find_map(|(record, lock)| {
-        let is_ours = |entry: &&Caller| entry.reserves() && entry.mode.is_like(lock.mode);
-        record.queue.iter().find(is_ours)
+        let admits_us = |entry: &&Caller| entry.reserves() && entry.mode.is_like(lock.mode);
+        record.queue.iter().find(admits_us)
     });
 
-    // Records are written one at a time, so a conflict can leave only the first keys reserved. In
-    // that case, reserve the others for the time that the first reservation has left.
+    // Some keys may already be reserved, either by another caller or because a conflict interrupted
+    // our writes. In that case, reserve the others for the time that this reservation has left.
     let max_pause = match existing {
         Some(entry) => entry
             .until
             .saturating_since(now.time)
             .saturating_sub(RETRY_SLACK),
         None if records.iter().all(is_unreserved) => Duration::MAX,
+        // One of the keys is cooling down or is reserved for another mode.
         None => return,
     };
 
@@ -489,9 +490,9 @@ impl Record {
             .find(|entry| entry.reserves() && mode.is_shared() && !entry.mode.is_like(mode))
     }
 
-    /// Reserves the key until a refused caller's next attempt, if the lock is currently shared in a
-    /// different mode. The holders' leases could overlap indefinitely, so without a reservation the
-    /// lock might never become free.
+    /// Reserves the key for a caller that retries within `pause`, if the lock is currently shared
+    /// in a different mode. The holders' leases could overlap indefinitely, so without a
+    /// reservation the lock might never become free.
     fn reserve(&mut self, lock: &Lock<'_>, pause: Duration, now: Now) {
         let is_shared = self
             .holders

@@ -508,7 +508,7 @@ impl Command {
 }
 
 /// Returns the caller's backoff before its next attempt, in milliseconds, capped at [`PATIENCE`].
-/// Returns 0 if the caller won't retry, or joins the queue next.
+/// Returns 0 if the caller needs no reservation, or joins the queue next.
 pub(super) fn pause(lock: &Lock<'_>) -> u64 {
     lock.next_try
         .filter(|pause| !pause.is_zero())

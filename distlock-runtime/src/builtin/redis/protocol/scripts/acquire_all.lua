@@ -3,7 +3,7 @@
 --
 -- KEYS[1..n]     the locks
 -- KEYS[n+1..2n]  their last fencing tokens, if a token is needed
--- then n         their reservations, if the mode is shared or the caller will retry
+-- then n         their reservations, if the mode is shared or ARGV[5] isn't 0
 -- then n         their queues, if the mode is shared
 -- then one       the saved result, if the call is idempotent
 -- ARGV[1]        the ttl in milliseconds
@@ -11,8 +11,8 @@
 -- ARGV[3]        the highest fencing token that our store has seen
 -- ARGV[4]        the kind of share, '' for exclusive locks, or `bare` for exclusive locks with bare
 --                keys
--- ARGV[5]        the longest pause before our next attempt in milliseconds, or 0 on the last
---                attempt
+-- ARGV[5]        the longest pause before our next attempt in milliseconds, or 0 to make no
+--                reservation
 -- ARGV[6]        1 if the last key is a result, else 0
 -- ARGV[7..n+6]   our values: token and owner
 --
