@@ -80,15 +80,15 @@ async fn a_new_service_instance_does_not_use_a_former_mariadb_primary() {
     let [former, current] = [0, 1].map(|index| service.store.hosts[index].address.to_string());
     service.until_error(fresh, &[&former, &current]).await;
 
-    // On a slow machine, the new instance can start a few calls before it has checked the second
-    // database host. Wait for those calls to finish, and then verify that all later calls fail.
-    sleep(Duration::from_secs(2)).await;
+    // The new instance waits only briefly for its check of the second database host, so on a slow
+    // machine it can pay a few orders first. It must not pay any that are placed after the error.
     let reported = now();
-    sleep(Duration::from_secs(3)).await;
-    assert_eq!(service.history().payments(fresh, reported), []);
+    let has_paid = |service: &Service| service.history().has_paid_new_order(fresh, reported);
+    sleep(Duration::from_secs(5)).await;
+    assert!(!has_paid(&service), "the former primary was used");
 
     service.store.stop_former_primary();
-    service.until_paid(fresh, 1, reported).await;
+    eventually("a payment of a new order", async || has_paid(&service)).await;
 }
 
 #[tokio::test]

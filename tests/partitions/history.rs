@@ -18,9 +18,16 @@ pub(crate) fn now() -> Time {
 pub(crate) struct History {
     /// The times at which the provider charged each order.
     charges: BTreeMap<String, Vec<Time>>,
-    /// The replica and the time of each successful payment.
-    payments: Vec<(usize, Time)>,
+    payments: Vec<Payment>,
     pub(crate) sections: Vec<Section>,
+}
+
+/// A payment call that succeeded, either by charging the order or by returning an earlier result.
+struct Payment {
+    replica: usize,
+    /// When the order was placed. No call for the order starts before this time.
+    ordered: Time,
+    returned: Time,
 }
 
 /// A critical section: a period during which one replica worked under a lock.
@@ -41,12 +48,16 @@ impl History {
         let mut running = BTreeMap::new();
         for line in complete.lines() {
             let words: Vec<_> = line.split(' ').collect();
-            let time = Duration::from_micros(words[0].parse().unwrap());
+            let time = parse_time(words[0]);
             let subject = words[2].to_owned();
 
             match words[1] {
                 "charge" => self.charges.entry(subject).or_default().push(time),
-                "paid" => self.payments.push((replica, time)),
+                "paid" => self.payments.push(Payment {
+                    replica,
+                    ordered: parse_time(&subject),
+                    returned: time,
+                }),
                 "begin" => _ = running.insert(subject, time),
                 _ => self.sections.push(Section {
                     time: running.remove(&subject).unwrap()..time,
@@ -71,9 +82,18 @@ impl History {
     pub(crate) fn payments(&self, replica: usize, since: Time) -> Vec<Time> {
         let payments = self.payments.iter();
         payments
-            .filter(|(payer, time)| *payer == replica && *time > since)
-            .map(|(_, time)| *time)
+            .filter(|payment| payment.replica == replica && payment.returned > since)
+            .map(|payment| payment.returned)
             .collect()
+    }
+
+    /// Returns whether a replica has successfully paid an order that was placed after `since`.
+    ///
+    /// Only such a payment proves that the replica used the store after `since`. A retry of an
+    /// older order can return a result that the replica is still trying to save.
+    pub(crate) fn has_paid_new_order(&self, replica: usize, since: Time) -> bool {
+        let mut payments = self.payments.iter();
+        payments.any(|payment| payment.replica == replica && payment.ordered > since)
     }
 
     /// Returns the replicas that are acting as the leader.
@@ -126,6 +146,21 @@ impl History {
         let gaps = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
         gaps.max().unwrap_or_default()
     }
+}
+
+fn parse_time(micros: &str) -> Time {
+    Time::from_micros(micros.parse().unwrap())
+}
+
+#[test]
+fn a_late_payment_of_an_old_order_does_not_count_as_a_new_order() {
+    let mut history = History::default();
+    history.add(0, "50 paid 10\n", None);
+    history.add(1, "50 paid 30\n", None);
+
+    let since = Time::from_micros(20);
+    assert!(!history.has_paid_new_order(0, since));
+    assert!(history.has_paid_new_order(1, since));
 }
 
 #[test]

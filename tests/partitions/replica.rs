@@ -51,7 +51,8 @@ async fn take_orders(provider: PathBuf) {
             let charge = provider.join(order.to_string());
             tokio::spawn(async move {
                 if pay_without_key(order, charge).await.is_ok() {
-                    emit("paid", &order.to_string());
+                    let ordered = order * ORDER_INTERVAL.as_micros();
+                    emit("paid", &ordered.to_string());
                 }
             });
         }

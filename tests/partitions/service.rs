@@ -140,11 +140,12 @@ impl Service {
         leaders[0]
     }
 
-    /// Waits until every replica has made a payment after `since`, the `stock` lock has been
+    /// Waits until every replica has paid an order placed after `since`, the `stock` lock has been
     /// acquired, the `report` job has run, and one replica is the leader.
     pub(crate) async fn until_working(&self, since: Time) {
         for replica in self.alive() {
-            self.until_paid(replica, 1, since).await;
+            let has_paid = async || self.history().has_paid_new_order(replica, since);
+            eventually(&format!("replica {replica} to pay a new order"), has_paid).await;
         }
         for key in ["stock", "report"] {
             eventually(key, async || self.history().has_begun(key, since)).await;
