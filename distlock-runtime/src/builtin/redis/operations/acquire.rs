@@ -50,7 +50,7 @@ const NO_EXPIRY: i64 = -1;
 /// The kind of acquisition, which determines the command to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AcquireKind<'a> {
-    /// There are no earlier, unanswered requests with these tokens.
+    /// No earlier request is expected to have set the locks.
     First,
     /// An earlier request may have set the locks.
     Retry,

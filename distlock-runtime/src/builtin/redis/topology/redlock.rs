@@ -517,8 +517,8 @@ impl Redlock {
         }
     }
 
-    /// Copies held locks to the servers that are known to be missing them. Such a server was
-    /// unreachable during the acquisition, or restarted without its data.
+    /// Copies held locks to the servers that are missing them. Such a server was unreachable during
+    /// the acquisition, never received the request, or restarted without its data.
     ///
     /// Doesn't wait for the replies. The new copies count toward the quorum from the next renewal.
     async fn set_missing(&self, locks: &[Lock<'_>]) {

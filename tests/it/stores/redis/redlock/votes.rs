@@ -37,9 +37,14 @@ async fn a_dropped_call_releases_its_lock_on_every_server() {
     let five = Five::start().await;
     let manager = over(&five.links).await;
     five.fail(Fault::LostAnswers, 5);
+    // A server that was slow to connect doesn't receive the request, so only wait for a majority.
+    let is_on_majority = async || {
+        let places = places(&five.servers, "k").await;
+        places.iter().filter(|has_lock| **has_lock).count() >= 3
+    };
     tokio::select! {
         outcome = manager.lock("k").acquire() => panic!("the call has ended without answers: {outcome:?}"),
-        () = until_on_all(&five.servers, "k") => {}
+        _ = eventually("a majority to have it", is_on_majority) => {}
     }
     five.recover(Fault::LostAnswers, 5).await;
     is_free(&five.servers, "k").await;
@@ -51,9 +56,9 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
     let (server, link) = (&five.servers[4], &five.links[4]);
     until_on_all(&five.servers, "k").await;
-    server.del(&redis_key("k")).await;
     let monitor = server.monitor().await;
     link.arm("\r\nNX\r\n", 0, Trip::Late(TIMEOUT / 2));
+    server.del(&redis_key("k")).await;
     link.tripped(1).await;
     release(guard).await;
     eventually("the release", async || {
@@ -66,23 +71,43 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
 /// request is delayed. Its releases find the keys held, but the request will still set them again.
 #[tokio::test]
 async fn a_late_request_for_keys_that_the_call_already_held_leaves_no_lock() {
+    // A call skips a slow server if it can. With two servers down, it needs all of the others.
     let five = Five::start().await;
+    five.fail(Fault::Dead, 2);
+    let (servers, links) = (&five.servers[2..], &five.links[2..]);
+
     let manager = over(&five.links).await;
     let guard = hold(over(&five.links).await.lock("b")).await;
-    until_on_all(&five.servers, "b").await;
     let waiter = tokio::spawn(manager.lock_all(["a", "b"]).wait(LONG).acquire());
-    until_on_all(&five.servers, "a").await;
+    until_on_all(servers, "a").await;
 
-    for link in &five.links {
+    for link in links {
         link.arm("{a}", 0, Trip::Late(TIMEOUT / 2));
     }
     release(guard).await;
-    join_all(five.links.iter().map(|link| link.tripped(1))).await;
+    join_all(links.iter().map(|link| link.tripped(1))).await;
     waiter.abort();
     drop(waiter.await);
 
-    join_all(five.links.iter().map(Proxy::delivered)).await;
-    join_all(five.servers.iter().map(until_empty)).await;
+    join_all(links.iter().map(Proxy::delivered)).await;
+    join_all(servers.iter().map(until_empty)).await;
+}
+
+/// The client never learns whether its unanswered request has arrived, so it can't prove that the
+/// server doesn't have the lock. It must still restore the copy when a renewal doesn't find it.
+#[tokio::test]
+async fn a_lock_is_copied_again_to_a_server_whose_reply_was_lost() {
+    let five = Five::start().await;
+    let (server, link) = (&five.servers[4], &five.links[4]);
+    link.arm("{k}", 0, Trip::LoseReply(Duration::ZERO));
+    let _guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
+    link.tripped(1).await;
+
+    // Delete the copy twice, because the resent request might restore it the first time.
+    for _ in 0..2 {
+        server.del(&redis_key("k")).await;
+        until_on_all(&five.servers, "k").await;
+    }
 }
 
 /// Some requests were sent from a runtime that is now idle. The servers have replied, but nothing

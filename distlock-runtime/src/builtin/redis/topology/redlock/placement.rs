@@ -16,8 +16,9 @@
 //! - No `SET` begins once a value is closed. A release closes the value before it reads
 //!   `may_exist`, so either the release sees the server or the `SET` is never sent.
 //! - Normally, at most one `SET` of a value is in flight to a server, so one deletion proves that
-//!   the value is absent. If the `SET` was resent after the connection closed, both copies might
-//!   arrive, so a second deletion is needed.
+//!   the value is absent. If a `SET` is sent while the value may still exist, for example after the
+//!   connection closed, both might take effect. Each such `SET` needs one more deletion or refusal
+//!   before the value is treated as absent.
 //! - A request that finds nothing proves that the value is absent only if no `SET` overlapped with
 //!   it. See [`Probe`].
 //!
@@ -69,14 +70,16 @@ pub(super) struct LockValue {
 struct CopyState {
     /// Whether the value might be on the server now, or might still be written by a `SET`.
     may_exist: bool,
-    /// Whether a `SET` is still unanswered.
+    /// Whether a `SET` may still arrive.
     in_flight: bool,
-    /// Whether a `SET` was resent after its connection closed. If so, the original `SET` may still
-    /// arrive.
-    resent: bool,
-    /// The number of `SET`s started, not counting resends. A [`Probe`] uses this to detect a
-    /// concurrent `SET`.
+    /// The number of `SET`s that were sent while the value might already exist. Each deletion or
+    /// refusal lowers this number, and only proves that the value is absent if the number is 0.
+    repeats: u64,
+    /// The number of `SET`s started. A [`Probe`] uses this to detect a concurrent `SET`.
     sets: u64,
+    /// Whether the value wasn't found while a `SET` was in flight. That `SET` may never arrive, so
+    /// the value should be copied again.
+    is_missing: bool,
 }
 
 /// A snapshot taken before sending a request that may find the value absent.
@@ -86,8 +89,10 @@ struct CopyState {
 pub(super) struct Probe<'a> {
     value: &'a LockValue,
     server: usize,
-    /// [`CopyState::sets`] when the probe began. `None` if a `SET` was in flight then.
-    sets: Option<u64>,
+    /// [`CopyState::sets`] when the probe began.
+    sets: u64,
+    /// [`CopyState::in_flight`] when the probe began.
+    in_flight: bool,
 }
 
 impl Placements {
@@ -207,21 +212,13 @@ impl LockValue {
             // `may_exist` under the same mutex, and so sees this server.
             let open = !self.closed.load(Ordering::SeqCst);
             if open {
+                copy.repeats += u64::from(copy.may_exist);
+                copy.is_missing = false;
                 copy.may_exist = true;
                 copy.in_flight = true;
                 copy.sets += 1;
             }
             open
-        })
-    }
-
-    /// Records that a `SET` is about to be resent. Returns `false` if the value is being released
-    /// or rolled back.
-    #[must_use = "the command must not be sent if this returns `false`"]
-    pub(super) fn begin_resend(&self, server: usize) -> bool {
-        self.with(server, |copy| {
-            copy.resent = !self.closed.load(Ordering::SeqCst);
-            copy.resent
         })
     }
 
@@ -244,10 +241,13 @@ impl LockValue {
         self.revoked.load(Ordering::SeqCst)
     }
 
-    /// Records that the server has set the value. If the `SET` was resent, the original may still
+    /// Records that the server has set the value. If the `SET` was repeated, another one may still
     /// arrive, so `in_flight` stays set.
     pub(super) fn was_set(&self, server: usize) {
-        self.with(server, |copy| copy.in_flight &= copy.resent);
+        self.with(server, |copy| {
+            copy.in_flight &= copy.repeats > 0;
+            copy.is_missing = false;
+        });
     }
 
     /// Records that a `SET` was refused or never sent, or that the value it wrote has been deleted
@@ -258,10 +258,12 @@ impl LockValue {
 
     /// Takes a snapshot. Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
+        let (sets, in_flight) = self.with(server, |copy| (copy.sets, copy.in_flight));
         Probe {
             value: self,
             server,
-            sets: self.with(server, |copy| (!copy.in_flight).then_some(copy.sets)),
+            sets,
+            in_flight,
         }
     }
 
@@ -269,11 +271,11 @@ impl LockValue {
         self.with(server, |copy| copy.may_exist)
     }
 
-    /// Returns `true` if we hold the lock under this value, and the server is known to be missing
-    /// the value.
+    /// Returns `true` if we hold the lock under this value, and the value needs to be copied to
+    /// the server.
     pub(super) fn lacks(&self, server: usize) -> bool {
         let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
-        is_held && !self.may_exist(server)
+        is_held && self.with(server, |copy| copy.is_missing || !copy.may_exist)
     }
 
     /// Returns `true` if no server can have the value.
@@ -283,10 +285,17 @@ impl LockValue {
 }
 
 impl Probe<'_> {
-    /// Records that the request didn't find the value. Has no effect if a `SET` overlapped with it.
+    /// Records that the request didn't find the value. This proves that the value is absent only if
+    /// no `SET` overlapped with the request.
     pub(super) fn found_nothing(self) {
         self.value.with(self.server, |copy| {
-            if self.sets == Some(copy.sets) {
+            if self.sets != copy.sets {
+                return;
+            }
+
+            if self.in_flight {
+                copy.is_missing = copy.in_flight;
+            } else {
                 copy.mark_absent();
             }
         });
@@ -295,9 +304,10 @@ impl Probe<'_> {
 
 impl CopyState {
     fn mark_absent(&mut self) {
-        // If the `SET` was resent, the original may still arrive and recreate the value. Treat the
-        // value as absent only after a second confirmation.
-        if !std::mem::take(&mut self.resent) {
+        // If the `SET` was repeated, another one may have written the value, or may still do so.
+        if self.repeats > 0 {
+            self.repeats -= 1;
+        } else {
             self.may_exist = false;
             self.in_flight = false;
         }
@@ -322,7 +332,7 @@ mod tests {
         let value = LockValue::new(String::new(), 5);
         assert!(value.begin_set(0));
         value.close();
-        assert!(!value.begin_set(1) && !value.begin_resend(0));
+        assert!(!value.begin_set(1) && !value.begin_set(0));
         assert!(value.may_exist(0) && !value.may_exist(1));
         value.probe(0).found_nothing();
         assert!(value.may_exist(0), "its request may still come");
@@ -353,7 +363,7 @@ mod tests {
     #[test]
     fn a_resent_value_may_still_exist_after_one_copy_is_freed() {
         let value = LockValue::new(String::new(), 5);
-        assert!(value.begin_set(3) && value.begin_resend(3));
+        assert!(value.begin_set(3) && value.begin_set(3));
         value.was_set(3);
         value.mark_absent(3);
         value.probe(3).found_nothing();
@@ -363,6 +373,40 @@ mod tests {
         );
         value.mark_absent(3);
         assert!(value.is_absent());
+    }
+
+    #[test]
+    fn a_value_is_copied_again_although_its_first_set_may_still_arrive() {
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(0));
+        value.grant();
+        assert!(!value.lacks(0));
+
+        value.probe(0).found_nothing();
+        assert!(value.lacks(0) && value.begin_set(0));
+        value.was_set(0);
+        assert!(!value.lacks(0));
+
+        value.mark_absent(0);
+        assert!(value.may_exist(0), "the first `SET` may still arrive");
+        value.mark_absent(0);
+        assert!(value.is_absent());
+    }
+
+    #[test]
+    fn a_probe_that_overtook_a_set_does_not_cause_another_copy() {
+        let value = LockValue::new(String::new(), 5);
+        value.grant();
+        let earlier = value.probe(0);
+        assert!(value.begin_set(0));
+        earlier.found_nothing();
+        assert!(!value.lacks(0));
+
+        let [answered_first, answered_last] = [value.probe(0), value.probe(0)];
+        answered_first.found_nothing();
+        value.was_set(0);
+        answered_last.found_nothing();
+        assert!(!value.lacks(0));
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(super) async fn acquire(
         return Err(error);
     }
 
-    if !begin_all(&requests, index, LockValue::begin_set) {
+    if !begin_all(&requests, index) {
         return Err(StoreError::transient(
             "the attempt to acquire the lock ended before a connection was established",
         ));
@@ -85,7 +85,7 @@ pub(super) async fn acquire(
     // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
         && boxed(node.server.pool.get(timeout)).await.is_ok()
-        && begin_all(&requests, index, LockValue::begin_resend)
+        && begin_all(&requests, index)
     {
         answer = boxed(
             node.server
@@ -109,13 +109,13 @@ pub(super) async fn acquire(
     answer
 }
 
-/// Calls `begin` for each value, and returns `true` if the request may be sent.
+/// Begins a `SET` of each value, and returns `true` if the request may be sent.
 ///
-/// If any value is already being released or rolled back, undoes the earlier `begin` calls and
+/// If any value is already being released or rolled back, cancels the other values' `SET`s and
 /// returns `false`. Sending the request at that point would set locks that nothing releases.
-fn begin_all(requests: &[Request], index: usize, begin: fn(&LockValue, usize) -> bool) -> bool {
+fn begin_all(requests: &[Request], index: usize) -> bool {
     for (done, request) in requests.iter().enumerate() {
-        if !begin(&request.value, index) {
+        if !request.value.begin_set(index) {
             for request in requests.iter().take(done) {
                 request.value.mark_absent(index);
             }
@@ -135,7 +135,7 @@ fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
     }
 }
 
-/// Copies the locks that we hold to this server, if it is known to be missing them. Doesn't
+/// Copies the locks that we hold to this server, if it is missing them. Doesn't
 /// overwrite a key that another caller holds on the server.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
