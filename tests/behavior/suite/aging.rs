@@ -215,8 +215,8 @@ async fn until_keys_are_gone(test: &Context, cx: &Context) {
             "objects are left: {left:?}"
         );
 
-        // On a slow machine, the shutdowns reach their limit and cut off every cleanup. Only in
-        // that case, let the next processes live longer.
+        // On a slow machine, the shutdowns reach their limit and cut off every cleanup. Let the
+        // next processes live longer only if connecting and shutting down took at least that limit.
         lifetime = if is_slow {
             CLEANUP_AT_SHUTDOWN * idle_rounds
         } else {
