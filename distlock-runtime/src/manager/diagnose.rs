@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::ok;
 
+use super::operator::revoke_all;
 use crate::base::clock::{Time, unix_millis};
 use crate::base::erased::sort_by;
 use crate::base::task;
@@ -169,7 +170,7 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
         store
             .status(revoked)
             .await
-            .and(store.revoke(revoked).await)
+            .and(revoke_all(store, revoked).await)
             .map(drop)
     };
     let inspected = probe(store, revoked, inspect).await;

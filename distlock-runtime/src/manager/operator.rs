@@ -24,14 +24,21 @@ use std::time::Duration;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
 
-use crate::base::sync::Mutex;
-use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, StoreError};
+use crate::base::erased::{boxed, join_all};
+use crate::store::token::Token;
+use crate::store::{Cause, Holder, Lock, LockStatus, MARK_SUFFIX, Store, StoreError, last_answer};
 use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
 
 /// The minimum timeout for operator requests. They take more work than ordinary lock requests, and
 /// a slow reply doesn't put a lease at risk.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often `revoke` reads the holders of a lock that keeps changing hands before it gives up.
+const MAX_REVOKE_ROUNDS: usize = 16;
+
+/// How many holders of a shared lock are revoked concurrently.
+const MAX_CONCURRENT_REVOCATIONS: usize = 8;
 
 /// # Inspect locks
 impl LockManager {
@@ -131,7 +138,7 @@ impl LockManager {
         let (store, lock) = (&self.engine.store, self.lock_for(&key));
         let holders = match token {
             Some(token) => store.revoke_token(Lock { token, ..lock }).await,
-            None => store.revoke(lock).await,
+            None => revoke_all(&**store, lock).await,
         };
         let holders = holders.map_err(|error| failed("revoke", &key, error))?;
 
@@ -177,10 +184,8 @@ impl LockManager {
             ..lock
         }];
 
-        let outcome = Mutex::new(Err(StoreError::unanswered("the store didn't respond")));
-        let answer = |_, released: Result<_, _>| *outcome.lock() = released.map(drop);
-        self.engine.store.release(&locks, &answer).await;
-        outcome.into_inner()
+        last_answer(&locks, &*self.engine.store, Store::release).await?;
+        Ok(())
     }
 
     pub(crate) fn operator_timeout(&self) -> Duration {
@@ -194,6 +199,66 @@ impl LockManager {
             ..Lock::new(key.as_str(), "", Duration::ZERO)
         }
     }
+}
+
+/// Revokes all holders of a lock, and returns them along with any holders that can't be revoked.
+///
+/// A delayed [`Store::revoke`] would stop whoever holds the lock when it arrives, so it is only
+/// used for a custom store that can't revoke by token.
+pub(super) async fn revoke_all(
+    store: &dyn Store,
+    lock: Lock<'_>,
+) -> Result<Vec<Holder>, StoreError> {
+    match boxed(revoke_by_tokens(store, lock)).await {
+        Err(error) if error.is(Cause::NotImplemented) => store.revoke(lock).await,
+        holders => holders,
+    }
+}
+
+/// Reads the holders of a lock, and revokes each one by its token.
+async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holder>, StoreError> {
+    for _ in 0..MAX_REVOKE_ROUNDS {
+        let mut holders = store.status(lock).await?.holders;
+        let mut tokens = Vec::new();
+        for holder in &holders {
+            tokens.extend(holder.token.clone().filter(|token| !tokens.contains(token)));
+        }
+
+        // A holder without a token is another program. Every built-in store that can have such a
+        // holder has shards, so any other store may just have left its tokens out.
+        holders.retain(|holder| holder.token.is_none());
+        if !holders.is_empty() && store.shard(lock.key).is_none() {
+            return store.revoke(lock).await;
+        }
+
+        // If there is nobody to revoke, send a token that matches no holder. The store then still
+        // reports whether it can revoke locks, and repairs its queue if its clock was set back.
+        if tokens.is_empty() {
+            let unused = Token::new();
+            let token = unused.as_str();
+            store.revoke_token(Lock { token, ..lock }).await?;
+            return Ok(holders);
+        }
+
+        for tokens in tokens.chunks(MAX_CONCURRENT_REVOCATIONS) {
+            let requests = tokens
+                .iter()
+                .map(|token| store.revoke_token(Lock { token, ..lock }));
+            for revoked in join_all(requests).await {
+                holders.extend(revoked?);
+            }
+        }
+
+        // If all the tokens are gone, the lock isn't necessarily free. It may have been suspended,
+        // resumed or acquired again since the read.
+        if !holders.is_empty() {
+            return Ok(holders);
+        }
+    }
+
+    Err(StoreError::transient(
+        "the lock keeps changing hands faster than its holders can be revoked; try again",
+    ))
 }
 
 /// Converts a store error into a `LockError`. `verb` describes the failed operation in the message.

@@ -37,12 +37,14 @@ impl LockManager {
     /// # Errors
     ///
     /// Returns the same errors as [`status`](Self::status). Also returns [`LockError::Store`] if
-    /// the lock is held by a client other than distlock, or by a PostgreSQL transaction.
+    /// the lock is held by a client other than distlock, or by a PostgreSQL transaction, or if
+    /// it keeps changing hands so quickly that each holder is gone before it can be revoked.
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped or the store doesn't respond, some or all of the holders may still
-    /// have been revoked.
+    /// have been revoked. Each request names the token of one holder, so a delayed request doesn't
+    /// affect a later acquisition.
     ///
     /// # Examples
     ///

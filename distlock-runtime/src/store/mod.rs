@@ -206,6 +206,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// A renewal never creates a lock. If a lock has a result to [`save`](Lock::save), the store
     /// saves it in the same step. See also [`Save::late`].
     ///
+    /// If the key already has a different result, a renewal should keep that result and still
+    /// report [`Renewed::Extended`] to the holder. Nested calls share a token, so a delayed renewal
+    /// could otherwise overwrite the result of a later call.
+    ///
     /// Call `answer` with each lock's index and outcome as soon as the outcome is known. If you
     /// don't call `answer` for a lock, distlock retries its renewal.
     ///
@@ -461,6 +465,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Revoking doesn't release a lock or shorten its lease. Instead, [`renew`](Self::renew)
     /// reports [`StoreError::revoked`] for these holders from then on. They can still release their
     /// locks and save their results, because no other caller has acquired the lock in the meantime.
+    ///
+    /// If this request is delayed, it can revoke a later holder. A lock manager therefore calls
+    /// [`revoke_token`](Self::revoke_token) for each [token](Holder::token) that
+    /// [`status`](Self::status) returns, and only uses this method if the store doesn't implement
+    /// both of those.
     ///
     /// The default implementation returns an error.
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {

@@ -1,5 +1,11 @@
 //! Tests what happens to a lock and its holders when the lock is revoked.
 
+use std::sync::Arc;
+
+use distlock::store::{
+    Acquired, Answer, Boxed, Holder, Lock, LockStatus, Released, Renewed, Store, StoreError,
+};
+
 use super::*;
 
 tests![
@@ -7,6 +13,11 @@ tests![
     a_revoked_lock_stays_held_until_its_holder_releases_it,
     revoking_by_token_affects_only_the_matching_holder,
     an_unknown_token_revokes_nothing,
+    a_delayed_revocation_spares_the_next_holder,
+    a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free,
+    revoke_fails_if_every_holder_is_gone_before_it_can_be_revoked,
+    every_holder_of_a_crowded_lock_is_revoked(Shared),
+    a_custom_store_can_revoke_without_tokens,
     revoked_lock_stays_held_until_its_lease_expires,
     result_is_saved_even_if_the_lock_was_revoked(Results),
     a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process,
@@ -105,6 +116,116 @@ async fn an_unknown_token_revokes_nothing(cx: &Context) {
 
     assert!(!cx.other.status("k").await.unwrap().holders[0].is_revoked);
     guard.release().await.unwrap();
+}
+
+async fn a_delayed_revocation_spares_the_next_holder(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let first = hold(cx.locks.lock("k")).await;
+    spy.inject(Fault::HoldRequestsTo("revoke"));
+    let mut revoking = locks.revoke("k").boxed_local();
+    let is_sent = async || spy.requests().contains(&"revoke");
+    poll_until(&mut revoking, until("the revocation", is_sent)).await;
+
+    first.release().await.unwrap();
+    let next = hold(cx.other.lock("k").wait(LONG)).await;
+
+    // The request reaches the store now, but its sender has given up on the reply.
+    spy.inject(Fault::DropNextAnswer);
+    revoking.await.unwrap_err();
+    let holders = cx.other.status("k").await.unwrap().holders;
+    assert!(!holders[0].is_revoked, "{holders:?}");
+    next.release().await.unwrap();
+}
+
+async fn a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let first = hold(cx.locks.lock("k")).await;
+    spy.inject(Fault::HoldRequestsTo("revoke"));
+    let mut revoking = locks.revoke("k").boxed_local();
+    let is_sent = async || spy.requests().contains(&"revoke");
+    poll_until(&mut revoking, until("the revocation", is_sent)).await;
+
+    first.release().await.unwrap();
+    let next = hold(cx.other.lock("k").wait(LONG)).await;
+
+    spy.heal();
+    let revoked = revoking.await.unwrap();
+    let token = Some(next.lease().token());
+    assert!(
+        matches!(&revoked[..], [holder] if holder.token.as_deref() == token),
+        "{revoked:?}"
+    );
+    drop(next);
+}
+
+/// Defines a wrapper that forwards the required methods, `revoke` and the listed methods. If
+/// `token` is given, its `status` reports that value as the token of every holder.
+macro_rules! wrapper {
+    ($name:ident $(, $method:ident)* $(; token = $token:expr)?) => {
+        #[derive(Debug)]
+        struct $name(Arc<dyn Store>);
+
+        impl Store for $name {
+            harness::forward_store!(0: acquire, renew, release, revoke $(, $method)*);
+
+            $(fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+                Box::pin(async move {
+                    let mut status = self.0.status(lock).await?;
+                    for holder in &mut status.holders {
+                        holder.token = $token;
+                    }
+                    Ok(status)
+                })
+            })?
+        }
+    };
+}
+
+async fn revoke_through(store: impl Store) -> Result<Vec<Holder>, LockError> {
+    let locks = LockManager::builder().store(store).build().await?;
+    locks.revoke("k").await
+}
+
+async fn revoke_fails_if_every_holder_is_gone_before_it_can_be_revoked(cx: &Context) {
+    wrapper!(Outdated, revoke_token; token = Some(uuid::Uuid::new_v4().to_string()));
+
+    let guard = hold(cx.locks.lock("k")).await;
+    let revoked = revoke_through(Outdated(cx.other.store())).await;
+    assert!(
+        revoked.as_ref().is_err_and(LockError::is_transient),
+        "{revoked:?}"
+    );
+    guard.release().await.unwrap();
+}
+
+async fn every_holder_of_a_crowded_lock_is_revoked(cx: &Context) {
+    let mut guards = Vec::new();
+    for _ in 0..20 {
+        guards.push(hold(cx.locks.lock("k").permits(20)).await);
+    }
+
+    assert_eq!(cx.other.revoke("k").await.unwrap().len(), 20);
+    let holders = cx.other.status("k").await.unwrap().holders;
+    let revoked = holders.iter().filter(|holder| holder.is_revoked);
+    assert_eq!(revoked.count(), 20, "{holders:?}");
+}
+
+async fn a_custom_store_can_revoke_without_tokens(cx: &Context) {
+    wrapper!(WithoutStatus, revoke_token);
+    wrapper!(WithoutRevokeToken, status);
+    wrapper!(WithoutTokens, revoke_token; token = None);
+
+    let store = || cx.other.store();
+    for revoking in [
+        revoke_through(WithoutStatus(store())).boxed_local(),
+        revoke_through(WithoutRevokeToken(store())).boxed_local(),
+        revoke_through(WithoutTokens(store())).boxed_local(),
+    ] {
+        let guard = hold(cx.locks.lock("k").wait(LONG)).await;
+        assert_eq!(revoking.await.unwrap().len(), 1);
+        assert!(cx.other.status("k").await.unwrap().holders[0].is_revoked);
+        guard.release().await.unwrap();
+    }
 }
 
 async fn revoked_lock_stays_held_until_its_lease_expires(cx: &Context) {
