@@ -107,7 +107,7 @@ const TAIL_BYTES: usize = 40;
 
 /// Returns a result's *tail*: its last bytes, which identify the result to delete.
 ///
-/// A saved result ends with a random token, so its tail identifies it regardless of its length. The
+/// A saved result ends with a random UUID, so its tail identifies it regardless of its length. The
 /// only exception is the plain tombstone, a record that says that the work is done but not which
 /// call did it.
 ///

@@ -16,6 +16,7 @@ tests![
     forget_handles_keys_with_special_characters(Results),
     forget_deletes_malformed_results(Results),
     delayed_forget_does_not_delete_a_newer_result(Results),
+    delayed_forget_does_not_delete_the_result_of_a_later_nested_call(Results),
     unreadable_result_is_an_error(Results),
     a_fingerprint_is_stored_only_as_a_salted_hash(Results),
     track_replay_reports_whether_a_call_returned_a_saved_result(Results)
@@ -188,6 +189,25 @@ async fn delayed_forget_does_not_delete_a_newer_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
     assert!(locks.forget("k").await.unwrap());
     assert_eq!(spy.requests(), ["result", "result", "forget"]);
+}
+
+/// Both calls have the outer call's token and return the same value.
+async fn delayed_forget_does_not_delete_the_result_of_a_later_nested_call(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    under(cx.locks.lock("k"), async {
+        pay(cx.locks.lock("k"), returns(1)).await.unwrap();
+        spy.inject(Fault::HoldRequestsTo("forget"));
+        let late = tokio::spawn(async move { locks.forget("k").await });
+        until("the deletion", async || spy.requests().contains(&"forget")).await;
+
+        assert!(cx.other.forget("k").await.unwrap());
+        pay(cx.locks.lock("k"), returns(1)).await.unwrap();
+
+        spy.heal();
+        assert!(!late.await.unwrap().unwrap(), "the new result was deleted");
+    })
+    .await;
+    assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 1);
 }
 
 /// Saves an arbitrary string as the result of an unlocked key, as another program might.

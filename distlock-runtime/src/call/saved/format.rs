@@ -64,12 +64,7 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
     member(&mut record, "result", result);
-    // The token makes the record unique, which lets a retried release recognize its own record. The
-    // token must come last, because a deletion identifies a record by its final bytes.
-    member(&mut record, "token", Some(token));
-
-    record.push(b'}');
-    into_text(record)
+    finish(record, lease)
 }
 
 /// Builds the record that is saved in place of a result that the store has rejected.
@@ -77,7 +72,20 @@ pub(crate) fn tombstone(lease: &Lease) -> String {
     let mut record = Vec::new();
     member(&mut record, "error", Some("the store refused to save it"));
     identity_members(&mut record, lease.request(), lease.token());
+    finish(record, lease)
+}
+
+/// Ends a call's record with a UUID that no other call's record ends with. This lets a retried
+/// release recognize its own record, and a deletion identify a record by its final bytes.
+fn finish(mut record: Vec<u8>, lease: &Lease) -> String {
     member(&mut record, "token", Some(lease.token()));
+
+    // Any number of nested calls can save a result with one token. Other calls need no revision,
+    // because an idempotent call never hands its lock over, and so is its token's last user.
+    if lease.is_nested() {
+        member(&mut record, "revision", Some(Token::new().as_str()));
+    }
+
     record.push(b'}');
     into_text(record)
 }
