@@ -1,6 +1,7 @@
 //! Tests Redlock with five independent servers, some of which fail.
 
 mod fencing;
+mod values;
 mod votes;
 
 use super::*;

@@ -1,5 +1,8 @@
 //! Reads a lock's status across all servers, and revokes locks.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -50,7 +53,7 @@ impl Redlock {
             // `STATUS` needn't wait for servers that can't change the outcome. `REVOKE` waits for
             // all.
             let is_certain =
-                self.holder(&copies, 0).is_some() || self.holder(&copies, unknown).is_none();
+                !self.holders(&copies, 0).is_empty() || self.holders(&copies, unknown).is_empty();
             if std::ptr::eq(script, &raw const STATUS)
                 && count.verdict() == Verdict::Yes
                 && is_certain
@@ -63,39 +66,39 @@ impl Redlock {
             return Err(count.unanswered(&self.nodes));
         }
 
-        let holder = self.holder(&copies, unknown);
-        if let (None, Some(error)) = (&holder, foreign.pop()) {
+        let holders = self.holders(&copies, unknown);
+        if let ([], Some(error)) = (holders.as_slice(), foreign.pop()) {
             return Err(error);
         }
 
         Ok(LockStatus {
-            holders: holder.into_iter().collect(),
+            holders,
             ..LockStatus::new(lock.key)
         })
     }
 
-    /// Returns the holder reported by the most servers, or `None` if that holder can't have a
-    /// majority. `unknown` is the number of servers that failed or haven't replied, and so might
-    /// also store the holder's lock.
-    fn holder(&self, copies: &[Holder], unknown: usize) -> Option<Holder> {
-        let of = |one: &Holder| -> Vec<_> {
-            copies
-                .iter()
-                .filter(|copy| (&copy.token, &copy.owner) == (&one.token, &one.owner))
-                .collect()
-        };
-        let own = copies
-            .iter()
-            .map(of)
-            .max_by_key(Vec::len)
-            .filter(|own| own.len() + unknown > self.nodes.len() / 2)?;
+    /// Returns each caller that could have a majority, starting with the one that the most servers
+    /// reported. `unknown` is the number of servers that failed or haven't replied.
+    ///
+    /// Those servers may hide which of two callers holds the lock. Both are returned then, because
+    /// revoking only the more likely one could leave the real holder running.
+    fn holders(&self, copies: &[Holder], unknown: usize) -> Vec<Holder> {
+        let mut by_caller = BTreeMap::<_, Vec<_>>::new();
+        for copy in copies {
+            let caller = (&copy.token, &copy.owner);
+            by_caller.entry(caller).or_default().push(copy);
+        }
 
-        let is_revoked = own.iter().any(|copy| copy.is_revoked);
-        own.into_iter()
-            .max_by_key(|copy| copy.remaining)
-            .map(|copy| Holder {
-                is_revoked,
-                ..copy.clone()
+        let mut callers: Vec<_> = by_caller.into_values().collect();
+        callers.retain(|own| own.len() + unknown > self.nodes.len() / 2);
+        callers.sort_by_key(|own| Reverse(own.len()));
+
+        let merge = |own: Vec<&Holder>| {
+            Some(Holder {
+                is_revoked: own.iter().any(|copy| copy.is_revoked),
+                ..own.into_iter().max_by_key(|copy| copy.remaining)?.clone()
             })
+        };
+        callers.into_iter().filter_map(merge).collect()
     }
 }

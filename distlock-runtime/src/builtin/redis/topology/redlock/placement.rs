@@ -1,8 +1,8 @@
 //! Tracks which servers may have each of a lock's values.
 //!
-//! Each attempt to acquire a lock has its own [`LockValue`]: `<token>`, then `<token>.2`, and so
-//! on. A failed attempt is rolled back while the next one runs. Because their values differ, a late
-//! release can't delete what the next attempt has set.
+//! Each attempt to acquire a lock has its own [`LockValue`]. A call's first attempt uses `<token>`,
+//! and later attempts use `<token>.<number>`. A failed attempt is rolled back while the next one
+//! runs. Because their values differ, a late release can't delete what a later attempt has set.
 //!
 //! # Data
 //!
@@ -11,21 +11,19 @@
 //!
 //! # Invariants
 //!
-//! - `may_exist` errs on the safe side. It is set before a `SET` is sent, and cleared only when a
-//!   reply proves that the value is absent and that no `SET` can still arrive.
+//! - A number is never used twice. A lock's entry can be forgotten while one of its releases is
+//!   still in flight, so the numbers come from one counter for the whole store.
+//! - A `SET` is unanswered until its own reply arrives. Until then, the value may exist on that
+//!   server, whatever other requests find or delete.
 //! - No `SET` begins once a value is closed. A release closes the value before it reads
 //!   `may_exist`, so either the release sees the server or the `SET` is never sent.
-//! - Normally, at most one `SET` of a value is in flight to a server, so one deletion proves that
-//!   the value is absent. If a `SET` is sent while the value may still exist, for example after the
-//!   connection closed, both might take effect. Each such `SET` needs one more deletion or refusal
-//!   before the value is treated as absent.
-//! - A request that finds nothing proves that the value is absent only if no `SET` overlapped with
-//!   it. See [`Probe`].
+//! - Any other request proves something only about the `SET`s that were answered before it was
+//!   sent. See [`Probe`].
 //!
 //! A lock is *settled* once none of its values can exist on any server. It is then forgotten.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::base::clock::unix_millis;
 use crate::base::sync::Mutex;
@@ -34,23 +32,19 @@ use crate::store::Lock;
 
 /// The locks whose values may exist on some server.
 pub(super) struct Placements {
-    locks: ExpiringMap<Placement>,
+    /// The values of each lock, oldest first.
+    locks: ExpiringMap<Vec<Arc<LockValue>>>,
+    /// The number for the next attempt that isn't a call's first. The scripts treat a value without
+    /// a number as number 1.
+    next_number: AtomicU64,
     servers: usize,
-}
-
-/// The values of one lock, oldest first.
-#[derive(Default)]
-struct Placement {
-    values: Vec<Arc<LockValue>>,
-    /// The number of attempts so far.
-    count: u32,
 }
 
 /// The value of one attempt to acquire a lock, and its state on each server.
 #[derive(Default)]
 pub(super) struct LockValue {
     /// The token for this attempt. The first attempt uses the lock's token, and later attempts
-    /// append their number, as in `<token>.2`.
+    /// append a number, as in `<token>.2`.
     pub(super) token: String,
     /// When the attempt began, in milliseconds since 1970. This timestamp is part of the value
     /// stored in Redis.
@@ -68,37 +62,29 @@ pub(super) struct LockValue {
 /// What we know about a value on one server.
 #[derive(Clone, Default)]
 struct CopyState {
-    /// Whether the value might be on the server now, or might still be written by a `SET`.
-    may_exist: bool,
-    /// Whether a `SET` may still arrive.
-    in_flight: bool,
-    /// The number of `SET`s that were sent while the value might already exist. Each deletion or
-    /// refusal lowers this number, and only proves that the value is absent if the number is 0.
-    repeats: u64,
-    /// The number of `SET`s started. A [`Probe`] uses this to detect a concurrent `SET`.
-    sets: u64,
-    /// Whether the value wasn't found while a `SET` was in flight. That `SET` may never arrive, so
-    /// the value should be copied again.
-    is_missing: bool,
+    /// The number of `SET`s without a reply. Each may have written the value, or may still do so.
+    unanswered: u64,
+    /// The number of `SET`s that the server has granted.
+    writes: u64,
+    /// How many of those writes are known to have been deleted or replaced, or to have expired.
+    gone: u64,
 }
 
-/// A snapshot taken before sending a request that may find the value absent.
+/// A snapshot taken before sending a request that may delete the value or find it absent.
 ///
-/// The request may overtake a concurrent `SET`. Its reply therefore proves that the value is absent
-/// only if no `SET` was in flight at the snapshot, and none has started since.
+/// The request may overtake a concurrent `SET`, so its reply only covers the earlier writes.
 pub(super) struct Probe<'a> {
     value: &'a LockValue,
     server: usize,
-    /// [`CopyState::sets`] when the probe began.
-    sets: u64,
-    /// [`CopyState::in_flight`] when the probe began.
-    in_flight: bool,
+    /// [`CopyState::writes`] when the probe began.
+    writes: u64,
 }
 
 impl Placements {
     pub(super) fn new(servers: usize) -> Placements {
         Placements {
             locks: ExpiringMap::new(),
+            next_number: AtomicU64::new(2),
             servers,
         }
     }
@@ -106,21 +92,23 @@ impl Placements {
     /// Begins an attempt, and blocks any more `SET`s from earlier attempts. Returns the new value,
     /// and the earlier values that may still exist on some server.
     pub(super) fn begin(&self, lock: &Lock<'_>) -> (Arc<LockValue>, Vec<Arc<LockValue>>) {
-        self.locks.change(lock, |placement| {
-            let placement = placement.get_or_insert_default();
-            for value in &placement.values {
+        self.locks.change(lock, |values| {
+            let token = if values.is_some() || lock.asked_before {
+                let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+                format!("{}.{number}", lock.token)
+            } else {
+                lock.token.to_owned()
+            };
+
+            let values = values.get_or_insert_default();
+            for value in &*values {
                 value.close();
             }
-            placement.values.retain(|value| !value.is_absent());
-            let earlier = placement.values.clone();
+            values.retain(|value| !value.is_absent());
+            let earlier = values.clone();
 
-            placement.count += 1;
-            let token = match placement.count {
-                1 => lock.token.to_owned(),
-                number => format!("{}.{number}", lock.token),
-            };
             let value = Arc::new(LockValue::new(token, self.servers));
-            placement.values.push(value.clone());
+            values.push(value.clone());
             (value, earlier)
         })
     }
@@ -129,20 +117,17 @@ impl Placements {
     /// through another store. We then assume that it was acquired in one attempt, whose value may
     /// exist on every server.
     fn of(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
-        self.locks.change(lock, |placement| {
+        self.locks.change(lock, |values| {
             let unknown = || {
                 let value = LockValue::new(lock.token.to_owned(), self.servers);
                 for copy in &mut *value.copies.lock() {
-                    copy.may_exist = true;
+                    copy.writes = 1;
                 }
                 value.grant();
-                Placement {
-                    values: vec![Arc::new(value)],
-                    count: 1,
-                }
+                vec![Arc::new(value)]
             };
 
-            placement.get_or_insert_with(unknown).values.clone()
+            values.get_or_insert_with(unknown).clone()
         })
     }
 
@@ -157,29 +142,27 @@ impl Placements {
         values
     }
 
-    /// Returns the values under which we might hold a lock. These come from the successful attempts
-    /// and from the latest attempt. The latest attempt is included because it might be reacquiring
-    /// a lock that we already hold.
+    /// Returns the values under which we might hold a lock.
+    ///
+    /// Once the latest attempt has acquired the lock, only its value counts, because a delayed
+    /// attempt could still replace an earlier value and be rolled back. Until then, the call may be
+    /// reacquiring a lock that it holds, so the values of successful attempts count too.
     pub(super) fn holding(&self, lock: &Lock<'_>) -> Vec<Arc<LockValue>> {
         let mut values = self.of(lock);
-        let last = values.last().cloned();
-        values.retain(|value| {
-            value.granted.load(Ordering::SeqCst)
-                || last.as_ref().is_some_and(|last| Arc::ptr_eq(value, last))
-        });
+        let latest = values.pop();
+        let is_superseded = latest.as_ref().is_some_and(|latest| latest.is_granted());
+
+        values.retain(|value| value.is_granted() && !is_superseded);
+        values.extend(latest);
         values
     }
 
     /// Returns `true` if none of the lock's values can exist on any server. In that case, also
     /// removes the lock's entry.
     pub(super) fn is_settled(&self, lock: &Lock<'_>) -> bool {
-        self.locks.change(lock, |placement| {
-            if let Some(Placement { values, .. }) = placement
-                && values.iter().all(|value| value.is_absent())
-            {
-                *placement = None;
-            }
-            placement.is_none()
+        self.locks.change(lock, |values| {
+            values.take_if(|values| values.iter().all(|value| value.is_absent()));
+            values.is_none()
         })
     }
 }
@@ -211,15 +194,17 @@ impl LockValue {
             // Check under the mutex. A release that closes the value after this check reads
             // `may_exist` under the same mutex, and so sees this server.
             let open = !self.closed.load(Ordering::SeqCst);
-            if open {
-                copy.repeats += u64::from(copy.may_exist);
-                copy.is_missing = false;
-                copy.may_exist = true;
-                copy.in_flight = true;
-                copy.sets += 1;
-            }
+            copy.unanswered += u64::from(open);
             open
         })
+    }
+
+    /// Records the reply to a `SET`, or that the `SET` was never sent.
+    pub(super) fn finish_set(&self, server: usize, is_written: bool) {
+        self.with(server, |copy| {
+            copy.unanswered = copy.unanswered.saturating_sub(1);
+            copy.writes += u64::from(is_written);
+        });
     }
 
     /// Prevents any further `SET` of the value.
@@ -232,6 +217,10 @@ impl LockValue {
         self.granted.store(true, Ordering::SeqCst);
     }
 
+    fn is_granted(&self) -> bool {
+        self.granted.load(Ordering::SeqCst)
+    }
+
     /// Records that a server has reported the value as revoked.
     pub(super) fn revoke(&self) {
         self.revoked.store(true, Ordering::SeqCst);
@@ -241,81 +230,64 @@ impl LockValue {
         self.revoked.load(Ordering::SeqCst)
     }
 
-    /// Records that the server has set the value. If the `SET` was repeated, another one may still
-    /// arrive, so `in_flight` stays set.
-    pub(super) fn was_set(&self, server: usize) {
-        self.with(server, |copy| {
-            copy.in_flight &= copy.repeats > 0;
-            copy.is_missing = false;
-        });
-    }
-
-    /// Records that a `SET` was refused or never sent, or that the value it wrote has been deleted
-    /// from the server.
-    pub(super) fn mark_absent(&self, server: usize) {
-        self.with(server, CopyState::mark_absent);
-    }
-
     /// Takes a snapshot. Call this before sending a request that may find the value absent.
     pub(super) fn probe(&self, server: usize) -> Probe<'_> {
-        let (sets, in_flight) = self.with(server, |copy| (copy.sets, copy.in_flight));
         Probe {
             value: self,
             server,
-            sets,
-            in_flight,
+            writes: self.with(server, |copy| copy.writes),
         }
     }
 
     pub(super) fn may_exist(&self, server: usize) -> bool {
-        self.with(server, |copy| copy.may_exist)
+        self.with(server, |copy| copy.may_exist())
     }
 
     /// Returns `true` if we hold the lock under this value, and the value needs to be copied to
-    /// the server.
+    /// the server. An unanswered `SET` is no reason to wait, because it may never arrive.
     pub(super) fn lacks(&self, server: usize) -> bool {
-        let is_held = self.granted.load(Ordering::SeqCst) && !self.closed.load(Ordering::SeqCst);
-        is_held && self.with(server, |copy| copy.is_missing || !copy.may_exist)
+        let is_held = self.is_granted() && !self.closed.load(Ordering::SeqCst);
+        is_held && self.with(server, |copy| !copy.is_written())
     }
 
     /// Returns `true` if no server can have the value.
     fn is_absent(&self) -> bool {
-        !self.copies.lock().iter().any(|copy| copy.may_exist)
+        !self.copies.lock().iter().any(CopyState::may_exist)
     }
 }
 
 impl Probe<'_> {
-    /// Records that the request didn't find the value. This proves that the value is absent only if
-    /// no `SET` overlapped with the request.
+    /// Records that the request didn't find the value.
     pub(super) fn found_nothing(self) {
-        self.value.with(self.server, |copy| {
-            if self.sets != copy.sets {
-                return;
-            }
+        self.value
+            .with(self.server, |copy| copy.gone = copy.gone.max(self.writes));
+    }
 
-            if self.in_flight {
-                copy.is_missing = copy.in_flight;
-            } else {
-                copy.mark_absent();
-            }
-        });
+    /// Records that the request deleted the value.
+    ///
+    /// This proves that the first write is gone, even if its reply hadn't arrived when the probe
+    /// began. A server that is merely slower than the majority therefore needs no second release.
+    pub(super) fn deleted(mut self) {
+        self.writes = self.writes.max(1);
+        self.found_nothing();
     }
 }
 
 impl CopyState {
-    fn mark_absent(&mut self) {
-        // If the `SET` was repeated, another one may have written the value, or may still do so.
-        if self.repeats > 0 {
-            self.repeats -= 1;
-        } else {
-            self.may_exist = false;
-            self.in_flight = false;
-        }
+    /// Returns `true` if the server has granted a `SET` whose value isn't known to be gone.
+    fn is_written(&self) -> bool {
+        self.writes > self.gone
+    }
+
+    /// Returns `true` if the value might be on the server now, or might still be written.
+    fn may_exist(&self) -> bool {
+        self.unanswered > 0 || self.is_written()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
     use std::time::Duration;
 
     use super::{LockValue, Placements};
@@ -336,7 +308,7 @@ mod tests {
         assert!(value.may_exist(0) && !value.may_exist(1));
         value.probe(0).found_nothing();
         assert!(value.may_exist(0), "its request may still come");
-        value.was_set(0);
+        value.finish_set(0, true);
         value.probe(0).found_nothing();
         assert!(value.is_absent());
     }
@@ -347,7 +319,7 @@ mod tests {
         let earlier = value.probe(0);
         assert!(value.begin_set(0));
         let later = value.probe(0);
-        value.was_set(0);
+        value.finish_set(0, true);
         earlier.found_nothing();
         later.found_nothing();
         assert!(value.may_exist(0));
@@ -361,18 +333,59 @@ mod tests {
     }
 
     #[test]
-    fn a_resent_value_may_still_exist_after_one_copy_is_freed() {
+    fn a_slow_server_needs_only_one_release() {
+        let value = LockValue::new(String::new(), 5);
+        assert!(value.begin_set(0));
+        let release = value.probe(0);
+        value.finish_set(0, true);
+        release.deleted();
+        assert!(value.is_absent());
+    }
+
+    #[test]
+    fn a_set_stays_unanswered_whatever_happens_to_another_copy() {
         let value = LockValue::new(String::new(), 5);
         assert!(value.begin_set(3) && value.begin_set(3));
-        value.was_set(3);
-        value.mark_absent(3);
+
+        // The release deletes the second copy before that copy's reply is recorded.
+        value.probe(3).deleted();
+        value.finish_set(3, true);
         value.probe(3).found_nothing();
-        assert!(
-            value.may_exist(3),
-            "one of them was freed, and the other may come"
-        );
-        value.mark_absent(3);
+        assert!(value.may_exist(3), "the first `SET` may still arrive");
+
+        value.finish_set(3, false);
         assert!(value.is_absent());
+    }
+
+    /// Two `SET`s and two releases are each sent, run and answered, in a random order.
+    #[test]
+    fn a_value_is_only_absent_if_no_set_can_bring_it_back() {
+        for seed in 0..20_000 {
+            let mut order = [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 3];
+            fastrand::Rng::with_seed(seed).shuffle(&mut order);
+
+            let value = LockValue::new(String::new(), 1);
+            let (mut is_stored, mut on_their_way) = (false, 0);
+            let (mut steps, mut found) = ([0; 4], [false; 4]);
+            let mut probes = [None, None, None, None];
+            for request in order {
+                steps[request] += 1;
+                match (request < 2, steps[request]) {
+                    (true, 1) => on_their_way += i32::from(value.begin_set(0)),
+                    (true, 2) => (is_stored, on_their_way) = (true, on_their_way - 1),
+                    (true, _) => value.finish_set(0, true),
+                    (false, 1) => probes[request] = Some(value.probe(0)),
+                    (false, 2) => found[request] = std::mem::take(&mut is_stored),
+                    (false, _) if found[request] => probes[request].take().unwrap().deleted(),
+                    (false, _) => probes[request].take().unwrap().found_nothing(),
+                }
+                let can_exist = is_stored || on_their_way > 0;
+                assert!(value.may_exist(0) || !can_exist, "{order:?}");
+            }
+
+            value.probe(0).found_nothing();
+            assert!(value.is_absent(), "{order:?}");
+        }
     }
 
     #[test]
@@ -380,48 +393,55 @@ mod tests {
         let value = LockValue::new(String::new(), 5);
         assert!(value.begin_set(0));
         value.grant();
-        assert!(!value.lacks(0));
 
         value.probe(0).found_nothing();
         assert!(value.lacks(0) && value.begin_set(0));
-        value.was_set(0);
+        value.finish_set(0, true);
         assert!(!value.lacks(0));
 
-        value.mark_absent(0);
+        value.probe(0).deleted();
         assert!(value.may_exist(0), "the first `SET` may still arrive");
-        value.mark_absent(0);
-        assert!(value.is_absent());
     }
 
     #[test]
     fn a_probe_that_overtook_a_set_does_not_cause_another_copy() {
         let value = LockValue::new(String::new(), 5);
         value.grant();
-        let earlier = value.probe(0);
         assert!(value.begin_set(0));
-        earlier.found_nothing();
-        assert!(!value.lacks(0));
 
         let [answered_first, answered_last] = [value.probe(0), value.probe(0)];
         answered_first.found_nothing();
-        value.was_set(0);
+        value.finish_set(0, true);
         answered_last.found_nothing();
         assert!(!value.lacks(0));
     }
 
     #[test]
-    fn each_attempt_uses_a_new_value_until_earlier_ones_are_gone() {
+    fn a_new_attempt_closes_the_earlier_ones() {
         let placements = Placements::new(3);
         let (first, _) = placements.begin(&LOCK);
         assert!(first.token == LOCK.token && first.begin_set(2) && !placements.is_settled(&LOCK));
+
         let (second, earlier) = placements.begin(&LOCK);
         assert!(second.token == format!("{}.2", LOCK.token) && earlier.len() == 1);
-        assert!(
-            !first.begin_set(1),
-            "an earlier attempt sets nothing any more"
-        );
-        first.mark_absent(2);
-        assert!(placements.is_settled(&LOCK) && placements.begin(&LOCK).0.token == LOCK.token);
+        assert!(!first.begin_set(1));
+
+        first.finish_set(2, false);
+        assert!(placements.is_settled(&LOCK));
+    }
+
+    #[test]
+    fn a_value_is_not_used_again_after_its_lock_was_forgotten() {
+        let placements = Placements::new(3);
+        let mut used = HashSet::new();
+        for attempt in 0..4 {
+            let (value, _) = placements.begin(&Lock {
+                asked_before: attempt > 0,
+                ..LOCK
+            });
+            assert!(used.insert(value.token.clone()), "{}", value.token);
+            assert!(placements.is_settled(&LOCK));
+        }
     }
 
     #[test]

@@ -3,11 +3,11 @@
 //! Each function records its reply in the `Node` and in the lock's values before returning, so the
 //! reply takes effect even if the caller has stopped waiting.
 
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::node::Node;
-use super::placement::LockValue;
 use super::request::{Request, locks_of, timeout_of};
 use crate::base::erased::{boxed, join_all};
 
@@ -81,6 +81,7 @@ pub(super) async fn acquire(
         .server
         .acquire_unconfirmed(&locks, kind, &mut None)
         .await;
+    finish_all(&requests, index, &answer);
 
     // The connection was closed. Resend once, unless the attempt has been rolled back meanwhile.
     if answer.as_ref().is_err_and(StoreError::is_interrupted)
@@ -92,12 +93,9 @@ pub(super) async fn acquire(
                 .acquire_unconfirmed(&locks, AcquireKind::Retry, &mut None),
         )
         .await;
+        finish_all(&requests, index, &answer);
     }
-
     call.finish(&answer);
-    for request in requests.iter() {
-        record_set(&request.value, index, &answer);
-    }
 
     // The key now contains this attempt's value, so it can't contain an earlier attempt's value.
     if let Ok(AcquireReply::Granted(_)) = answer {
@@ -117,7 +115,7 @@ fn begin_all(requests: &[Request], index: usize) -> bool {
     for (done, request) in requests.iter().enumerate() {
         if !request.value.begin_set(index) {
             for request in requests.iter().take(done) {
-                request.value.mark_absent(index);
+                request.value.finish_set(index, /* is_written */ false);
             }
             return false;
         }
@@ -125,13 +123,16 @@ fn begin_all(requests: &[Request], index: usize) -> bool {
     true
 }
 
-/// Records the outcome of a request that sets a value.
-fn record_set(value: &LockValue, index: usize, answer: &Result<AcquireReply>) {
-    match answer {
-        Ok(AcquireReply::Granted(_)) => value.was_set(index),
-        // The request may still arrive, so it stays in flight.
-        Err(error) if error.may_have_run() => {}
-        _ => value.mark_absent(index),
+/// Records the outcome of a request that sets the values.
+fn finish_all(requests: &[Request], index: usize, answer: &Result<AcquireReply>) {
+    // The request may have run or may still arrive, so it stays unanswered.
+    if answer.as_ref().is_err_and(StoreError::may_have_run) {
+        return;
+    }
+
+    let is_written = matches!(answer, Ok(AcquireReply::Granted(_)));
+    for request in requests {
+        request.value.finish_set(index, is_written);
     }
 }
 
@@ -154,7 +155,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
             .await;
         call.finish(&answer);
 
-        record_set(&request.value, node.index, &answer);
+        finish_all(from_ref(request), node.index, &answer);
     };
     join_all(requests.iter().map(set_one)).await;
 }
@@ -201,16 +202,14 @@ pub(super) async fn release(node: Arc<Node>, requests: Requests) -> Vec<Result<b
         .collect();
 
     let mut answers = node.server.run_all(&FREE, &existing).await.into_iter();
-    let answers = requests.iter().zip(probes).map(|(request, probe)| {
+    let answers = probes.into_iter().map(|probe| {
         let Some((probe, answer)) = probe.and_then(|probe| Some((probe, answers.next()?))) else {
             return Ok(false);
         };
         let answer = answer.map(Freed::from_release);
         call.finish(&answer);
         match &answer {
-            Ok(Freed::Released) => request.value.mark_absent(node.index),
-            // Finding nothing doesn't prove that the value is gone, because the release may have
-            // overtaken a `SET`. The probe checks for this.
+            Ok(Freed::Released) => probe.deleted(),
             Ok(_) => probe.found_nothing(),
             Err(_) => {}
         }
