@@ -24,10 +24,8 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot;
-
+use super::Lease;
 use super::pending::PendingRelease;
-use super::{Lease, Retention};
 use crate::base::clock::Time;
 use crate::request::Acquisition;
 use crate::store::{Released, StoreError};
@@ -40,18 +38,18 @@ const MAX_DELAY: Duration = Duration::from_secs(10);
 pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Locks that the watchdog has to release. If their call has a result, the result is saved first.
+///
+/// Every cleanup ends in a release, so only a token's last user may create one.
 pub(super) struct Cleanup {
     pub(super) acquisition: Acquisition,
     pub(super) kind: Kind,
-    /// When the store first rejected the result.
-    pub(super) refused_at: Option<Time>,
     /// Whether a successful release has been reported. Only the first one is reported.
     pub(super) is_reported: bool,
     /// Whether this is a final retry after an outage, for locks that an earlier cleanup gave up on.
     /// There is at most one such extra cleanup.
     pub(super) is_overdue: bool,
     /// When to stop retrying a release that keeps failing. By this time, the locks would have
-    /// expired, and so would the result, if there is one.
+    /// expired.
     pub(super) expires: Time,
     /// When to stop repeating a successful release that a delayed request could still undo.
     pub(super) until: Time,
@@ -71,10 +69,6 @@ pub(super) enum Kind {
     /// Save the result of a call that has finished, and then release the locks. The lease is
     /// renewed until the save has succeeded or been abandoned.
     SaveAndRelease(Lease),
-    /// Save the result without releasing the locks, because a call still holds them. The
-    /// `Retention` delays the call's own release, and the channel tells the call whether the result
-    /// was saved.
-    Save(Option<Retention>, oneshot::Sender<bool>),
 }
 
 /// The outcome of the latest attempt, with a repeat count that serves as the backoff exponent.
@@ -99,18 +93,11 @@ pub(super) enum Next {
 impl Cleanup {
     /// Creates a cleanup for locks that nobody has released yet.
     pub(super) fn new(acquisition: Acquisition, kind: Kind) -> Cleanup {
-        // Keep retrying until the locks expire. If there is a result, keep trying to save it for at
-        // least as long as the store would have retained it.
-        let ttl = acquisition.request.settings.ttl;
-        let lasts = acquisition
-            .result()
-            .map_or(ttl, |result| result.keep.max(ttl));
-        let expires = Time::after(lasts);
+        let expires = Time::after(acquisition.request.settings.ttl);
 
         Cleanup {
             acquisition,
             kind,
-            refused_at: None,
             is_reported: false,
             is_overdue: false,
             expires,
@@ -125,23 +112,6 @@ impl Cleanup {
             Kind::SaveAndRelease(lease) => Some(lease),
             _ => None,
         }
-    }
-
-    /// Drops the result once the save has succeeded or been abandoned. What remains is a plain
-    /// release, which is retried for at most one `ttl`.
-    pub(super) fn forget_result(&mut self) {
-        self.acquisition = self.acquisition.saving(None);
-        self.expires = Time::after(self.acquisition.request.settings.ttl);
-    }
-
-    /// Records that the store has rejected the result. Returns `true` once a full `ttl` has passed
-    /// since the first rejection.
-    ///
-    /// Until then, the lock stays held, so other callers are kept out just as they would be after a
-    /// crash.
-    pub(super) fn is_refused_for_a_ttl(&mut self, now: Time) -> bool {
-        now.saturating_since(*self.refused_at.get_or_insert(now))
-            >= self.acquisition.request.settings.ttl
     }
 
     /// Creates a cleanup for locks that were released while a request for them may still be in
@@ -200,8 +170,8 @@ impl Cleanup {
 }
 
 impl Streak {
-    /// Returns the exponential backoff before the next release.
-    fn pause(self, ttl: Duration) -> Duration {
+    /// Returns the exponential backoff before the next attempt.
+    pub(super) fn pause(self, ttl: Duration) -> Duration {
         let (count, max_pause) = match self {
             Streak::Unanswered(count) => (count, Duration::from_millis(500).min(ttl / 4)),
             // Allow a longer backoff, because a delayed request becomes less likely as time passes.

@@ -1,9 +1,9 @@
 //! One attempt at a [`Cleanup`], which runs as a task on the watchdog's runtime.
 //!
-//! 1. Wait for a permit, even if that means waiting out an outage.
-//! 2. Save the result, if there is one. The lock isn't released until the save has succeeded or
-//!    been abandoned, because another call would otherwise repeat the work.
-//! 3. Release the locks, unless a call still holds them.
+//! 1. Save the result, if there is one (`save_task.rs`). The lock isn't released until the save has
+//!    succeeded or been abandoned, because another call would otherwise repeat the work.
+//! 2. Wait for a permit, even if that means waiting out an outage.
+//! 3. Release the locks.
 //! 4. Schedule a retry, or drop the cleanup.
 //!
 //! The requests use the lock manager's command timeout rather than the call's shorter one.
@@ -13,23 +13,19 @@
 //! Step 4 ([`CleanupTask::finish`]) happens exactly once on every path, even after a panic. It
 //! decrements the count of in-flight releases that a shutdown waits for.
 
-use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::cleanup::{Cleanup, Kind, Next};
 use super::release::release;
-use super::save::{renew_unsaved, save, save_tombstone};
+use super::save_task::SaveTask;
 use super::shared::Shared;
 use crate::admission::{Lane, Permit};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::base::task;
-use crate::request::{Acquisition, SaveOutcome};
-use crate::store::{Released, Store, StoreError};
+use crate::request::Acquisition;
+use crate::store::{Released, StoreError};
 
-const NOT_ACCEPTED: &str = "the store didn't accept the result in time";
 const NO_ANSWER: &str = "the store didn't confirm the release within the lock's `ttl`";
 
 /// One attempt to save and release. It is counted in `Workload::releasing` until it has finished.
@@ -54,123 +50,45 @@ impl CleanupTask {
     }
 
     async fn run(mut self) {
-        let Some(_permit) = self.admit().await else {
-            return;
-        };
+        self.save_result().await;
 
-        // Box these futures, so that a task that is only waiting for its permit stays small.
-        if boxed(self.save_result()).await.is_continue() {
+        // Box this future, so that a task that is only waiting for its permit stays small.
+        if let Some(_permit) = self.admit().await {
             boxed(self.release_locks()).await;
         }
+    }
+
+    /// Saves the result, if there is one, and leaves a plain release to be done.
+    async fn save_result(&mut self) {
+        let Some(cleanup) = &mut self.cleanup else {
+            return;
+        };
+        let Some(lease) = cleanup.lease() else { return };
+
+        // The save sets `is_saved` before the renewals stop. `LockGuard::is_result_safe` checks for
+        // renewals first and `is_saved` second, so at least one of its checks succeeds.
+        boxed(SaveTask::run(&self.shared, &cleanup.acquisition)).await;
+        self.shared.lock().schedule.unwatch(lease);
+
+        *cleanup = Cleanup::new(cleanup.acquisition.saving(None), Kind::Release);
     }
 
     /// Waits for a permit. If the locks expire first, finishes the attempt and returns `None`.
     async fn admit(&mut self) -> Option<Permit> {
         let cleanup = self.cleanup.as_ref()?;
         let acquisition = cleanup.acquisition.clone();
-        let time = cleanup.expires.remaining();
-        let lane = acquisition
-            .result()
-            .map_or(Lane::Cleanup, |result| Lane::of_result(&result.text));
-
-        let admitted = self
-            .shared
-            .admission
-            .admit_when_up(&acquisition.request, lane, |_| ());
-        let permit = tokio::time::timeout(time, admitted).await.ok();
-
         let is_reported = cleanup.is_reported;
-        if permit.is_none() && self.finish(Err(&StoreError::transient("the store is down"))) {
-            match acquisition.result() {
-                Some(_) => acquisition.reporter().result_lost(NOT_ACCEPTED),
-                None if is_reported => {}
-                None => acquisition.reporter().left_to_expire(NO_ANSWER),
-            }
-        }
-        permit
-    }
 
-    /// Saves the result, if there is one. Returns `Break` if the locks must not be released now.
-    async fn save_result(&mut self) -> ControlFlow<()> {
-        let Some(cleanup) = &mut self.cleanup else {
-            return ControlFlow::Break(());
-        };
-
-        let store = &*self.shared.store;
-        let timeout = self.shared.admission.timeout;
-        let acquisition = cleanup.acquisition.clone();
-        let Some(result) = acquisition.result() else {
-            return ControlFlow::Continue(());
-        };
-
-        let reporter = acquisition.reporter();
-        let is_shutting_down = self.shared.lock().schedule.is_shutting_down;
-        let is_saved = match save_or_postpone(store, &acquisition, timeout).await {
-            Ok(Saving::Over { is_saved }) => {
-                result.close_mark(SaveOutcome::saved_if(is_saved));
-                is_saved
-            }
-            Ok(Saving::Postponed) => {
-                if self.finish(Err(&StoreError::transient("another call holds the key"))) {
-                    reporter.result_lost(NOT_ACCEPTED);
-                }
-                return ControlFlow::Break(());
-            }
-            Err(error) => {
-                let is_refusal = renew_unsaved(store, &acquisition, &error, timeout).await;
-                let gives_up =
-                    is_refusal && (is_shutting_down || cleanup.is_refused_for_a_ttl(Time::now()));
-
-                if !gives_up {
-                    self.shared
-                        .admission
-                        .breaker
-                        .record(&acquisition.request.keys, Some(&error));
-                    reporter.saving_failed(&error);
-                    if self.finish(Err(&error)) {
-                        reporter.result_lost(NOT_ACCEPTED);
-                    }
-                    return ControlFlow::Break(());
-                }
-
-                let has_tombstone = save_tombstone(store, &acquisition, timeout).await;
-                reporter.saving_refused(&error, has_tombstone);
-                result.close_mark(SaveOutcome::saved_if(has_tombstone));
-                // Treat the abandoned save as a success. The lock wasn't lost, so the call should
-                // still return its value.
-                true
-            }
-        };
-
-        // Set `is_saved` before stopping the renewals. `LockGuard::is_result_safe` checks for
-        // renewals first and `is_saved` second, so at least one of its checks succeeds.
-        result.is_saved.store(is_saved, Ordering::Release);
-        result.is_final.store(true, Ordering::Release);
-        if let Some(lease) = cleanup.lease() {
-            self.shared.lock().schedule.unwatch(lease);
+        let admission = &self.shared.admission;
+        let admitted = admission.admit_when_up(&acquisition.request, Lane::Cleanup, |_| ());
+        if let Ok(permit) = tokio::time::timeout(cleanup.expires.remaining(), admitted).await {
+            return Some(permit);
         }
 
-        if !is_saved {
-            reporter.result_lost("the lock was lost and another call has since acquired it");
+        if self.finish(Err(&StoreError::transient("the store is down"))) && !is_reported {
+            acquisition.reporter().left_to_expire(NO_ANSWER);
         }
-
-        // Replace `kind` only after logging. If the application's logger panics, the cleanup is
-        // retried, and without its `Kind::Save` the retry would release locks that a call still
-        // holds.
-        let kind = std::mem::replace(&mut cleanup.kind, Kind::Release);
-        let Kind::Save(retention, holder) = kind else {
-            cleanup.forget_result();
-            return ControlFlow::Continue(());
-        };
-
-        drop(retention);
-        // Sending fails harmlessly if the call was dropped or has stopped waiting.
-        let _ = holder.send(is_saved);
-        self.finish(Ok(Released {
-            held: true,
-            settled: true,
-        }));
-        ControlFlow::Break(())
+        None
     }
 
     /// Sends the release, finishes the attempt, and reports the outcome.
@@ -181,8 +99,8 @@ impl CleanupTask {
 
         let acquisition = cleanup.acquisition.clone();
         debug_assert!(
-            acquisition.result().is_none() && !matches!(cleanup.kind, Kind::Save(..)),
-            "a lock is released only after its result is saved or given up, and its call has ended"
+            acquisition.result().is_none(),
+            "a lock is released only after its result is saved or given up"
         );
         let is_reported = cleanup.is_reported;
         let reporter = acquisition.reporter();
@@ -230,47 +148,12 @@ impl CleanupTask {
             // expire.
             Next::At(at) => state.schedule.add(cleanup, at).err(),
         };
-
-        // If the cleanup was abandoned, stop renewing the lease for its unsaved result. Otherwise,
-        // the lease would be renewed forever.
-        if let Some(lease) = left.as_ref().and_then(|left| left.lease()) {
-            state.schedule.unwatch(lease);
-        }
         drop(state);
 
         self.shared.wake.notify_one();
         self.shared.cleanup_ended.notify_waiters();
         left.is_some()
     }
-}
-
-/// The outcome of one attempt to save a result.
-enum Saving {
-    Over {
-        is_saved: bool,
-    },
-    /// The save should be retried later. Another call holds the lock, but the mark shows that the
-    /// work hasn't started again. The other call might just report that the key is in doubt and
-    /// release the lock, after which the save can succeed.
-    Postponed,
-}
-
-async fn save_or_postpone(
-    store: &dyn Store,
-    acquisition: &Acquisition,
-    timeout: Duration,
-) -> Result<Saving, StoreError> {
-    let is_saved = save(store, acquisition, None, timeout).await?;
-
-    let mark = acquisition.result().and_then(|result| result.mark.as_ref());
-    if !is_saved
-        && let Some(mark) = mark
-        && mark.attempt.awaits_result().await?
-    {
-        return Ok(Saving::Postponed);
-    }
-
-    Ok(Saving::Over { is_saved })
 }
 
 /// Releases the locks one more time when an outage ends.

@@ -35,6 +35,8 @@
 //! - Every phase change is a compare-and-swap, and none leads from `Ended` or `Lost` back to
 //!   `Until`. This means that a late renewal can't revive a lease, and that a loss is announced
 //!   exactly once.
+//! - Only a token's last user releases it. A result whose lock is still in use is saved by a task
+//!   that can't release anything (`save_task.rs`), rather than by a cleanup.
 //!
 //! A nested call's lease has no deadline of its own (`nesting.rs`). Work that outlives its call can
 //! delay the release (`retention.rs`).
@@ -48,6 +50,7 @@ mod thread;
 mod renewals;
 mod cleanup_task;
 mod release;
+mod save_task;
 mod save;
 mod shared;
 mod schedule;

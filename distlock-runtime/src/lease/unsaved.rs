@@ -12,7 +12,7 @@ use crate::request::{Acquisition, CallResult, Request};
 use crate::store::token::Token;
 use crate::types::key::Key;
 
-/// Weak references to the unsaved results, which are owned by their cleanups.
+/// Weak references to the unsaved results, which are owned by their cleanups or tasks.
 #[derive(Default)]
 pub(crate) struct UnsavedResults(Mutex<Vec<Unsaved>>);
 

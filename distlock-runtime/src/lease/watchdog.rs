@@ -18,6 +18,7 @@ use tokio::time::Timeout;
 
 use super::cleanup::{Cleanup, FIRST_PAUSE, Kind};
 use super::pending::PendingReleases;
+use super::save_task::{Outcome, SaveTask};
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
@@ -164,6 +165,8 @@ impl Watchdog {
             from,
             Phase::Until(progress.end()),
         );
+        #[cfg(test)]
+        crate::sim::tokens::note_lease(&lease);
 
         self.shared
             .add(|schedule| (schedule.watch(lease.clone(), progress), ()));
@@ -297,13 +300,19 @@ impl Watchdog {
 
     /// Counts a release as in flight until the returned value is dropped. This makes
     /// [`idle`](Self::idle) wait for work that has to happen before a release.
-    #[cfg(feature = "idempotent")]
     pub(crate) fn expect_release(&self) -> impl Send + use<> {
         struct Expected(Arc<Shared>);
 
         impl Drop for Expected {
             fn drop(&mut self) {
-                self.0.lock().releasing -= 1;
+                let mut state = self.0.lock();
+                state.releasing -= 1;
+                let may_exit = state.ending;
+                drop(state);
+
+                if may_exit {
+                    self.0.wake.notify_one();
+                }
                 self.0.cleanup_ended.notify_waiters();
             }
         }
@@ -319,22 +328,36 @@ impl Watchdog {
         self.shared.release(Cleanup::unsettled(acquisition), at);
     }
 
-    /// Saves a result without releasing its lock, and waits until the store has accepted or
-    /// rejected it. If the future is dropped, the watchdog still saves the result.
-    pub(crate) async fn save_while_held(&self, lease: &Lease, result: Arc<CallResult>) {
-        let root = lease.root_of(&result.key);
-
-        let (saved, answer) = oneshot::channel();
+    /// Starts saving a result without releasing its lock, and delays that lock's release until the
+    /// save has ended. The returned channel closes at that point, but needn't be awaited.
+    pub(crate) fn save_while_held(
+        &self,
+        lease: &Lease,
+        result: Arc<CallResult>,
+    ) -> oneshot::Receiver<()> {
+        let root = lease.root_of(&result.key).clone();
         let acquisition = root.acquisition().saving(Some(result));
         self.unsaved.add(&acquisition);
-        let kind = Kind::Save(root.retain(), saved);
-        self.shared
-            .release(Cleanup::new(acquisition, kind), Time::now());
 
-        // The answer is `false` only if the save failed because the lock is no longer ours.
-        if answer.await == Ok(false) {
-            root.lose(LostReason::Gone, 0);
+        // Tuple fields are dropped in order, so a shutdown also waits for any release that dropping
+        // the retention schedules.
+        let (sender, ended) = oneshot::channel();
+        let until_saved = (root.retain(), sender, self.expect_release());
+
+        let shared = self.shared.clone();
+        let saving = async move {
+            // Mark the lease as lost while it is still retained, so that it isn't handed over.
+            if SaveTask::run(&shared, &acquisition).await == Outcome::LockLost {
+                root.lose(LostReason::Gone, 0);
+            }
+            drop((acquisition, until_saved));
+        };
+
+        // The watchdog must be running, because no lock can be acquired without it.
+        if let Ok(runtime) = &self.runtime {
+            task::spawn_on(runtime, saving);
         }
+        ended
     }
 
     /// Notifies all holders that a shutdown has started. From now on, a result that the store

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use self::batches::{Batches, Kind};
 use self::fault::PlannedFault;
-use super::Process;
+use super::{Process, tokens};
 use crate::FencingToken;
 use crate::builtin::MemoryStore;
 use crate::store::{
@@ -220,6 +220,7 @@ impl Link {
     ) -> Result<T, StoreError> {
         let timeout = locks[0].get().timeout;
         for lock in &locks {
+            tokens::check_acquisition(&lock.get());
             self.server.count(lock.get().token, |count| count + 1);
         }
         let flaw = self.flaw;
@@ -423,8 +424,10 @@ impl Store for Link {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         Box::pin(async move {
+            locks.iter().for_each(tokens::check_release);
             let flaw = self.flaw;
             let release = move |server: &Server, lock: &OwnedLock| {
+                tokens::check_release(&lock.get());
                 if flaw == Some(Flaw::LeavesLocksBehind) && fastrand::bool() {
                     return Released {
                         held: true,

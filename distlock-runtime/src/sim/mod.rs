@@ -15,6 +15,7 @@ mod judge;
 mod link;
 mod schedules;
 mod scenarios;
+pub(crate) mod tokens;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -62,13 +63,16 @@ pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output 
         .start_paused(true)
         .build()
         .unwrap();
-    let ended = runtime.block_on(async {
-        WORLD.set(Some(Instant::now()));
-        world().await
-    });
-    drop(runtime);
-    WORLD.set(None);
-    ended
+
+    tokens::checked(seed, || {
+        let ended = runtime.block_on(async {
+            WORLD.set(Some(Instant::now()));
+            world().await
+        });
+        drop(runtime);
+        WORLD.set(None);
+        ended
+    })
 }
 
 /// Returns the time since the simulation started.

@@ -7,6 +7,8 @@ mod doubts;
 mod faulty_stores;
 mod hand_over;
 mod holds;
+#[cfg(feature = "idempotent")]
+mod last_user;
 mod leaders;
 mod leases;
 #[cfg(feature = "idempotent")]
@@ -28,6 +30,7 @@ mod slow_store;
 mod starts;
 #[cfg(feature = "idempotent")]
 mod tickets;
+mod tokens;
 #[cfg(feature = "idempotent")]
 mod tombstones;
 mod waiting;

@@ -329,6 +329,8 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
+        self.save_if_lock_is_in_use();
+
         // If background work holds a `Retention` on the lease, postpone the release by moving the
         // locks into a new guard. Dropping the last `Retention` drops the new guard, which runs
         // this method again.

@@ -441,31 +441,39 @@ fn poll_holding(
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<LockGuard, LockError>> {
-    // Move the guard into a local variable while polling the body, so that a panic releases the
-    // lock during unwinding. `stopping` is declared after the guard, so it drops the body first.
-    let Some(guard) = running.guard.take() else {
+    let mut stopping = StopsCall { running, body };
+    let Some(guard) = &stopping.running.guard else {
         return Poll::Pending;
     };
 
-    let mut stopping = StopsBody(body);
-    let polled = poll_body(&guard, running.held(), stopping.0.as_mut(), checked, cx)?;
+    let held = stopping.running.held();
+    let polled = poll_body(guard, held, stopping.body.as_mut(), checked, cx)?;
     std::mem::forget(stopping);
 
-    if polled.is_ready() {
-        return Poll::Ready(Ok(guard));
-    }
-    running.guard = Some(guard);
-    Poll::Pending
+    ready!(polled);
+    let guard = running.guard.take();
+    guard.map_or(Poll::Pending, |guard| Poll::Ready(Ok(guard)))
 }
 
-/// Drops the body before its guard if the lock is lost or the body panics.
-struct StopsBody<'a, 'b>(Pin<&'a mut (dyn Body + 'b)>);
+/// Drops the body and then its guard if the lock is lost or the body panics.
+struct StopsCall<'a, 'b, 'c> {
+    running: &'a mut Running,
+    body: Pin<&'b mut (dyn Body + 'c)>,
+}
 
-impl Drop for StopsBody<'_, '_> {
+impl Drop for StopsCall<'_, '_, '_> {
     fn drop(&mut self) {
+        // Take the guard first, so that the lock is released even if a destructor panics.
+        let guard = self.running.guard.take();
+
         let was_stopping = IS_STOPPING.replace(true);
-        self.0.as_mut().stop();
+        self.body.as_mut().stop();
         IS_STOPPING.set(was_stopping);
+
+        // The function may have returned before the call of an inner lock attribute panicked.
+        if let Some(mut guard) = guard {
+            save_verdict(&mut guard, self.running.held());
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use super::*;
 use crate::MemoryStore;
 use crate::sim::here;
 use crate::sim::link::{look, now, owned};
+use crate::sim::tokens::{check_acquisition, check_release};
 use crate::store::{
     Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError,
     Unsupported, WaitEvent,
@@ -99,6 +100,12 @@ impl SlowStore {
         locks: &[Lock<'_>],
         run: impl FnOnce(&MemoryStore, &[Lock<'_>]) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
+        match method {
+            "acquire" | "wait" => locks.iter().for_each(check_acquisition),
+            "release" => locks.iter().for_each(check_release),
+            _ => {}
+        }
+
         self.requests
             .lock()
             .unwrap()
@@ -253,6 +260,7 @@ impl Store for SlowStore {
 
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         let request = self.send("release", locks, |memory, locks| {
+            locks.iter().for_each(check_release);
             collect(|answer| now(memory.release(locks, answer)))
         });
         Box::pin(async move { deliver(request.await, answer) })

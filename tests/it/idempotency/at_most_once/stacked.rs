@@ -76,6 +76,26 @@ async fn the_result_is_saved_if_the_call_is_interrupted_while_releasing_a_lock()
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_nested_calls_result_is_saved_if_it_is_dropped_while_releasing_a_lock() {
+    #[distributed_lock(key = "order", global, idempotent = "1h", skip(receipt), at_most_once)]
+    #[distributed_lock(key = "account", global)]
+    async fn pay(store: &TestStore, receipt: u32) -> Result<u32, LockError> {
+        store.delay(SECOND);
+        Ok(receipt)
+    }
+
+    let (store, locks, _) = start().await;
+    let outer = locks.lock("order").run(locks.scope(pay(&store, 7)));
+    timeout(SECOND / 2, outer).await.unwrap_err();
+    store.delay(Duration::ZERO);
+    sleep(10 * SECOND).await;
+
+    let other = LockManager::builder().store(store.clone());
+    let other = other.build().await.unwrap();
+    assert_eq!(other.scope(pay(&store, 8)).await.unwrap(), 7);
+}
+
 #[tokio::test]
 async fn a_call_rejected_for_an_in_doubt_key_does_not_mark_its_other_key_as_in_doubt() {
     #[distributed_lock(key = "<upper>", idempotent = "1h", skip(lower), at_most_once)]

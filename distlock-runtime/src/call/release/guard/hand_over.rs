@@ -47,11 +47,14 @@ impl LockGuard {
             fencing_token,
             hand_overs,
         };
+
+        // Give up the lock first. Leaving the queue runs the next caller's waker, and if that
+        // panics, this guard must not release a token that is no longer its own.
+        self.is_released = true;
         if let Some((front, _)) = self.front.take() {
             front.leave(HandOver::Lock(passed));
         }
 
-        self.is_released = true;
         self.lease.reporter().passed_on();
         true
     }

@@ -181,7 +181,7 @@ impl LockGuard {
         };
 
         let engine = &self.call.engine;
-        let saving = pin!(engine.watchdog.save_while_held(&self.lease, result.clone()));
+        let saving = engine.watchdog.save_while_held(&self.lease, result.clone());
         // A nested call waits until the result is saved or the outer lock is lost.
         if self.lease.is_nested() && self.lease.is_held() {
             select(saving, pin!(self.lease.lost())).await;
@@ -199,6 +199,15 @@ impl LockGuard {
             && self.lease.is_held()
         {
             front.queue.publish(result.text.clone());
+        }
+    }
+
+    /// Starts saving the result of a dropped guard, if no release is about to carry it because an
+    /// outer call or background work still uses the lock.
+    pub(super) fn save_if_lock_is_in_use(&mut self) {
+        let lease = &self.lease;
+        if let Some(result) = self.result.take_if(|_| lease.is_nested() || !lease.seal()) {
+            drop(self.call.engine.watchdog.save_while_held(lease, result));
         }
     }
 

@@ -1,0 +1,249 @@
+//! Tests calls that finish while somebody else still uses their token. Their result must be saved,
+//! and only the token's last user may release the lock.
+
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::pin::pin;
+
+use futures_util::FutureExt;
+use tokio::time::{sleep, timeout};
+use tracing::span::{Attributes, Id, Record};
+use tracing::subscriber::{NoSubscriber, set_default};
+use tracing::{Dispatch, Event, Metadata, Subscriber};
+
+use super::slow_store::{SlowStore, with_slow_store};
+use super::*;
+use crate::Lease;
+use crate::call::HeldLocks;
+use crate::private::{self, Call, Options, Returned, Site, by_outcome};
+use crate::store::{Acquired, Lock, Store};
+
+const KEEP: Duration = ms(600_000);
+
+/// A request to a `SlowStore` takes 10 ms, so a call that is dropped after this long is waiting for
+/// the reply to its second request.
+const SECOND_REQUEST: Duration = ms(15);
+
+async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
+    let request = locks.lock("k").idempotent(KEEP);
+    request.run(async { Ok(receipt) }).await
+}
+
+/// Like `pay`, for a function that has a second lock attribute below its idempotent one. This is
+/// what the attributes expand to.
+async fn pay_with_inner_lock(
+    locks: &LockManager,
+    function: impl Future<Output = Result<u32, LockError>>,
+) -> Result<u32, LockError> {
+    static SITE: Site = Site {
+        function: "pay",
+        classes: &["k"],
+    };
+    let keys = private::keys([private::key_of("k")]);
+    let options = Options::new().idempotent(KEEP);
+    let mut call = Call::new(Some(locks.clone()), keys, options, &SITE);
+
+    let saving = || Returned::<Result<u32, LockError>>::new().saving();
+    let function = call.lease().saving(function, saving());
+    let inner = locks.lock("inner").run(function);
+    private::run(call, inner, by_outcome().saving(saving())).await
+}
+
+/// Drops a call after its function has run `first` and returned, while the call is releasing its
+/// inner lock.
+async fn drop_during_inner_release(locks: &LockManager, store: &SlowStore, first: impl FnOnce()) {
+    let function = async {
+        first();
+        store.lose_next("release");
+        Ok(1)
+    };
+    let call = pay_with_inner_lock(locks, function);
+    timeout(ms(1_000), call).await.unwrap_err();
+}
+
+async fn is_held_by(store: &SlowStore, lease: &Lease) -> bool {
+    let lock = Lock {
+        timeout: ms(1_000),
+        ..Lock::new("k", "rival", ms(1_000))
+    };
+    let rival = store.acquire(&[lock]).await.unwrap();
+    lease.is_held() && matches!(rival, Acquired::Refused(_))
+}
+
+/// A subscriber that panics on the events that contain this text.
+struct PanicsOn(&'static str);
+
+impl PanicsOn {
+    /// Makes this the current thread's subscriber until the returned value is dropped.
+    fn install(self) -> impl Sized {
+        // With only one subscriber in the process, another test's thread could disable a callsite.
+        let second = Dispatch::new(NoSubscriber::new());
+        (set_default(self), second)
+    }
+}
+
+impl Subscriber for PanicsOn {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event()
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        if format!("{event:?}").contains(self.0) {
+            resume_unwind(Box::new("on purpose"));
+        }
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
+
+#[test]
+fn giving_up_a_nested_calls_save_does_not_release_its_callers_lock() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|_, lock| lock.save.is_some());
+        let outer = locks.lock("k").run(async {
+            let nested = locks.lock("k").idempotent(ms(1_000));
+            nested.run(work(ms(0))).await?;
+
+            sleep(ms(5_000)).await;
+            Ok::<_, LockError>(is_held_by(&store, &Lease::current().unwrap()).await)
+        });
+
+        assert!(outer.await.unwrap());
+    });
+}
+
+#[test]
+fn giving_up_a_save_does_not_release_a_lock_that_background_work_retains() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|_, lock| lock.save.is_some());
+        let mut closure = None;
+        let call = locks.lock("k").idempotent(ms(1_000)).run(async {
+            let lease = Lease::current().unwrap();
+            closure = Some((lease.retain(), lease));
+            Ok::<_, LockError>(())
+        });
+        call.await.unwrap();
+
+        let (retention, lease) = closure.unwrap();
+        sleep(ms(40_000)).await;
+        assert!(is_held_by(&store, &lease).await);
+
+        drop(retention);
+        sleep(ms(100)).await;
+        drop(locks.lock("k").acquire().await.unwrap());
+    });
+}
+
+#[test]
+fn a_panic_during_the_hand_over_after_a_save_does_not_release_the_next_callers_lock() {
+    let _subscriber = PanicsOn("handed over").install();
+    with_slow_store(async |locks, store| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        // The save outlives both calls, so the lock is handed over when the save ends.
+        let first = request().run(async {
+            let nested = timeout(SECOND_REQUEST, pay(&locks, 1));
+            nested.await.unwrap_err();
+            Ok::<_, LockError>(Lease::current().unwrap())
+        });
+        let mut first = pin!(first);
+        assert!(first.as_mut().now_or_never().is_none());
+
+        let (first, next) = tokio::join!(first, request().acquire());
+        let next = next.unwrap();
+        assert_eq!(first.unwrap().token(), next.lease().token());
+
+        sleep(ms(1_000)).await;
+        assert!(is_held_by(&store, next.lease()).await);
+    });
+}
+
+#[test]
+fn a_save_is_retried_after_the_subscriber_panics() {
+    let _subscriber = PanicsOn("could not be saved").install();
+    with_slow_store(async |locks, store| {
+        let outer = locks.lock("k").run(async {
+            store.lose_next("renew");
+            pay(&locks, 1).await
+        });
+
+        assert_eq!(outer.await.unwrap(), 1);
+        assert!(store.has_result("k"));
+    });
+}
+
+#[test]
+fn a_lock_is_not_handed_over_after_a_save_has_found_it_lost() {
+    scenario(async |locks, store| {
+        let other = manager(&store).await;
+        let request = || locks.lock("k").wait(ms(60_000));
+        let first = request().run(async {
+            let lease = Lease::current().unwrap();
+            let lose_to_a_rival = async {
+                // `TestStore::lose` would notify the holder.
+                let lock = Lock::new("k", lease.token(), ms(0));
+                store.release(&[lock], &|_, _| ()).await;
+                pay(&other, 2).await?;
+                store.delay(ms(10));
+                Ok::<_, LockError>(1)
+            };
+
+            // Drop the nested call before the store has rejected its result.
+            let nested = locks.lock("k").idempotent(KEEP).run(lose_to_a_rival);
+            timeout(ms(5), nested).await.unwrap_err();
+            Ok::<_, LockError>(lease)
+        });
+        let mut first = pin!(first);
+        assert!(first.as_mut().now_or_never().is_none());
+
+        let (first, next) = tokio::join!(first, request().acquire());
+        assert_ne!(first.unwrap().token(), next.unwrap().lease().token());
+    });
+}
+
+#[test]
+fn a_nested_calls_result_is_saved_if_it_is_dropped_while_releasing_an_inner_lock() {
+    with_slow_store(async |locks, store| {
+        let outer = locks.lock("k").run(async {
+            drop_during_inner_release(&locks, &store, || ()).await;
+            pay_with_inner_lock(&locks, async { Ok(2) }).await
+        });
+        assert_eq!(outer.await.unwrap(), 1);
+
+        sleep(ms(100)).await;
+        assert!(store.has_result("k"));
+    });
+}
+
+#[test]
+fn a_dropped_calls_result_is_saved_while_background_work_retains_its_lock() {
+    with_slow_store(async |locks, store| {
+        let mut retention = None;
+        let retain_outer = || retention = HeldLocks::of_this_task().retain().into_iter().next();
+        drop_during_inner_release(&locks, &store, retain_outer).await;
+
+        sleep(ms(100)).await;
+        assert!(retention.is_some() && store.has_result("k"));
+    });
+}
+
+#[test]
+fn a_result_is_saved_if_the_release_of_an_inner_lock_panics() {
+    with_slow_store(async |locks, store| {
+        let subscriber = PanicsOn("lock released").install();
+        let call = pay_with_inner_lock(&locks, async { Ok(1) });
+        AssertUnwindSafe(call).catch_unwind().await.unwrap_err();
+        drop(subscriber);
+
+        sleep(ms(100)).await;
+        assert!(store.has_result("k"));
+    });
+}
