@@ -66,11 +66,12 @@ const PRECHECK_TIME: Duration = Duration::from_secs(1);
 pub(super) type WriteResult = Result<Vec<MultiWriteResult>, MultiWriteError>;
 
 /// One operation of a multi. The first field is the path, and a `Vec<u8>` is the data to write. An
-/// `Option<i32>` is the version that the znode must have.
+/// `i32` is the version that the znode must have.
 pub(super) enum Operation {
     Create(String, Vec<u8>, CreateOptions<'static>),
     SetData(String, Vec<u8>, Option<i32>),
     Delete(String, Option<i32>),
+    Check(String, i32),
 }
 
 /// The batcher of one connection.
@@ -390,6 +391,7 @@ fn multi<'a, 'b>(
             Operation::Create(path, data, options) => writer.add_create(path, data, options),
             Operation::SetData(path, data, version) => writer.add_set_data(path, data, *version),
             Operation::Delete(path, version) => writer.add_delete(path, *version),
+            Operation::Check(path, version) => writer.add_check_version(path, *version),
         }?;
     }
     Ok(writer)

@@ -118,7 +118,10 @@ impl Session {
     }
 
     /// Reads the data and stat of each path, with `None` for a znode that is gone.
-    async fn get_all(&self, paths: &[String]) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
+    pub(super) async fn get_all(
+        &self,
+        paths: &[String],
+    ) -> Result<Vec<Option<(Vec<u8>, Stat)>>, Error> {
         let mut found = Vec::with_capacity(paths.len());
         for chunk in paths.chunks(MAX_READ_LEN) {
             let mut reader = self.client.new_multi_reader();
@@ -317,7 +320,7 @@ impl Session {
 
         if let Some(save) = &lock.save {
             let path = self.layout.result(key);
-            let data = results::encode(save);
+            let data = results::encode(save.result, save.keep);
             let persistent = || self.options(CreateMode::Persistent);
             operations.push(if has_result {
                 SetData(path, data, None)

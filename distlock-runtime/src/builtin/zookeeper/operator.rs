@@ -13,7 +13,7 @@ use super::session::Session;
 use crate::builtin::coordination::Listed;
 use crate::builtin::net::target::Target;
 use crate::builtin::net::url::Host;
-use crate::store::Finding;
+use crate::store::{Finding, MARK_SUFFIX};
 
 /// Lists all keys that have a parent znode. ZooKeeper has no paging for the children of a znode.
 pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec<Listed>, Error> {
@@ -40,19 +40,30 @@ pub(super) async fn keys(Session { client, layout, .. }: &Session) -> Result<Vec
 }
 
 /// Lists the keys of the results in one folder, except those with a truncated name.
-pub(super) async fn results(
-    Session { client, layout, .. }: &Session,
-    number: u8,
-) -> Result<Vec<String>, Error> {
-    let folder = layout.folder(number);
+pub(super) async fn results(session: &Session, number: u8) -> Result<Vec<String>, Error> {
+    let Session { client, layout, .. } = session;
     let synced = client.sync("/");
-    let listed = client.list_children(&folder);
+    let listed = client.list_children(&layout.folder(number));
     synced.await?;
 
-    match listed.await {
-        Err(Error::NoNode) => Ok(Vec::new()),
-        names => Ok(names?.iter().filter_map(|name| key_of(name)).collect()),
+    let names = match listed.await {
+        Err(Error::NoNode) => Vec::new(),
+        names => names?,
+    };
+    let (marks, mut keys): (Vec<_>, Vec<_>) = names
+        .iter()
+        .filter_map(|name| key_of(name))
+        .partition(|key| key.ends_with(MARK_SUFFIX));
+
+    // Every at-most-once call leaves an expired mark until the next sweep. Filter these out in
+    // bulk, because the caller would read them one by one.
+    let paths: Vec<_> = marks.iter().map(|key| layout.result(key)).collect();
+    for (key, found) in marks.into_iter().zip(session.get_all(&paths).await?) {
+        if found.is_some_and(|(data, stat)| session.decode(&data, &stat).is_some()) {
+            keys.push(key);
+        }
     }
+    Ok(keys)
 }
 
 /// Checks the version, the number of voting servers, the session timeout and TLS.

@@ -8,6 +8,17 @@
 //! A sweep claims a folder by writing [`UNFINISHED`] to it, and clears that data when it is done.
 //! If a process exits in the middle of a sweep, other processes leave the folder alone only for
 //! [`CLAIM`].
+//!
+//! # Invariants
+//!
+//! A recreated znode starts again at version 0, so a version identifies a result only until its
+//! znode is deleted. These rules keep a delayed request from matching a newer result:
+//!
+//! - Only a sweep deletes a result's znode. Other requests overwrite it with an expired value.
+//! - A sweep deletes only while the folder has the version of its claim, and only results that had
+//!   expired before that claim (see [`is_sweepable`]).
+//! - A write that compares a result's version therefore also compares the folder's version, and is
+//!   never sent for a result that the folder's current sweep may delete.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,12 +28,11 @@ use tokio::sync::Mutex;
 use zookeeper_client::MultiWriteError::OperationFailed;
 use zookeeper_client::{CreateMode, Error, MultiWriteError, Stat};
 
-use super::batches::Operation::{Create, Delete, SetData};
+use super::batches::Operation::{self, Check, Create, Delete, SetData};
 use super::session::Session;
-use crate::base::clock::Time;
 use crate::base::erased::join_all;
 use crate::builtin::coordination::Replaced;
-use crate::store::{Lock, Replacement, SHORT_RESULT, Save, SavedResult};
+use crate::store::{Lock, Replacement, SHORT_RESULT, SavedResult};
 
 /// The minimum time between a completed sweep of a folder and its next sweep by any process.
 const SWEEP: Duration = Duration::from_secs(3_600);
@@ -36,19 +46,33 @@ const UNFINISHED: &[u8] = b"sweeping";
 /// The number of results that a sweep works on at a time.
 const SWEEP_CONCURRENCY: usize = 16;
 
-/// Returns the data of a result's znode.
-pub(super) fn encode(save: &Save<'_>) -> Vec<u8> {
-    format!("{}\n{}", save.keep.as_millis(), save.result).into_bytes()
+/// A result's znode, as read before a compare-and-swap.
+struct Stored {
+    /// `None` if the result has expired.
+    result: Option<String>,
+    stat: Stat,
+    folder_version: i32,
+    is_sweepable: bool,
+}
+
+/// Returns the data of a result's znode. If `keep` is zero, the result has already expired.
+pub(super) fn encode(result: &str, keep: Duration) -> Vec<u8> {
+    format!("{}\n{result}", keep.as_millis()).into_bytes()
 }
 
 impl Session {
     /// Returns a result and its remaining time, or `None` if it has expired. Malformed data is
     /// treated as a result that never expires, so that it can't cause a function to run again.
-    fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
+    pub(super) fn decode(&self, data: &[u8], stat: &Stat) -> Option<(String, SavedResult)> {
         let text = String::from_utf8_lossy(data);
         let Some((keep, result)) = split(&text) else {
             return Some((text.into_owned(), SavedResult::lasting(None)));
         };
+
+        // Our estimate of the leader's clock lags, so the age of a new znode can stay zero briefly.
+        if keep.is_zero() {
+            return None;
+        }
 
         let left = keep.checked_sub(self.age(stat))?;
         Some((result.to_owned(), SavedResult::lasting(Some(left))))
@@ -72,49 +96,66 @@ impl Session {
         }
     }
 
-    /// Deletes the result that `lock` refers to. Returns whether there was one.
-    ///
-    /// An expired result is left for the sweep, which may have already read its version. If we
-    /// deleted the result here, a new result could be created with that same version, and the sweep
-    /// would delete the new result by mistake.
-    pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
-        let path = &self.layout.result(lock.key);
+    /// Reads a key's result together with its folder. Returns `None` if the result has no znode.
+    async fn stored(&self, key: &str) -> Result<Option<Stored>, Error> {
+        // Read the folder first, so that any sweep that begins after the result was read changes
+        // the version that we have seen.
+        let paths = [self.layout.folder_of(key), self.layout.result(key)];
 
         // A follower may lag behind the leader, so a `sync` is pipelined before the read.
         let synced = self.client.sync("/");
-        let found = self.client.get_data(path);
+        let found = self.get_all(&paths).await?;
         synced.await?;
 
-        let deleted = match found.await {
-            Ok((data, stat)) => match self.decode(&data, &stat) {
-                Some((result, _)) if lock.may_forget(&result) => {
-                    self.client.delete(path, Some(stat.version)).await
-                }
-                _ => return Ok(false),
-            },
-            Err(error) => Err(error),
+        let [Some((_, folder)), Some((data, stat))] = found.as_slice() else {
+            return Ok(None);
         };
-
-        if matches!(deleted, Err(Error::NoNode | Error::BadVersion)) {
-            Ok(false)
-        } else {
-            deleted.map(|()| true)
-        }
+        Ok(Some(Stored {
+            result: self.decode(data, stat).map(|(result, _)| result),
+            stat: *stat,
+            folder_version: folder.version,
+            is_sweepable: is_sweepable(data, stat, folder),
+        }))
     }
 
-    /// Replaces or deletes a key's result, provided that the result matches `replacement.old` and
-    /// the key has no parent znode. Saving a key's first result takes one request. Any other write
-    /// must first read the result and its version.
-    ///
-    /// A recreated znode reuses its version numbers. If the result is deleted and recreated between
-    /// the read and the write, the stale version can match, and the write then overwrites the new
-    /// result. Skipping the write once `deadline` has passed narrows that window, but doesn't close
-    /// it.
+    /// Returns the operations that write `data` to a result's znode if it is still `stored`.
+    fn overwrite(&self, key: &str, stored: &Stored, data: Vec<u8>) -> [Operation; 2] {
+        [
+            Check(self.layout.folder_of(key), stored.folder_version),
+            SetData(self.layout.result(key), data, Some(stored.stat.version)),
+        ]
+    }
+
+    /// Erases the result that `lock` refers to. Returns whether there was one.
+    pub(super) async fn forget(&self, lock: &Lock<'_>) -> Result<bool, Error> {
+        let mut first_zxid = None;
+        while let Some(stored) = self.stored(lock.key).await?
+            && !stored.is_sweepable
+            && stored.result.as_ref().is_some_and(|it| lock.may_forget(it))
+            && *first_zxid.get_or_insert(stored.stat.mzxid) == stored.stat.mzxid
+        {
+            let erase = self.overwrite(lock.key, &stored, encode("", Duration::ZERO));
+            match self.batches.write_alone(&erase).await {
+                Ok(_) => return Ok(true),
+                // A sweep may have changed only the folder, so try again for the same result.
+                Err(OperationFailed {
+                    source: Error::NoNode | Error::BadVersion,
+                    ..
+                }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+
+        Ok(false)
+    }
+
+    /// Replaces a key's result, provided that the result matches `replacement.old` and the key has
+    /// no parent znode. Saving a key's first result takes one request. Any other write must first
+    /// read the result and its version.
     pub(super) async fn replace_result(
         &self,
         key: &str,
         replacement: Replacement<'_>,
-        deadline: Time,
     ) -> Result<Replaced, Error> {
         if self.lacks_delete_on_root.load(Ordering::Relaxed) {
             return Ok(Replaced::Contended);
@@ -124,52 +165,41 @@ impl Session {
             return Ok(Replaced::Done);
         }
 
-        // A follower may lag behind the leader, so a `sync` is pipelined before the read.
-        let synced = self.client.sync("/");
-        let stored = self.client.get_data(&self.layout.result(key));
-        synced.await?;
-        let (found, version) = match stored.await {
-            Ok((data, stat)) => (self.decode(&data, &stat), Some(stat.version)),
-            Err(Error::NoNode) => (None, None),
-            Err(error) => return Err(error),
-        };
-
-        let found = found.map(|(text, _)| text);
-        if found.as_deref() != replacement.old {
-            return Ok(Replaced::Found(found));
+        let stored = self.stored(key).await?;
+        let found = stored.as_ref().and_then(|stored| stored.result.as_deref());
+        if found != replacement.old {
+            return Ok(Replaced::Found(found.map(str::to_owned)));
         }
 
-        if Time::now() < deadline && self.write_result(key, replacement, version).await? {
+        let may_be_swept = stored.as_ref().is_some_and(|stored| stored.is_sweepable);
+        if !may_be_swept && self.write_result(key, replacement, stored.as_ref()).await? {
             Ok(Replaced::Done)
         } else {
             Ok(Replaced::Contended)
         }
     }
 
-    /// Writes a result, provided that its znode has this `version`, or doesn't exist if `version`
-    /// is `None`. Returns `false` if that condition fails, or if the key may have a parent znode.
+    /// Writes a result, provided that its znode is still `stored`, or doesn't exist if `stored` is
+    /// `None`. Returns `false` if that condition fails, or if the key may have a parent znode.
     async fn write_result(
         &self,
         key: &str,
         replacement: Replacement<'_>,
-        version: Option<i32>,
+        stored: Option<&Stored>,
     ) -> Result<bool, Error> {
         let persistent = || self.options(CreateMode::Persistent);
         let send = async || {
-            let path = self.layout.result(key);
             // A multi can't test that the parent is missing, so create and delete the parent
             // instead. The creation fails if the parent exists.
             let mut operations = vec![
                 Create(self.layout.parent(key), Vec::new(), persistent()),
                 Delete(self.layout.parent(key), None),
             ];
-            operations.extend(match (replacement.new_result(), version) {
-                (Some(save), None) => Some(Create(path, encode(&save), persistent())),
-                (Some(save), Some(_)) => Some(SetData(path, encode(&save), version)),
-                // Delete the znode only if the caller expects an old result. Otherwise, any stored
-                // result has expired, and the sweep will delete it.
-                (None, _) => replacement.old.map(|_| Delete(path, version)),
-            });
+            let data = encode(replacement.new, replacement.keep);
+            match stored {
+                Some(stored) => operations.extend(self.overwrite(key, stored, data)),
+                None => operations.push(Create(self.layout.result(key), data, persistent())),
+            }
 
             if replacement.new.len() <= SHORT_RESULT {
                 self.batches.write_in_batch(operations).await
@@ -180,7 +210,7 @@ impl Session {
 
         let mut written = send().await;
         // A result's folder is created on first use, so create it and retry if it is missing.
-        if version.is_none()
+        if stored.is_none()
             && matches!(
                 written,
                 Err(OperationFailed {
@@ -262,10 +292,7 @@ impl Session {
             let download = &Mutex::new(());
             let sweep = |name: String| async move {
                 // A result that is gone or unreadable must not end the sweep of its folder.
-                match self
-                    .sweep_result(folder, &name, claim.version, download)
-                    .await
-                {
+                match self.sweep_result(folder, &name, &claim, download).await {
                     Err(Error::NoNode | Error::NoAuth) => Ok::<_, Error>(()),
                     swept => {
                         has_deleted.fetch_or(swept?, Ordering::Relaxed);
@@ -288,13 +315,13 @@ impl Session {
         }
     }
 
-    /// Deletes a result if it has expired, and returns whether it did. Fails with `BadVersion` if
-    /// the folder no longer has the version `claim`.
+    /// Deletes a result if it had expired before `claim`, and returns whether it did. Fails with
+    /// `BadVersion` if the folder has changed since then.
     async fn sweep_result(
         &self,
         folder: &str,
         name: &str,
-        claim: i32,
+        claim: &Stat,
         download: &Mutex<()>,
     ) -> Result<bool, Error> {
         let path = format!("{folder}/{name}");
@@ -308,7 +335,7 @@ impl Session {
         };
 
         let (data, stat) = self.client.get_data(&path).await?;
-        if self.decode(&data, &stat).is_some() {
+        if !is_sweepable(&data, &stat, claim) {
             return Ok(false);
         }
 
@@ -316,7 +343,7 @@ impl Session {
         // the result's version isn't enough: if this process stalls, another sweep could delete the
         // result, and a new result could be created with the same version.
         let mut writer = self.client.new_multi_writer();
-        writer.add_check_version(folder, claim)?;
+        writer.add_check_version(folder, claim.version)?;
         writer.add_delete(&path, Some(stat.version))?;
         // If only the deletion fails, no other result is affected, so the sweep continues. A failed
         // request or a lost claim is returned as an error.
@@ -327,6 +354,13 @@ impl Session {
             deleted => Ok(deleted.is_ok()),
         }
     }
+}
+
+/// Returns whether a result had expired when its folder was last written. Only such a result can be
+/// deleted without a change to the folder's version.
+fn is_sweepable(data: &[u8], result: &Stat, folder: &Stat) -> bool {
+    let age = Duration::from_millis((folder.mtime - result.mtime).try_into().unwrap_or_default());
+    split(&String::from_utf8_lossy(data)).is_some_and(|(keep, _)| keep < age)
 }
 
 /// Splits a result's data into the time to keep it, and the result.

@@ -376,12 +376,8 @@ impl Service for ZooKeeper {
         check_length(replacement.new)?;
 
         let call = self.call(lock.timeout).await?;
-        let deadline = Time::after(lock.timeout);
-        call.send(
-            call.connection
-                .replace_result(lock.key, replacement, deadline),
-        )
-        .await
+        call.send(call.connection.replace_result(lock.key, replacement))
+            .await
     }
 
     async fn saved(&self, lock: &Lock<'_>) -> Result<Option<SavedResult>> {
