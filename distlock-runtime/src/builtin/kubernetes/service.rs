@@ -164,7 +164,10 @@ impl Kubernetes {
             Some(node) if node.entry.state == EntryState::Holds && node.age > node.entry.ttl => {
                 self.remove(&bare_lock("", "", time), &node).await?;
             }
-            None if found.expires().is_some() && found.result().is_none() => {
+            None if found.may_be_deleted()
+                && found.expires().is_some()
+                && found.result().is_none() =>
+            {
                 let name = found.text("/metadata/name").unwrap_or("-");
                 let options = lease::unchanged(&found.version()?);
                 let call = Call::with_body(Method::DELETE, &options, time);
