@@ -20,7 +20,8 @@
 //!
 //! 1. The `%hour` key has a one-hour lease. After it expires, the next process that notices
 //!    recreates it and writes `%hours`, using a compare-and-swap. The version of `%hours` is the
-//!    number of the current hour.
+//!    number of the current hour. The timer's lease is requested only after that write, so that a
+//!    delay can't shorten the new hour.
 //! 2. A lease that is longer than an hour, or that holds results, is *listed*. Its *listing* is a
 //!    key under `%leases/` that names the hour by which the lease should have expired.
 //! 3. Each sweep revokes the listed leases whose hour has arrived.
@@ -133,6 +134,8 @@ pub(super) struct Hour {
     number: i64,
     /// The revision of the key `%hour`, or 0 if that key has expired.
     revision: i64,
+    /// Whether the key `%hour` exists, but has no lease yet.
+    lacks_lease: bool,
     first_seen: Time,
 }
 
@@ -270,13 +273,11 @@ impl Client {
             .take_range(0)
             .first()
             .map_or(0, |hours| hours.version);
-        let revision = answer
-            .take_range(1)
-            .first()
-            .map_or(0, |hour| hour.mod_revision);
+        let timer = answer.take_range(1).pop();
         Ok(Hour {
             number,
-            revision,
+            revision: timer.as_ref().map_or(0, |timer| timer.mod_revision),
+            lacks_lease: timer.is_some_and(|timer| timer.lease == 0),
             first_seen: Time::now(),
         })
     }
@@ -300,19 +301,30 @@ impl Client {
         }
         let Hour {
             number: mut hour,
-            revision,
+            mut revision,
+            mut lacks_lease,
             first_seen,
         } = *seen.get_or_insert(found);
+        let set_timer = |lease| Op::put(self.layout.timer().key, String::new(), lease);
 
         if revision == 0 || first_seen.age().as_secs() >= HOUR.unsigned_abs() {
-            let lease = self.grant(HOUR, time).await?.id;
-            let success = vec![
-                Op::put(self.layout.timer().key, String::new(), lease),
-                Op::put(self.layout.hours().key, String::new(), 0),
-            ];
-            let next = Txn::when(self.layout.timer().has_revision(revision), success);
+            let count = Op::put(self.layout.hours().key, String::new(), 0);
+            let unchanged = self.layout.timer().has_revision(revision);
+            let next = Txn::when(unchanged, vec![set_timer(0), count]);
+
             // The comparison fails if another process has already advanced the hour counter.
-            hour += i64::from(self.txn(&next, time).await?.succeeded);
+            let answer = self.txn(&next, time).await?;
+            hour += i64::from(answer.succeeded);
+            revision = answer.revision();
+            lacks_lease = answer.succeeded;
+        }
+
+        // Any process starts the timer, because the one that counted the hour may have exited.
+        if lacks_lease {
+            let lease = self.grant(HOUR, time).await?.id;
+            let unchanged = self.layout.timer().has_revision(revision);
+            self.txn(&Txn::when(unchanged, vec![set_timer(lease)]), time)
+                .await?;
         }
 
         for listed in self.get(self.layout.long_leases_until(hour), time).await? {
