@@ -51,6 +51,9 @@ pub(super) struct CallerState {
     /// The earliest time at which the caller can expire, even if its node's ttl has passed. This
     /// protects the node from cleanup while a write is in flight or a result is still unsaved.
     pub(super) keep_until: Time,
+    /// How many renewals with a result have been sent without being confirmed. If there are any,
+    /// the next one may be a retry.
+    pub(super) unconfirmed_saves: usize,
     /// How many requests this caller has sent to create a node.
     creations: usize,
     /// The ttl that the caller last asked for.
@@ -93,6 +96,11 @@ impl CallerState {
         } else {
             None
         }
+    }
+
+    /// Returns the caller's node if it is a reservation.
+    pub(super) fn reservation(&self) -> Option<&Node> {
+        self.node.as_ref().filter(|node| node.entry.reserves())
     }
 
     /// Records a confirmed write of the caller's node.

@@ -145,6 +145,23 @@ impl<S: Service> CoordinatedStore<S> {
         Ok(())
     }
 
+    /// Removes a caller's reservation by compare-and-swap. A release would instead remove any node
+    /// with the caller's token, but the caller may belong to another lock manager that shares this
+    /// store, and may be turning its reservation into a lock.
+    async fn remove_reservation(&self, lock: &Lock<'_>) -> Result<()> {
+        let caller = self.registry.get(lock).unwrap_or_default();
+        if let Some(node) = caller.reservation()
+            && self.service.remove(lock, node).await?
+        {
+            self.registry.remove_if(lock, |caller| {
+                caller.renewed(node, None);
+                caller.node.is_none() && caller.unanswered_since.is_none()
+            });
+        }
+
+        Ok(())
+    }
+
     /// Periodically sends a cheap read while callers are waiting. A watch can't detect a dead
     /// connection, but a read that times out causes the connection to be replaced.
     async fn probe_while_waiting(&self) {
@@ -177,13 +194,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
     /// Removes this store's reservations, and closes the session. Reservations stay in the queue
     /// after their calls return, so they must be removed before the process exits.
     fn disconnect(&self) -> Boxed<'_, ()> {
-        let reserves = |caller: &CallerState| {
-            caller
-                .node
-                .as_ref()
-                .is_some_and(|node| node.entry.reserves())
-        };
-        let remove = async |lock: OwnedLock| self.release_one(&lock.get()).await;
+        let reserves = |caller: &CallerState| caller.reservation().is_some();
+        let remove = async |lock: OwnedLock| self.remove_reservation(&lock.get()).await;
 
         boxed(async move {
             let reservations = self.registry.select(self.timeout, reserves);
