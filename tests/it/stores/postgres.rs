@@ -5,6 +5,7 @@ mod callers_transaction;
 pub(crate) mod connecting;
 mod faults;
 mod idle;
+mod late;
 mod limits;
 mod listings;
 mod lone_calls;

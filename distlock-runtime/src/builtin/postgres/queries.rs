@@ -228,7 +228,7 @@ impl Queries {
                 include_str!("sql/heartbeat.sql"),
                 &[TEXTS, TEXTS, TEXTS, NUMBER],
             ),
-            status: unprepared(include_str!("sql/status.sql"), &[TEXTS]),
+            status: unprepared(include_str!("sql/status.sql"), &[TEXTS, TEXT]),
             keys: unprepared(include_str!("sql/keys.sql"), &[TEXT, TEXT]),
             result_keys: unprepared(
                 include_str!("sql/result_keys.sql"),
@@ -313,17 +313,21 @@ impl Builder<'_> {
         let template = include_str!("sql/release_unmarking.sql");
         let template = with_release(template, &ReleaseArguments::COLUMNS);
         let batch = fill(&template, "<alias>", "m");
-        let columns = format!("{RELEASE_COLUMNS}, mark_key text");
+        let columns = format!("{RELEASE_COLUMNS}, mark_key text, mark text");
 
         // Treat a single request as a batch of one row, so that both forms can share one SQL file.
         // `VALUES` doesn't name its columns, so the alias has to.
-        let sql = fill(&template, "<members>", "VALUES ($1, $2, $3, $4, $5, $6, 1)");
-        let alias = "m (key, token, result, keep, unanswered, mark_key, ordinality)";
+        let sql = fill(
+            &template,
+            "<members>",
+            "VALUES ($1, $2, $3, $4, $5, $6, $7, 1)",
+        );
+        let alias = "m (key, token, result, keep, unanswered, mark_key, mark, ordinality)";
         let sql = fill(&sql, "<alias>", alias);
 
         Query {
             batched: Some(self.batch(&batch, &columns)),
-            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT])
+            ..self.prepared(&sql, &[TEXT, TEXT, TEXT, NUMBER, FLAG, TEXT, TEXT])
         }
         .saving()
     }

@@ -206,7 +206,7 @@ impl Store for PostgresStore {
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
         boxed(async move {
             let found = self
-                .statuses(vec![lock.key.to_owned()], lock.timeout)
+                .statuses(vec![lock.key.to_owned()], None, lock.timeout)
                 .await?
                 .pop();
             Ok(found.unwrap_or_else(|| LockStatus::new(lock.key)))
@@ -221,7 +221,7 @@ impl Store for PostgresStore {
 
             let row = MaybeRow(rows.first());
             let locks = match row.get("keys")? {
-                Some(keys) => self.statuses(keys, timeout).await?,
+                Some(keys) => self.statuses(keys, None, timeout).await?,
                 None => Vec::new(),
             };
             Ok((locks, row.get("cursor")?))

@@ -1,13 +1,14 @@
 //! Tests how the PostgreSQL tables are created and migrated.
 
 use distlock::postgres;
+use distlock::store::Severity;
 use futures_util::future::join_all;
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 
 use super::{client, fencing_token};
 use crate::calls::acquire_and_release;
-use crate::fixture::builder;
+use crate::fixture::{LONG, builder};
 
 const OLD_FUNCTION: &str = "COMMENT ON TABLE distlock_locks IS 'distlock 0';
     CREATE OR REPLACE FUNCTION distlock_fence(last bigint) RETURNS bigint LANGUAGE sql AS 'SELECT last + 16'";
@@ -324,4 +325,33 @@ async fn a_failed_migration_suggests_a_fix() {
             .to_string()
             .contains("an earlier column is missing")
     );
+}
+
+/// Schema 1 differs only in `distlock_clean`, which this version never calls.
+#[tokio::test]
+async fn schema_1_is_upgraded_by_its_owner_and_stays_usable_for_other_users() {
+    let database = Database::create().await;
+    let role = format!("weak_{}", fastrand::u64(..));
+    let setup = format!(
+        "{} CREATE ROLE {role} LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}",
+        include_str!("../../../fixtures/format-1/postgres-schema.sql")
+    );
+    let owner = client(&database.url()).await;
+    owner.batch_execute(&setup).await.unwrap();
+    let is_upgraded = async || {
+        let sql = "SELECT FROM pg_proc
+            WHERE proname = 'distlock_clean' AND prosrc LIKE '%distlock_result(l.key)%'
+                AND obj_description('distlock_locks'::regclass) <> 'distlock 1'";
+        !database.query(sql).await.is_empty()
+    };
+
+    let weak = super::locks(&database.url().replace("postgres@", &format!("{role}@"))).await;
+    acquire_and_release(weak.lock("k")).await;
+    let findings = weak.store().diagnose(LONG).await;
+    let tables = findings.iter().find(|it| it.check == "tables").unwrap();
+    assert_eq!(tables.severity, Severity::Ok, "{tables:?}");
+    assert!(!is_upgraded().await);
+
+    super::locks(&database.url()).await;
+    assert!(is_upgraded().await);
 }

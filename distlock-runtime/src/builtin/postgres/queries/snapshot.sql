@@ -152,13 +152,13 @@ WITH members AS (
         FROM "public".distlock_locks l
         WHERE l.key = m.mark_key) IS NOT TRUE
     ON CONFLICT (key) DO NOTHING
-    RETURNING key
+    RETURNING result
 )
 SELECT fence, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, ordinality, fence IS NOT NULL
 AND ordinality = ANY (ARRAY(
         SELECT ordinality
         FROM members
-        WHERE mark_key = ANY (ARRAY(TABLE marked))
+        WHERE mark = ANY (ARRAY(TABLE marked))
     )) AS is_marked
 FROM answers;
 
@@ -450,33 +450,45 @@ FROM (
 ) m;
 
 -- release_unmarking
--- Parameters: text, text, text, int8, bool, text. Prepared. Saves results.
-WITH released AS (SELECT CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
-    ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END AS held, mark_key, ordinality
-    FROM (VALUES ($1, $2, $3, $4, $5, $6, 1)) m (key, token, result, keep, unanswered, mark_key, ordinality)), unmarked AS (
+-- Parameters: text, text, text, int8, bool, text, text. Prepared. Saves results.
+WITH released AS (
+    SELECT CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
+    ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END AS held, mark_key, mark, ordinality
+    FROM (VALUES ($1, $2, $3, $4, $5, $6, $7, 1)) m (key, token, result, keep, unanswered, mark_key, mark, ordinality)
+), unmarked AS (
     DELETE FROM "public".distlock_results
     WHERE key = ANY (ARRAY(SELECT mark_key
             FROM released
             WHERE held))
+    AND result = ANY (ARRAY(SELECT mark
+            FROM released
+            WHERE held))
+    RETURNING result
 )
-SELECT held, ordinality
+SELECT held, ordinality, mark = ANY (ARRAY(TABLE unmarked)) AS is_unmarked
 FROM released;
 
 -- release_unmarking, for a batch
 -- Parameters: text, int8. Prepared. Saves results.
-WITH released AS (SELECT CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
-    ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END AS held, mark_key, ordinality
+WITH released AS (
+    SELECT CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
+    ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END AS held, mark_key, mark, ordinality
     FROM (
         SELECT *
-        FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, result text, keep bigint, unanswered boolean, mark_key text)) WITH ORDINALITY member
+        FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, result text, keep bigint, unanswered boolean, mark_key text, mark text)) WITH ORDINALITY member
         ORDER BY 1, ordinality
-    ) m), unmarked AS (
+    ) m
+), unmarked AS (
     DELETE FROM "public".distlock_results
     WHERE key = ANY (ARRAY(SELECT mark_key
             FROM released
             WHERE held))
+    AND result = ANY (ARRAY(SELECT mark
+            FROM released
+            WHERE held))
+    RETURNING result
 )
-SELECT held, ordinality
+SELECT held, ordinality, mark = ANY (ARRAY(TABLE unmarked)) AS is_unmarked
 FROM released;
 
 -- release_share
@@ -669,7 +681,7 @@ WHERE NOT EXISTS (SELECT
     AND k.token = ANY ($3) OFFSET 0);
 
 -- status
--- Parameters: text[]. Planned each time.
+-- Parameters: text[], text. Planned each time.
 SELECT key, state, token, owner, mode, since, is_kept, CASE WHEN expires < 'infinity' THEN ceil(date_part('epoch', greatest(expires, clock_timestamp()) - clock_timestamp()) * 1000)::bigint END AS remaining
 FROM (SELECT DISTINCT unnest($1)) asked (name), LATERAL (
     SELECT l.key, 'holds' AS state, l.token, l.owner, 0 AS mode, l.fence / 1000 AS since, 0::bigint AS place, l.expires, CASE WHEN l.expires > now() OR l.token = '' OR l.xmax = 0 THEN false WHEN NOT EXISTS (SELECT
@@ -692,6 +704,7 @@ FROM (SELECT DISTINCT unnest($1)) asked (name), LATERAL (
     FROM "public".distlock_callers c
     WHERE c.key = asked.name
     AND c.state IN ('holds', 'waits')
+    AND ($2 IS NULL OR c.token IN ($2, $2 || '.revoked'))
     UNION ALL
     SELECT r.key, 'result', '', '', 0, 0, 0, r.expires, false
     FROM "public".distlock_results r

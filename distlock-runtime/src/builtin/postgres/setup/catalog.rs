@@ -19,7 +19,7 @@ pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 
 /// The version of `schema.sql`, which is stored as the comment on `distlock_locks`. Raise it with
 /// each change.
-pub(crate) const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 2;
 
 /// The advice for a table that can't be repaired automatically.
 pub(crate) const BEYOND_REPAIR: &str = "an automatic repair could lose data, so fix or drop the \
@@ -126,6 +126,16 @@ impl<'a> Catalog<'a> {
             ));
         }
         Ok(repairs)
+    }
+
+    /// Returns whether this version of distlock can use the schema as it is. Only older versions
+    /// call `distlock_clean`, so that function may be outdated.
+    pub(crate) fn is_usable(&self) -> Result<bool> {
+        let is_optional = |repair: &String| {
+            repair.starts_with("CREATE OR REPLACE FUNCTION public.distlock_clean(")
+                || repair.starts_with("COMMENT ")
+        };
+        Ok(self.repairs(Functions::Replace)?.iter().all(is_optional))
     }
 
     /// Returns whether the function exists with this body, apart from formatting.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
-use super::catalog::{Catalog, Functions};
+use super::catalog::Catalog;
 use super::{checks, index};
 use crate::builtin::Result;
 use crate::builtin::net::tls::Trust;
@@ -119,12 +119,12 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
         Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
     };
 
-    match catalog.repairs(Functions::Replace) {
-        Ok(repairs) if repairs.is_empty() => Finding::ok(
+    match catalog.is_usable() {
+        Ok(true) => Finding::ok(
             "tables",
             format!("all tables and functions are present in the `{schema}` schema"),
         ),
-        Ok(_) => Finding::error(
+        Ok(false) => Finding::error(
             "tables",
             format!("some tables or functions in the `{schema}` schema are missing or changed"),
             "run `migrate`",

@@ -63,7 +63,7 @@ END $$;\n\n"
 }
 
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
-/// schema is up to date.
+/// schema is [usable](Catalog::is_usable) as it is.
 pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     // Read the catalog with a short timeout first, so that a dead connection doesn't hold up the
     // calls that are waiting for this migration. If the read is merely slow, the attempt below
@@ -71,6 +71,9 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     let connection = pools.get(Purpose::Other).await?;
     let catalog = Catalog::read(&connection, schema, pools.target.connect_timeout).await;
     drop(connection);
+    let is_usable = catalog
+        .as_ref()
+        .is_ok_and(|catalog| matches!(catalog.is_usable(), Ok(true)));
     let repairs = catalog.and_then(|catalog| catalog.repairs(Functions::Replace));
     if repairs.is_ok_and(|repairs| repairs.is_empty()) {
         return Ok(());
@@ -83,6 +86,8 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
         }
         // The retry reads the catalog again, so it is safe even if the first attempt committed.
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
+        // An optional repair must not stop a program whose user doesn't own the functions.
+        Err(_) if is_usable => Ok(()),
         migrated => migrated,
     };
     migrated.map_err(explain)
@@ -158,7 +163,7 @@ mod tests {
         let checksum = Crc::<u32>::new(&CRC_32_ISO_HDLC).checksum(SCHEMA.as_bytes());
         assert_eq!(
             (VERSION, checksum),
-            (1, 0x3bf2_7db9),
+            (2, 0xc41d_3275),
             "raise `VERSION` once it was released, and write both numbers here"
         );
     }

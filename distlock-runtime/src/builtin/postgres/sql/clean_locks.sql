@@ -5,6 +5,11 @@
 -- set back. The scan uses the primary key, because an index on `expires` would slow down every
 -- acquisition.
 --
+-- A row also stays for as long as its key has a result. An acquisition looks for a result before it
+-- inserts a row, and relies on that `INSERT` failing if a holder has saved a result in between. The
+-- hour doesn't ensure this, because it counts from the start of a lock that was released. We look
+-- for the result again once the row is locked, because our snapshot may predate the save.
+--
 -- The cursor is a JSON array of two keys: the last key scanned, and the key at which the pass
 -- stops. The first batch chooses where to stop, because the pass might otherwise never finish while
 -- the application keeps creating higher keys. A batch may scan beyond that point, but the extra
@@ -24,7 +29,10 @@ pass AS (
         WHERE e.ctid = ANY (ARRAY(SELECT ctid FROM batch)) AND e.expires <= now() - interval '1 h'
             AND e.fence <= (date_part('epoch', now()) - 3600) * 1e6
             AND NOT EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = e.key OFFSET 0)
+            AND NOT EXISTS (SELECT FROM public.distlock_results r
+                WHERE r.key = e.key AND r.expires > now() OFFSET 0)
         FOR UPDATE SKIP LOCKED))
+        AND public.distlock_result(l.key) IS NULL
     RETURNING 1
 ), outcome AS (
     SELECT count(*) FILTER (WHERE key <= (SELECT last FROM pass)) AS seen,

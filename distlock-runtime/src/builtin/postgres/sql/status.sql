@@ -1,6 +1,9 @@
 -- Returns a row for each holder, waiter and result of the keys in $1, with the milliseconds
 -- `remaining` until it expires. Never waits for a row lock.
 --
+-- If $2 isn't null, callers with other tokens are left out. Otherwise, revoking thousands of readers
+-- one by one would read all of them each time.
+--
 -- `is_kept` means that a holder's lease has ended, but a transaction still has its row locked
 -- `FOR KEY SHARE`. Only `FOR UPDATE` conflicts with that row lock, so we check whether we can lock
 -- the row `FOR NO KEY UPDATE` but not `FOR UPDATE`. We skip the check if `xmax` is 0, which means
@@ -28,6 +31,7 @@ FROM (SELECT DISTINCT unnest($1)) asked (name), LATERAL (
             ELSE NOT EXISTS (SELECT FROM public.distlock_callers k
                 WHERE k.key = c.key AND k.token = c.token FOR UPDATE SKIP LOCKED) END
     FROM public.distlock_callers c WHERE c.key = asked.name AND c.state IN ('holds', 'waits')
+        AND ($2 IS NULL OR c.token IN ($2, $2 || '.revoked'))
     UNION ALL
     SELECT r.key, 'result', '', '', 0, 0, 0, r.expires, false FROM public.distlock_results r
     WHERE r.key = asked.name

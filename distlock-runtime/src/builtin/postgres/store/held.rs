@@ -31,7 +31,7 @@ use crate::builtin::postgres::errors::is_lock_timeout;
 use crate::builtin::postgres::pooling::pool::{Pool, Pooled, Renewals};
 use crate::builtin::postgres::pooling::pools::Purpose;
 use crate::builtin::postgres::queries::Values;
-use crate::builtin::postgres::queries::rows::column;
+use crate::builtin::postgres::queries::rows::{MaybeRow, column};
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError};
 use crate::types::options::COMMAND_TIMEOUT;
 
@@ -355,33 +355,27 @@ impl PostgresStore {
         }
 
         let mark = if result.is_some() { lock.mark } else { None };
-        let mark_key = mark.map(|mark| mark.key.as_str());
         let plain: Values<'_> = &[&lock.key, &lock.token, &result, &keep, &unanswered];
-        let unmarking: Values<'_> = &[
-            &lock.key,
-            &lock.token,
-            &result,
-            &keep,
-            &unanswered,
-            &mark_key,
-        ];
-        let (query, values) = match result {
-            Some(_) if mark.is_some() => (&self.queries.release_unmarking, unmarking),
-            Some(_) => (&self.queries.release_saving, plain),
-            None if lock.mode.is_shared() => (&self.queries.release_share, plain),
+        let unmarking = mark.map(|mark| [plain, &[&mark.key, &mark.text]].concat());
+        let query = match result {
+            Some(_) if mark.is_some() => &self.queries.release_unmarking,
+            Some(_) => &self.queries.release_saving,
+            None if lock.mode.is_shared() => &self.queries.release_share,
             // If callers in this process have had to wait recently, this lock probably has waiters
             // too, so use the query that is faster in that case.
-            None if self.waiters.wakeups.is_needed() => (&self.queries.release, plain),
-            None => (&self.queries.release_plain, plain),
+            None if self.waiters.wakeups.is_needed() => &self.queries.release,
+            None => &self.queries.release_plain,
         };
+        let values = unmarking.as_deref().unwrap_or(plain);
 
         let member = || {
             let mut object = json!({
                 "key": lock.key, "token": lock.token, "result": result, "keep": keep,
                 "unanswered": unanswered,
             });
-            if let (Some(mark_key), Value::Object(fields)) = (mark_key, &mut object) {
-                fields.insert("mark_key".to_owned(), mark_key.into());
+            if let (Some(mark), Value::Object(fields)) = (mark, &mut object) {
+                fields.insert("mark_key".to_owned(), mark.key.as_str().into());
+                fields.insert("mark".to_owned(), mark.text.as_str().into());
             }
             object
         };
@@ -394,13 +388,13 @@ impl PostgresStore {
         } else {
             Limits::reusing(time, Reuse::Shorter)
         };
-        let held = column(&self.pools.query_once(query, values, member, limits).await?)?;
+        let rows = self.pools.query_once(query, values, member, limits).await?;
         if let Some(mark) = mark
-            && held == [true]
+            && MaybeRow(rows.first()).get("is_unmarked")? == Some(true)
         {
             mark.confirm();
         }
-        Ok(held)
+        column(&rows)
     }
 }
 

@@ -8,22 +8,25 @@ use tokio::time::{Instant, sleep};
 use super::PostgresStore;
 use crate::base::clock::from_unix_millis;
 use crate::builtin::Result;
-use crate::builtin::postgres::queries::owner;
 use crate::builtin::postgres::queries::rows::{MaybeRow, column};
-use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, Store, StoreError, Waiter};
+use crate::builtin::postgres::queries::{Values, owner};
+use crate::store::{Holder, Lock, LockMode, LockStatus, SavedResult, StoreError, Waiter};
 
 /// How long to wait before trying again to revoke a holder whose row was locked.
 const PAUSE: Duration = Duration::from_millis(10);
 
 impl PostgresStore {
-    /// Returns the status of each key that has a holder, a waiter or a result, sorted by key.
+    /// Returns the status of each key that has a holder, a waiter or a result, sorted by key. If
+    /// there is a `token`, other readers, permit holders and waiters are left out.
     pub(super) async fn statuses(
         &self,
         keys: Vec<String>,
+        token: Option<&str>,
         time: Duration,
     ) -> Result<Vec<LockStatus>> {
         let mut by_key = BTreeMap::new();
-        for row in self.query(&self.queries.status, &[&keys], time).await? {
+        let values: Values<'_> = &[&keys, &token];
+        for row in self.query(&self.queries.status, values, time).await? {
             let row = MaybeRow(Some(&row));
             let key: String = row.get("key")?.unwrap_or_default();
             add_row(
@@ -36,8 +39,8 @@ impl PostgresStore {
         Ok(by_key.into_values().collect())
     }
 
-    /// Revokes the current holders of a lock, without affecting callers that acquire it in the
-    /// meantime. Returns the revoked holders, and any whose lock is held by an open transaction.
+    /// Revokes the holders of a lock. Returns the revoked holders, and any whose lock is held by an
+    /// open transaction.
     ///
     /// If there is a `token`, all other holders are ignored.
     pub(super) async fn revoke_holders(
@@ -45,58 +48,47 @@ impl PostgresStore {
         lock: Lock<'_>,
         token: Option<&str>,
     ) -> Result<Vec<Holder>> {
-        let mut holders = self.status(lock).await?.holders;
-        holders.retain(|holder| holder.matches(token));
-
         let deadline = Instant::now() + lock.timeout;
-        let mut pending = revocable(&holders);
-        let mut revoked = HashSet::new();
+        let mut done = Vec::new();
+        let mut missed = HashSet::new();
 
-        // `revoke.sql` skips any reader or permit holder whose row is locked, so revoking them all
-        // may take several attempts.
-        while !pending.is_empty() {
-            let tokens: Vec<_> = pending.iter().collect();
-            revoked.extend(column::<String>(
-                &self
-                    .query(&self.queries.revoke, &[&lock.key, &tokens], lock.timeout)
-                    .await?,
-            )?);
-            pending.retain(|token| !revoked.contains(token));
-            if pending.is_empty() {
-                break;
+        // `revoke.sql` doesn't return a holder whose row is locked, whose token has changed, or
+        // that was revoked by a request whose reply was lost. Only the status tells these apart.
+        loop {
+            let status = self.statuses(vec![lock.key.to_owned()], token, lock.timeout);
+            let mut holders = status.await?.pop().map_or_else(Vec::new, |it| it.holders);
+
+            // Once we have revoked a holder, leave alone the callers that acquire the lock later.
+            holders
+                .retain(|it| it.matches(token) && (done.is_empty() || missed.contains(&it.token)));
+            done.extend(holders.extract_if(.., |it| it.is_revoked || it.is_kept_by_transaction));
+            if holders.is_empty() {
+                return Ok(done);
             }
 
+            let tokens: Vec<_> = holders.iter().map(|holder| &holder.token).collect();
+            let rows = self
+                .query(&self.queries.revoke, &[&lock.key, &tokens], lock.timeout)
+                .await?;
+            let revoked = HashSet::<Option<String>>::from_iter(column(&rows)?);
+            done.extend(holders.extract_if(.., |holder| {
+                holder.is_revoked = revoked.contains(&holder.token);
+                holder.is_revoked
+            }));
+
+            missed = holders.into_iter().map(|holder| holder.token).collect();
+            if missed.is_empty() {
+                return Ok(done);
+            }
             if Instant::now() > deadline {
                 return Err(StoreError::unanswered(
-                    "some holders were not revoked, because other transactions kept their rows \
-                     locked until the request timed out",
+                    "some holders were not revoked, because other transactions kept locking or \
+                     changing their rows until the request timed out",
                 ));
             }
             sleep(PAUSE).await;
-
-            // Forget the holders that have released the lock meanwhile.
-            pending = &pending & &revocable(&self.status(lock).await?.holders);
         }
-
-        for holder in &mut holders {
-            holder.is_revoked |= holder
-                .token
-                .as_ref()
-                .is_some_and(|token| revoked.contains(token));
-        }
-        holders.retain(|holder| holder.is_revoked || holder.is_kept_by_transaction);
-        Ok(holders)
     }
-}
-
-/// Returns the holders' tokens, except for locks that are already revoked or are held by a
-/// transaction.
-fn revocable(holders: &[Holder]) -> HashSet<String> {
-    holders
-        .iter()
-        .filter(|holder| !holder.is_revoked && !holder.is_kept_by_transaction)
-        .filter_map(|holder| holder.token.clone())
-        .collect()
 }
 
 /// Adds a row of `status.sql` to a status, as a result, a waiter or a holder.
