@@ -157,23 +157,12 @@ impl Request {
     }
 
     /// Returns the longest time that the call would back off if its next attempt is refused, or
-    /// `None` if that attempt shouldn't reserve the keys, for example because it is the last.
+    /// `None` if that attempt is the last.
     pub(crate) fn next_try(&self) -> Option<Duration> {
         let Settings { retry, backoff, .. } = self.settings;
         let attempt = self.attempts() + 1;
-        let skips = self.keys.len() > 1 && skips_reservation(attempt, retry);
-        (attempt <= retry && !skips).then(|| backoff.max_pause_after(attempt))
+        (attempt <= retry).then(|| backoff.max_pause_after(attempt))
     }
-}
-
-/// Returns whether a call with several keys should make this attempt without reserving them.
-///
-/// With long pauses, keys that were first reserved at different times could take turns forever,
-/// because each has its own cooldown. Skipping two of every ten attempts lets the cooldowns end, so
-/// that the next attempt reserves the keys together. That only helps if a retry follows it.
-fn skips_reservation(attempt: u32, retry: u32) -> bool {
-    let last_of_ten = attempt.div_ceil(10).saturating_mul(10);
-    last_of_ten - attempt < 2 && last_of_ten < retry
 }
 
 impl fmt::Debug for Request {
@@ -465,25 +454,5 @@ impl<'a> Deref for Locks<'a> {
             Locks::One(one) => one,
             Locks::Several(several) => several,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::skips_reservation;
-
-    #[test]
-    fn a_call_skips_reservations_only_if_it_can_reserve_again_afterwards() {
-        let skipped = |retry| -> Vec<u32> {
-            let attempts = 1..=retry + 1;
-            attempts
-                .filter(|&attempt| skips_reservation(attempt, retry))
-                .collect()
-        };
-
-        assert!(skipped(10).is_empty());
-        assert_eq!(skipped(11), [9, 10]);
-        assert_eq!(skipped(20), [9, 10]);
-        assert_eq!(skipped(21), [9, 10, 19, 20]);
     }
 }

@@ -9,6 +9,7 @@ tests![
     readers_do_not_starve_writers(Shared),
     readers_do_not_starve_a_writer_that_needs_two_keys(Shared),
     readers_do_not_starve_a_writer_whose_keys_were_reserved_at_different_times(Shared),
+    readers_do_not_starve_a_two_key_writer_with_short_pauses(Shared),
     retrying_writer_does_not_starve_readers(Shared),
     a_lock_reserved_by_a_retrying_writer_rejects_readers_until_the_reservation_expires(Shared),
     a_retrying_caller_that_has_reserved_the_lock_goes_ahead_of_queued_waiters(Shared, Queue),
@@ -59,8 +60,9 @@ fn every(millis: u64) -> Backoff {
     Backoff::new(pause, pause).unwrap()
 }
 
-/// Returns a request for the keys `a` and `b` that retries with the longest default pause.
-fn two_key_writer(cx: &Context) -> LockRequest {
+/// Returns a request for the keys `a` and `b` that retries every `millis` milliseconds, for about
+/// 50 s.
+fn two_key_writer(cx: &Context, millis: u32) -> LockRequest {
     let request = cx.locks.lock_all(["a", "b"]);
     // Use `wait` on Redis Cluster, as `docs/reference/limits.md` advises, because a cluster can't
     // reserve keys in two slots together.
@@ -68,7 +70,7 @@ fn two_key_writer(cx: &Context) -> LockRequest {
     if address.is_some_and(|(url, _)| url.contains("cluster://")) {
         request.wait(LONG)
     } else {
-        request.backoff(every(800)).retry(60)
+        request.backoff(every(millis.into())).retry(48_000 / millis)
     }
 }
 
@@ -78,7 +80,7 @@ fn two_key_writer(cx: &Context) -> LockRequest {
 async fn readers_do_not_starve_a_writer_that_needs_two_keys(cx: &Context) {
     let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20));
     let first = hold(reader("a")).await;
-    let writer = start(hold(two_key_writer(cx)).boxed()).await;
+    let writer = start(hold(two_key_writer(cx, 800)).boxed()).await;
     until("a refused reader", async || {
         reader("a").run(returns(1)).await.is_err()
     })
@@ -101,7 +103,18 @@ async fn readers_do_not_starve_a_writer_whose_keys_were_reserved_at_different_ti
 
     let relays =
         async { tokio::join!(relay(first, || reader("a")), relay(second, || reader("b"))) };
-    poll_until(relays, hold(two_key_writer(cx))).await;
+    poll_until(relays, hold(two_key_writer(cx, 800))).await;
+}
+
+/// The readers only leave after they have been refused for longer than the writer's pause. The
+/// attempts that ask for no reservation must therefore leave the existing one in place.
+async fn readers_do_not_starve_a_two_key_writer_with_short_pauses(cx: &Context) {
+    let reader = |key| Read.of(cx.other.lock(key)).backoff(every(20)).retry(4);
+    let (first, second) = (hold(reader("a")).await, hold(reader("b")).await);
+
+    let relays =
+        async { tokio::join!(relay(first, || reader("a")), relay(second, || reader("b"))) };
+    poll_until(relays, hold(two_key_writer(cx, 10))).await;
 }
 
 async fn retrying_writer_does_not_starve_readers(cx: &Context) {

@@ -57,7 +57,6 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Tries to acquire every key. If only some of the keys are acquired, releases them again.
     async fn acquire_or_undo(&self, locks: &[Lock<'_>]) -> Result<Acquired> {
-        self.observations.align_cooldowns(locks);
         let decisions = join_all(
             locks
                 .iter()

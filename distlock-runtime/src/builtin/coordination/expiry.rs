@@ -19,7 +19,6 @@ use std::time::Duration;
 use super::{EntryState, Node, rules};
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
-use crate::store::Lock;
 
 /// The remaining time that we report for another client's node, which has no ttl. This value never
 /// counts down.
@@ -109,19 +108,6 @@ impl Observations {
         !cooldowns.contains_key(key)
     }
 
-    /// Applies the longest cooldown among a call's keys to all of those keys. Otherwise, the keys
-    /// could be reserved at different times, and might never all be free at the same moment.
-    pub(super) fn align_cooldowns(&self, locks: &[Lock<'_>]) {
-        let mut cooldowns = self.cooldowns.lock();
-        if let Some(&end) = locks
-            .iter()
-            .filter_map(|lock| cooldowns.get(lock.key))
-            .max()
-        {
-            cooldowns.extend(locks.iter().map(|lock| (lock.key.to_owned(), end)));
-        }
-    }
-
     /// Removes old observations and expired cooldowns.
     pub(super) fn forget_old(&self, now: Time) {
         self.by_key
@@ -151,6 +137,7 @@ impl Observation {
 mod tests {
     use super::*;
     use crate::builtin::coordination::Entry;
+    use crate::store::Lock;
 
     const SECOND: Duration = Duration::from_secs(1);
 

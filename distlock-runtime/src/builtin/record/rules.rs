@@ -30,7 +30,7 @@
 //!   renewals fail.
 //! - Only a holder can save a result. There are two exceptions, both of which require that the key
 //!   has no holder: saving a late result when the key has no result yet, and replacing the result
-//!   by compare-and-swap.
+//!   by compare-and-swap. A renewal never replaces a result with a different one.
 //! - Each fencing token exceeds the previous one by at least [`FencingToken::STEP`], and is never
 //!   less than the current time.
 
@@ -130,36 +130,10 @@ pub(crate) fn acquire(records: &mut [Record], locks: &[Lock<'_>], now: Now) -> A
         return grant(records, locks, now);
     };
 
-    reserve_together(records, locks, now);
-    Acquired::Refused(refusal)
-}
-
-/// Reserves the keys of a refused call, without outlasting a reservation that one of them already
-/// has. Otherwise, the keys could take turns being reserved and never all be free at the same time.
-fn reserve_together(records: &mut [Record], locks: &[Lock<'_>], now: Now) {
-    let is_unreserved = |record: &Record| record.waiters().count() == record.queue.len();
-    let existing = records.iter().zip(locks).find_map(|(record, lock)| {
-        let admits_us = |entry: &&Caller| entry.reserves() && entry.mode.is_like(lock.mode);
-        record.queue.iter().find(admits_us)
-    });
-
-    // Some keys may already be reserved, either by another caller or because a conflict interrupted
-    // our writes. In that case, reserve the others for the time that this reservation has left.
-    let max_pause = match existing {
-        Some(entry) => entry
-            .until
-            .saturating_since(now.time)
-            .saturating_sub(RETRY_SLACK),
-        None if records.iter().all(is_unreserved) => Duration::MAX,
-        // One of the keys is cooling down or is reserved for another mode.
-        None => return,
-    };
-
     for (record, lock) in records.iter_mut().zip(locks) {
-        if is_unreserved(record) {
-            record.reserve(lock, lock.reserved_pause().min(max_pause), now);
-        }
+        record.reserve(lock, now);
     }
+    Acquired::Refused(refusal)
 }
 
 /// Adds the caller as a holder of every lock. [`Record::refusal`] must have returned `None` for
@@ -337,7 +311,7 @@ impl Record {
         }
     }
 
-    /// Extends a holder's lease, and saves the lock's result if it has one.
+    /// Extends a holder's lease, and saves the lock's result unless the key has a different one.
     pub(crate) fn renew(&mut self, lock: &Lock<'_>, now: Now) -> Result<Renewed, StoreError> {
         match self.holder(lock).map(|holder| holder.role) {
             Some(CallerRole::Holds) => {
@@ -346,6 +320,13 @@ impl Record {
             // A revoked holder can't extend its lease, but can still save its result.
             Some(_) if lock.save.is_none() => return Err(StoreError::revoked()),
             _ => {}
+        }
+
+        // Nested calls share a token, so a delayed save could overwrite a later call's result.
+        if let (Some(_), Some(save), Some(saved)) = (self.holder(lock), lock.save, &self.result)
+            && *saved.text != *save.result
+        {
+            return Ok(Renewed::Extended);
         }
 
         Ok(if self.save(lock, now) {
@@ -493,12 +474,14 @@ impl Record {
     /// Reserves the key for a caller that retries within `pause`, if the lock is currently shared
     /// in a different mode. The holders' leases could overlap indefinitely, so without a
     /// reservation the lock might never become free.
-    fn reserve(&mut self, lock: &Lock<'_>, pause: Duration, now: Now) {
+    fn reserve(&mut self, lock: &Lock<'_>, now: Now) {
+        let pause = lock.reserved_pause();
+        let is_unreserved = self.waiters().count() == self.queue.len();
         let is_shared = self
             .holders
             .iter()
             .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
-        if is_shared && !pause.is_zero() {
+        if is_shared && is_unreserved && !pause.is_zero() {
             for (token, time) in [
                 ("reservation", pause + RETRY_SLACK),
                 (COOLDOWN, 2 * pause + RETRY_SLACK),

@@ -196,6 +196,6 @@ fn a_conflict_does_not_leave_only_one_of_two_keys_reserved() {
     rules::acquire(&mut records, &writer, after(10));
 
     let [first, second] = records.map(|record| record.queue.first().map(|entry| entry.until));
-    assert!(first.is_some(), "the first key isn't reserved");
-    assert_eq!(second, first, "the reservations must expire together");
+    assert_eq!(first, Some(after(1_050).time), "the first key");
+    assert_eq!(second, Some(after(1_060).time), "the second key");
 }

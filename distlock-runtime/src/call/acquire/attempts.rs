@@ -22,6 +22,9 @@ pub(super) const MAX_PAUSE: Duration = Duration::from_millis(300);
 /// How long a polling call asks the store to reserve the lock. This covers a pause and its jitter.
 const MAX_RESERVATION: Duration = Duration::from_secs(1);
 
+/// How long a reservation and its cooldown last beyond twice the pause that the call asked for.
+const RESERVATION_SLACK: Duration = Duration::from_millis(250);
+
 /// The minimum timeout for a first attempt after an idle period, even if the call's `wait` is
 /// shorter. The store's client may have to log in again or rediscover the nodes.
 const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
@@ -33,18 +36,13 @@ impl Acquiring<'_> {
         let request = self.request();
         let mut pauses = None;
         let mut asked = self.started;
+        let mut cooldown_end = asked;
 
         loop {
             let admitted = self.admit(None).await?;
-            let refused = match self
-                .claim
-                .acquire(
-                    admitted,
-                    request.settings.command_timeout,
-                    request.next_try(),
-                )
-                .await
-            {
+            let next_try = request.next_try().filter(|_| asked >= cooldown_end);
+            let timeout = request.settings.command_timeout;
+            let refused = match self.claim.acquire(admitted, timeout, next_try).await {
                 Ok(lease) => return Ok(lease),
                 Err(refused) => refused,
             };
@@ -53,6 +51,14 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
             refused.report(self.acquisition);
+
+            // Each key has its own cooldown after a reservation. If the call asked again before all
+            // of them had ended, its keys could take turns being reserved, and never all be free.
+            if let Some(pause) = next_try
+                && request.keys.len() > 1
+            {
+                cooldown_end = Time::after(2 * pause.min(MAX_RESERVATION) + RESERVATION_SLACK);
+            }
 
             let pause = pauses
                 .get_or_insert_with(|| request.settings.backoff.pauses())
@@ -96,8 +102,8 @@ impl Acquiring<'_> {
 
     /// Retries a failed first attempt until the store replies.
     ///
-    /// The retries use the same token. With a new token, the call could end up waiting for a lock
-    /// that its own delayed request had acquired.
+    /// The retries use the same token, unless the store rolled an attempt back. With a new token,
+    /// the call could end up waiting for a lock that its own delayed request had acquired.
     async fn repeat_until_answered(
         &mut self,
         mut failure: Refused,

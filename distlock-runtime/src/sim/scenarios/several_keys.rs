@@ -23,6 +23,8 @@ struct Recorder {
     /// Whether the store reports every multi-key request as busy.
     refuses_several: AtomicBool,
     requests: Mutex<Vec<String>>,
+    /// For each attempt, `R` if it asked for a reservation, and `-` otherwise.
+    reservations: Mutex<String>,
 }
 
 impl Recorder {
@@ -32,6 +34,7 @@ impl Recorder {
             is_atomic,
             refuses_several: AtomicBool::new(false),
             requests: Mutex::default(),
+            reservations: Mutex::default(),
         });
         let builder = LockManager::builder().store(recorder.clone());
         (builder.build().await.unwrap(), recorder)
@@ -59,6 +62,8 @@ impl Store for Recorder {
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         let keys = locks.iter().map(|lock| lock.key).collect();
         self.requests.lock().unwrap().push(keys);
+        let letter = locks[0].next_try.map_or('-', |_| 'R');
+        self.reservations.lock().unwrap().push(letter);
 
         if locks.len() > 1 && self.refuses_several.load(Ordering::Relaxed) {
             let refusal = Refusal::by("leftover", ms(30_000));
@@ -247,4 +252,20 @@ fn a_multi_key_call_backs_off_between_attempts_until_its_deadline() {
         let rounds = recorder.requests().matches("abc").count();
         assert!((10..30).contains(&rounds), "{rounds} rounds");
     });
+}
+
+/// With pauses of 800 to 850 ms, a reservation and its cooldown last for 1,950 ms.
+#[test]
+fn a_multi_key_call_asks_for_no_reservation_until_its_last_one_has_cooled_down() {
+    for (keys, expected) in [(&["a", "b"][..], "R--R--R--"), (&["a"], "RRRRRRRR-")] {
+        scenario(async |other, store| {
+            let (locks, recorder) = Recorder::start(&store, true).await;
+            let _holder = other.lock("a").acquire().await.unwrap();
+
+            let backoff = crate::Backoff::from_millis(800, 800);
+            let request = locks.lock_all(keys.iter().copied()).backoff(backoff);
+            assert!(request.retry(8).acquire().await.unwrap_err().is_busy());
+            assert_eq!(*recorder.reservations.lock().unwrap(), expected);
+        });
+    }
 }
