@@ -12,6 +12,7 @@ mod kubernetes;
 mod zookeeper;
 #[cfg(any(feature = "etcd", feature = "kubernetes"))]
 mod forget;
+mod shared_token;
 mod shutdown;
 
 use std::io::{BufRead, BufReader, Write};

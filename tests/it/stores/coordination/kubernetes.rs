@@ -43,6 +43,16 @@ async fn locking_logins_and_cleanup_work_against_a_real_api_server() {
     Box::pin(forgetting).await;
 }
 
+#[tokio::test]
+async fn sweeps_and_retries_spare_what_is_still_in_use() {
+    let cluster = Kubernetes::start().await;
+    cluster.create_namespace("shop").await;
+    a_sweep_spares_a_lease_with_a_finalizer(&cluster).await;
+
+    let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
+    shared_token::a_retried_save_spares_a_newer_result(&cluster.admin_address, url_at).await;
+}
+
 /// Runs the checks that count requests. They need the flow control API of Kubernetes 1.29.
 async fn check_the_load(cluster: &Kubernetes) {
     let version = cluster.request("GET", "/version", None).await.unwrap();
@@ -250,6 +260,36 @@ async fn a_refused_deletion_stops_no_sweep(cluster: &Kubernetes) {
         cluster.leases("litter").await.len() == 1
     })
     .await;
+}
+
+/// A deleted Lease remains usable until its finalizer is removed, and then vanishes along with its
+/// holder and its result.
+async fn a_sweep_spares_a_lease_with_a_finalizer(cluster: &Kubernetes) {
+    let create_expired = async |name: &str, finalizers: &[&str]| {
+        let metadata = json!({
+            "name": name,
+            "finalizers": finalizers,
+            "labels": { "app.kubernetes.io/managed-by": "distlock" },
+            "annotations": { "distlock/expires": "2001-01-01T00:00:00Z" },
+        });
+        let lease = json!({ "metadata": metadata, "spec": {} });
+        cluster.create(&leases_path("shop"), lease).await;
+    };
+    create_expired("finalized", &["example.com/backup"]).await;
+
+    // A sweep sends its deletions concurrently, so wait for several sweeps.
+    let mut managers = Vec::new();
+    for _ in 0..3 {
+        create_expired("plain", &[]).await;
+        managers.push(connect(cluster.url("shop")).await);
+        eventually("the sweep", async || {
+            lease(cluster, "shop", "plain").await.is_none()
+        })
+        .await;
+    }
+
+    let found = lease(cluster, "shop", "finalized").await.unwrap();
+    assert!(found["metadata"]["deletionTimestamp"].is_null(), "{found}");
 }
 
 async fn logins_rotate_and_refusals_name_their_fix(cluster: &Kubernetes) {

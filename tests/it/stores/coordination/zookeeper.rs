@@ -1,5 +1,6 @@
 mod batches;
 mod sweeps;
+mod versions;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -73,6 +74,25 @@ async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lo
         format!("zookeeper://{address}?session_timeout=600")
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_shutdown_spares_the_winning_retry_of_another_lock_manager() {
+    let (server, _) = shared().await;
+    let url_at = |address: &str| format!("zookeeper://{address}?session_timeout=600");
+    shared_token::a_shutdown_spares_a_winning_retry(&server.addresses[0], url_at).await;
+}
+
+#[tokio::test]
+async fn a_retried_save_spares_a_newer_result() {
+    let (server, _) = shared().await;
+    // Create the result's folder, so that the first request of the save succeeds.
+    let client = server.client().await;
+    let created = client.mkdir("/distlock/%results/23", &PERSISTENT).await;
+    created.unwrap();
+
+    let url_at = |address: &str| format!("zookeeper://{address}?session_timeout=600");
+    shared_token::a_retried_save_spares_a_newer_result(&server.addresses[0], url_at).await;
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Tests the long-lived etcd leases to which at-most-once calls attach their in-progress markers.
 //! Such a lease must be revoked once it has no keys left, and never earlier.
 
+use harness::proxy::Way;
 use serde_json::Value;
 use tokio::time::sleep;
 
@@ -101,4 +102,44 @@ async fn shutdown_waits_for_the_background_cleanup_to_finish() {
     let etcd = Options::single("").start().await;
     let url_at = |address: &str| format!("etcd://{address}");
     shutdown::waits_for_the_sweep(&etcd.addresses[0], url_at, "%leases/revocable0").await;
+}
+
+/// Waits until the timer of the current hour has a lease, and returns the lease's ID.
+async fn lease_of_the_timer(etcd: &Etcd) -> String {
+    let find = async || {
+        let mut leases = etcd.leases().await.into_iter();
+        leases.find(|lease| lease.keys == ["lock:%hour"])
+    };
+    eventually("the timer", async || find().await.is_some()).await;
+    find().await.unwrap().id
+}
+
+/// If the timer's lease started before the hour was counted, a delay in between would shorten the
+/// hour, and leases with results would be revoked too early.
+#[tokio::test]
+async fn the_timer_of_an_hour_starts_after_the_hour_is_counted() {
+    let etcd = Options::single("").start().await;
+    let proxy = Proxy::start_before(etcd.addresses[0].clone(), free_port()).await;
+
+    // The first request reads the counter, and the second advances it.
+    proxy.arm("%hours", 1, Trip::Hold(Way::Requests));
+    let locks = builder(format!("etcd://{}", proxy.address()));
+    let _locks = locks.build_lazy().unwrap();
+    proxy.tripped(1).await;
+    let earlier = etcd.leases().await;
+    proxy.pass();
+
+    let timer = lease_of_the_timer(&etcd).await;
+    assert!(earlier.iter().all(|lease| lease.id != timer));
+}
+
+#[tokio::test]
+async fn a_new_process_starts_the_timer_of_a_process_that_has_exited() {
+    let etcd = Options::single("").start().await;
+    etcd.put("lock:%hour", "").await;
+
+    let _locks = connect(etcd.url()).await;
+    lease_of_the_timer(&etcd).await;
+    let counter = etcd.list("lock:%hours").await;
+    assert!(counter.is_empty(), "another hour was counted");
 }
