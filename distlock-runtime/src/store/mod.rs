@@ -206,9 +206,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// A renewal never creates a lock. If a lock has a result to [`save`](Lock::save), the store
     /// saves it in the same step. See also [`Save::late`].
     ///
-    /// If the key already has a different result, a renewal should keep that result and still
-    /// report [`Renewed::Extended`] to the holder. Nested calls share a token, so a delayed renewal
-    /// could otherwise overwrite the result of a later call.
+    /// A renewal that reaches the server late shouldn't overwrite a different result. Comparing the
+    /// token isn't enough to prevent this, because nested calls share a token.
     ///
     /// Call `answer` with each lock's index and outcome as soon as the outcome is known. If you
     /// don't call `answer` for a lock, distlock retries its renewal.

@@ -1,5 +1,6 @@
 //! Tests that a function's result isn't lost once the function has finished.
 
+use distlock::store::{Lock, Save};
 use harness::proxy::Way;
 
 use super::idempotent::replay;
@@ -10,6 +11,7 @@ tests![
     a_call_does_not_report_its_lock_as_lost_if_the_watchdog_released_it_first(Results),
     result_is_saved_after_the_lock_is_lost(Results),
     late_result_is_discarded_if_another_call_holds_the_lock(Results),
+    delayed_save_does_not_overwrite_the_result_of_a_later_nested_call(Results),
     result_is_saved_over_a_slow_link(Results, Proxies)
 ];
 
@@ -80,6 +82,47 @@ async fn late_result_is_discarded_if_another_call_holds_the_lock(cx: &Context) {
     lost(first.finish().await);
     assert_eq!(rival.finish().await.unwrap(), 8);
     assert_eq!(replay(cx.locks.lock("k")).await.unwrap(), 8);
+}
+
+/// A nested call saves its result with a renewal of the outer call's lock. The test sends a second
+/// copy of that renewal after another nested call has saved a result with the same token.
+async fn delayed_save_does_not_overwrite_the_result_of_a_later_nested_call(cx: &Context) {
+    // On these stores, a save compares the version of the holder's entry, which the later save has
+    // changed. A call to `Store::renew` would send a new request rather than a delayed copy.
+    let url = cx.fixture.address(&cx.namespace).unwrap_or_default().0;
+    if ["etcd", "zookeeper", "kubernetes"]
+        .iter()
+        .any(|scheme| url.starts_with(scheme))
+    {
+        return;
+    }
+
+    let store = cx.locks.store();
+    under(cx.locks.lock("k").ttl(TTL), async {
+        let lease = Lease::current().unwrap();
+        let mut lock = Lock::new("k", lease.token(), TTL);
+        (lock.owner, lock.timeout) = ("ours", LONG);
+
+        pay(cx.locks.lock("k"), returns(1)).await.unwrap();
+        let first = store.result(lock).await.unwrap().unwrap();
+        assert!(cx.other.forget("k").await.unwrap());
+        assert_eq!(pay(cx.locks.lock("k"), returns(2)).await.unwrap(), 2);
+
+        lock.save = Some(Save {
+            result: &first,
+            keep: TTL,
+            late: true,
+        });
+
+        // Poll the request only once, because nobody acts on the reply to a delayed request.
+        let locks = [lock];
+        let mut late = store.renew(&locks, &|_, _| ());
+        let _ = (&mut late).now_or_never();
+        let saved = store.result(locks[0]).await.unwrap().unwrap();
+        assert_ne!(saved, first, "the newer result was overwritten");
+    })
+    .await;
+    assert_eq!(replay(cx.other.lock("k")).await.unwrap(), 2);
 }
 
 /// On a slow link, saving a result can take several round trips and time out, even though renewals
