@@ -94,12 +94,13 @@ impl StoreError {
         StoreError::new(Kind::Interrupted, text)
     }
 
-    /// Creates an error for a failed acquisition whose rollback is unconfirmed: the store sent a
-    /// release, but received no response.
+    /// Creates an error for a failed acquisition that the store has rolled back, or tried to.
     ///
-    /// The release may still be in flight, so distlock retries with a new token that the release
-    /// can't affect. A store may need to undo an attempt if, for example, the servers of a cluster
-    /// granted only some of the requested locks.
+    /// A copy of the rollback's release may still be in flight, even if the store has received a
+    /// response, so distlock retries with a new token that the release can't affect. A store may
+    /// need to undo an attempt if, for example, the servers of a cluster granted only some of the
+    /// requested locks. If another caller holds one of several locks, return a
+    /// [`Refusal`](super::Refusal) instead, which also makes distlock use a new token.
     pub fn unsettled(text: impl Into<String>) -> StoreError {
         StoreError::new(Kind::Unsettled, text)
     }
@@ -247,12 +248,13 @@ impl StoreError {
         self
     }
 
-    /// Marks the error as unsettled, so that the next attempt uses a new token.
-    pub(crate) fn into_unsettled(self) -> StoreError {
-        StoreError {
-            kind: Kind::Unsettled,
-            ..self
+    /// Marks a transient error as unsettled, so that distlock releases the locks and retries with a
+    /// new token. Other errors aren't retried, and are left unchanged.
+    pub(crate) fn into_unsettled(mut self) -> StoreError {
+        if self.is_transient() {
+            self.kind = Kind::Unsettled;
         }
+        self
     }
 
     /// Adjusts the error of a retry whose first request went unanswered. The first request may have

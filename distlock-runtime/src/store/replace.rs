@@ -75,6 +75,9 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
         late: false,
     };
 
+    // After a transient error, the request may have set the lock, so distlock has to release it.
+    let unsettled = StoreError::into_unsettled;
+
     if replacement.old.is_none() {
         if create(store, lock, save).await.map_err(unsettled)? {
             return Ok(None);
@@ -159,14 +162,4 @@ pub(crate) async fn last_answer<S: Store + ?Sized, T: Send>(
     )));
     send(store, locks, &|_, answer| *last.lock() = answer).await;
     last.into_inner()
-}
-
-/// Converts a transient error to an unsettled one, so that distlock releases the lock that the
-/// request may have set.
-fn unsettled(error: StoreError) -> StoreError {
-    if error.is_transient() {
-        error.into_unsettled()
-    } else {
-        error
-    }
 }

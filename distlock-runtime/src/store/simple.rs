@@ -72,10 +72,11 @@ where
                         ..refusal
                     }))
                 }
-                (answer, Rollback::Settled) => answer,
                 // An unsettled error makes distlock release the locks again and retry with a new
                 // token. If the retry reused the token, a release that is still in flight could
-                // free the retry's locks.
+                // free the retry's locks. Even an answered release may have been sent twice.
+                (Err(error), Rollback::Settled) if index > 0 => Err(error.into_unsettled()),
+                (answer, Rollback::Settled) => answer,
                 (Ok(_), _) => Err(StoreError::unsettled(
                     "the store didn't confirm that the call's other locks were released",
                 )

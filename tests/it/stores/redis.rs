@@ -30,6 +30,7 @@ mod redis_6;
 mod redlock;
 mod renewal;
 mod replicas;
+mod rollbacks;
 mod runtimes;
 mod secrets;
 pub(crate) mod sentinel;

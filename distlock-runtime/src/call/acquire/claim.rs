@@ -5,9 +5,10 @@
 //! unsettled claim is dropped, the watchdog releases its token. This ensures that the lock is
 //! released even if the call is cancelled or the reply is lost.
 //!
-//! A retry uses the same token, so that the store can recognize a lock that an earlier attempt
-//! acquired. Once a token has been released, it is never used again, because a delayed release
-//! request could release the new lock.
+//! A retry normally uses the same token, so that the store can recognize a lock that an earlier
+//! attempt acquired. However, a token that was sent in a release is never used again, because a
+//! delayed copy of that release could free the new lock. The claim therefore takes a new token after
+//! every attempt that the store may have rolled back, even if the rollback succeeded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -229,12 +230,24 @@ impl Claim {
         // be in flight.
         self.is_unsettled = was_unsettled || is_unsettled;
 
-        // Switch to a new token. A release of the old token may still be in flight, and could
-        // otherwise release the lock that the next attempt acquires.
-        if matches!(&refused, Refused::Failed(error) if error.is_unsettled()) {
+        if self.may_be_rolled_back(&refused) {
             self.replace(Acquisition::new(self.acquisition.request.clone()));
         }
         Err(refused)
+    }
+
+    /// Returns whether the store may have sent a release for this token during a failed attempt.
+    fn may_be_rolled_back(&self, refused: &Refused) -> bool {
+        let keys = &self.acquisition.request.keys;
+        match refused {
+            Refused::Failed(error) => error.is_unsettled(),
+            // A refusal doesn't say whether the store had to release the call's other locks.
+            Refused::Held(_) if keys.len() > 1 => {
+                let shard = self.engine.store.shard(keys.first().as_str());
+                !shard.is_some_and(|shard| shard.acquires_atomically)
+            }
+            Refused::Held(_) | Refused::Late | Refused::Done(_) => false,
+        }
     }
 
     /// Returns the mark to send with the next request. Only the call's first request carries a

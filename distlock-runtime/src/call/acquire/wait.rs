@@ -183,7 +183,11 @@ impl Acquiring<'_> {
             let grant = match answer.map(granted) {
                 Some(Ok(grant)) => grant,
                 Some(Err(Refused::Failed(error))) if error.is_unsettled() => {
+                    let breaker = &engine.admission().breaker;
+                    breaker.record(&request.keys, Some(&error));
+                    queue.failed(&error);
                     self.acquisition.reporter().failed(&error);
+
                     // A release of this token may still be in flight, so discard the token and
                     // queue again with a new one.
                     drop(ended);

@@ -159,7 +159,6 @@ impl Acquiring<'_> {
         self.claim
             .replace(Acquisition::of_parts(request.clone(), all));
 
-        let mut is_rolled_back = false;
         loop {
             let refused = match self
                 .try_acquire(self.deadline_for_an_answer(), None)
@@ -174,9 +173,13 @@ impl Acquiring<'_> {
                 return Err(self.give_up(refused));
             }
 
-            // The cleanup after an unanswered or unsettled request releases the parts too. Check the
-            // store again, because it may have discovered during the request that it has shards.
-            let keeps_parts = !is_rolled_back && !self.claim.is_unsettled && self.may_try_early();
+            // A rollback releases the parts too, and gives the claim a new token. The cleanup after
+            // an unanswered request also releases them.
+            let is_claimed = |part: &LockGuard| {
+                let token = part.lease().acquisition().token();
+                self.claim.acquisition.has_token(token)
+            };
+            let keeps_parts = !self.claim.is_unsettled && parts.iter().all(is_claimed);
             if let Refused::Held(refusal) = &refused
                 && keeps_parts
                 && refusal.index >= parts.len()
@@ -190,7 +193,6 @@ impl Acquiring<'_> {
                 return Ok(Together::StartOver);
             }
 
-            is_rolled_back |= matches!(&refused, Refused::Failed(error) if error.is_unsettled());
             self.call.engine.pause(RETRY_PAUSE).await?;
         }
     }

@@ -177,14 +177,18 @@ impl<S: Servers> RedisStore<S> {
     }
 
     /// Rolls back a failed acquisition by releasing the locks in `taken`. Normally returns the
-    /// acquisition's original outcome, `refused`. If any release can't be confirmed, returns
-    /// `StoreError::unsettled` to report that some locks may still be held.
+    /// acquisition's original outcome, `refused`. An error becomes unsettled, so that a retry uses
+    /// a new token. If any release can't be confirmed, returns `StoreError::unsettled` to report
+    /// that some locks may still be held.
     async fn roll_back<'a>(
         &self,
         taken: impl Iterator<Item = &'a Part<'a>>,
         refused: Result<AcquireReply>,
     ) -> Result<AcquireReply> {
         let taken: Vec<Lock<'_>> = taken.flat_map(|slot| &slot.locks).copied().collect();
+        if taken.is_empty() {
+            return refused;
+        }
 
         let left = AtomicUsize::new(taken.len());
         let count = |_, released: Result<Released>| {
@@ -194,7 +198,7 @@ impl<S: Servers> RedisStore<S> {
         };
         self.release(&taken, &count).await;
         if left.into_inner() == 0 {
-            return refused;
+            return refused.map_err(StoreError::into_unsettled);
         }
 
         let (text, index) = match &refused {

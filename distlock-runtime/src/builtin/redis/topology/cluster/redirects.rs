@@ -61,6 +61,10 @@ pub(super) enum Redirect {
 impl Redirect {
     /// Returns the redirect in an error, if there is one.
     pub(super) fn of(error: &StoreError) -> Option<Redirect> {
+        // The request's token has been released, so the request must not be resent.
+        if error.is_unsettled() {
+            return None;
+        }
         if error.is(Cause::LockIsHere) {
             return Some(Redirect::TryAgain);
         }

@@ -89,7 +89,9 @@ impl Server {
                 );
                 return Err(StoreError::unsettled(text));
             }
-            Err(unconfirmed.nothing_done())
+
+            // The token has been released, so a retry needs a new one.
+            Err(unconfirmed.into_unsettled())
         })
     }
 
