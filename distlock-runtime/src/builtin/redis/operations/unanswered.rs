@@ -16,16 +16,18 @@
 //! can be written ahead of an earlier acquisition is a batched release, so step 4 closes the open
 //! batches first.
 //!
+//! A request stays unanswered until its own connection replies. Finding the lock held proves
+//! nothing, because another request or a hand-over from the queue may have set it.
+//!
 //! # Steps
 //!
 //! 1. Each acquisition runs under an [`InFlight`] guard. If the acquisition is cancelled or
 //!    receives no reply, the guard adds its connection to the entry.
 //! 2. A reply to a later acquisition of the same lock resolves the requests on that connection.
-//! 3. A release is first sent over the current connection. If it finds the lock held and the
-//!    [`Origin`] is known, step 4 is skipped.
-//! 4. Otherwise, the release is repeated over each connection in the entry. A reply resolves the
-//!    requests on that connection. If there is no reply, the connection is dropped and its requests
-//!    stay unanswered.
+//! 3. A release is first sent over the current connection.
+//! 4. The release is then repeated over each connection in the entry. A reply resolves the requests
+//!    on that connection. If there is no reply, the connection is dropped and its requests stay
+//!    unanswered.
 //! 5. As long as the entry exists, a release reports `settled: false`, and the lock manager repeats
 //!    the release later.
 
@@ -35,6 +37,7 @@ use crate::base::clock::Time;
 use crate::base::erased::join_all;
 use crate::builtin::Result;
 use crate::builtin::expiring_map::ExpiringMap;
+use crate::builtin::net::reconnect::Usable;
 use crate::builtin::redis::protocol::outcomes::Freed;
 use crate::builtin::redis::transport::connection::{Connection, since};
 use crate::builtin::wait::waiters::AcquireReply;
@@ -53,11 +56,6 @@ struct PendingRequests {
     /// The connection of each request, or `None` if the connection failed or was dropped to stay
     /// within [`MAX_CONNECTIONS`]. Without its connection, a request can't be resolved by a reply.
     requests: Vec<Option<Arc<Connection>>>,
-    /// Whether another request for the lock was granted, and the lock wasn't released since.
-    granted: bool,
-    /// Whether one of the requests wasn't the call's first. An earlier request may have set the
-    /// lock, even if it isn't listed here.
-    asked_before: bool,
 }
 
 /// A guard for an acquisition in flight. If the guard is dropped before a reply arrives, it records
@@ -92,7 +90,7 @@ impl Unanswered {
     }
 
     /// Awaits `release`, and then repeats the release on the connections of the lock's unanswered
-    /// requests if necessary (steps 3 to 5).
+    /// requests (steps 3 to 5).
     pub(crate) async fn release(
         &self,
         lock: &Lock<'_>,
@@ -104,21 +102,17 @@ impl Unanswered {
         // `release` would then find nothing, and wrongly report that the holder had lost the lock.
         let mut held = release.await?.held;
 
-        let (connections, origin) = self.0.change(lock, |entry| match entry {
-            Some(entry) => (entry.connections(), entry.origin(lock)),
-            None => (Vec::new(), Origin::Unknown),
+        let mut connections = self.0.change(lock, |entry| {
+            entry
+                .as_ref()
+                .map_or_else(Vec::new, PendingRequests::connections)
         });
 
-        // Don't repeat the release if it succeeded and we know which request set the lock. The
-        // connections of unanswered requests may hang, which would delay the caller.
-        if !held || origin == Origin::Unknown {
-            held |= self.release_behind(&since(begin, lock), &connections).await;
-        }
+        // Don't make a holder wait for a connection that is known to hang. Its requests stay
+        // unanswered, so the lock manager's next release covers them.
+        connections.retain(|connection| !held || connection.is_usable());
+        held |= self.release_behind(&since(begin, lock), &connections).await;
 
-        if held {
-            self.0
-                .change(lock, |entry| PendingRequests::freed(entry, origin));
-        }
         Ok(Released {
             held,
             settled: !self.has(&[*lock]),
@@ -149,17 +143,6 @@ impl Unanswered {
     }
 }
 
-/// Which request set the lock, given that a release found the lock held.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
-    /// A request that we know was granted set the lock. The unanswered requests may still arrive.
-    Grant,
-    /// The call sent only one request, so that request must have arrived and set the lock.
-    OnlyRequest,
-    /// Any of several requests, a handover from the queue, or an earlier acquisition.
-    Unknown,
-}
-
 impl InFlight<'_> {
     /// Records the outcome of the request. If the server replied, this disarms the guard and
     /// resolves earlier requests on the same connection. If the outcome is unknown, it does
@@ -175,14 +158,10 @@ impl InFlight<'_> {
             return;
         }
 
-        let granted = matches!(reply, Ok(AcquireReply::Granted(_)));
         for lock in self.locks {
-            self.unanswered.0.change(lock, |entry| {
-                PendingRequests::resolve(entry, &connection);
-                if let Some(entry) = entry {
-                    entry.granted |= granted;
-                }
-            });
+            self.unanswered
+                .0
+                .change(lock, |entry| PendingRequests::resolve(entry, &connection));
         }
     }
 }
@@ -194,11 +173,9 @@ impl Drop for InFlight<'_> {
         };
 
         for lock in self.locks {
-            self.unanswered.0.change(lock, |entry| {
-                let entry = entry.get_or_insert_default();
-                entry.add(&connection);
-                entry.asked_before |= lock.asked_before;
-            });
+            self.unanswered
+                .0
+                .change(lock, |entry| entry.get_or_insert_default().add(&connection));
         }
     }
 }
@@ -232,7 +209,7 @@ impl PendingRequests {
     /// Removes the requests that were sent on `connection`, after a reply on that connection.
     /// Removes the whole entry if no requests are left.
     fn resolve(entry: &mut Option<PendingRequests>, connection: &Arc<Connection>) {
-        let Some(PendingRequests { requests, .. }) = entry else {
+        let Some(PendingRequests { requests }) = entry else {
             return;
         };
 
@@ -248,29 +225,6 @@ impl PendingRequests {
             if is_sent_on(request.as_ref(), connection) {
                 *request = None;
             }
-        }
-    }
-
-    /// Returns which request must have set the lock, given that it was held.
-    fn origin(&self, lock: &Lock<'_>) -> Origin {
-        match self.requests.as_slice() {
-            _ if self.granted => Origin::Grant,
-            _ if self.asked_before => Origin::Unknown,
-            // For a waiter, holding the lock doesn't prove that the request arrived. The queue may
-            // have handed over the lock while the request was still in flight.
-            [_] if !lock.waits => Origin::OnlyRequest,
-            _ => Origin::Unknown,
-        }
-    }
-
-    /// Records that the lock was held, and has been released.
-    fn freed(entry: &mut Option<PendingRequests>, origin: Origin) {
-        if origin == Origin::OnlyRequest {
-            *entry = None;
-        } else if origin == Origin::Grant
-            && let Some(entry) = entry
-        {
-            entry.granted = false;
         }
     }
 }
