@@ -1,6 +1,8 @@
 //! Tests the Redis `Store` directly, to cover responses that a lock manager doesn't expose.
 
-use distlock::store::{Acquired, Lock, LockMode, Released, Renewed, Store, StoreError, WaitEvent};
+use distlock::store::{
+    Acquired, Lock, LockMode, Released, Renewed, Save, Store, StoreError, WaitEvent,
+};
 use futures_util::FutureExt;
 
 use super::*;
@@ -22,6 +24,15 @@ fn hasty() -> Lock<'static> {
 fn waiting(token: &str) -> Lock<'_> {
     let mut lock = lock("k", token);
     lock.waits = true;
+    lock
+}
+
+fn saving<'a>(result: &'a str, mut lock: Lock<'a>) -> Lock<'a> {
+    lock.save = Some(Save {
+        result,
+        keep: FOREVER,
+        late: true,
+    });
     lock
 }
 
@@ -388,4 +399,56 @@ async fn a_release_does_not_hang_behind_a_request_on_an_idle_runtime() {
         .await
         .expect("the release hangs");
     drop(finish);
+}
+
+/// A call has left the queue with the lock, and has saved its result while a blocking closure still
+/// uses the lock. One of the requests that it sent while waiting arrives only now.
+#[tokio::test]
+async fn a_late_request_from_the_queue_does_not_free_a_lock_that_has_a_result() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let (store, mut lock) = (manager.store(), waiting(OURS));
+    (lock.idempotent, lock.timeout) = (true, LONG);
+    let ask = async || store.wait(lock, &|_| ()).unwrap().await.unwrap();
+
+    assert!(matches!(ask().await, Acquired::Granted(_)));
+    renewed(&store, &[saving("receipt", lock)]).await;
+
+    assert_eq!(ask().await, Acquired::Done("receipt".to_owned()));
+    assert_eq!(renewed(&store, &[lock]).await, [Renewed::Extended]);
+}
+
+/// Two nested calls save their results with their caller's token, and the first result is forgotten
+/// in between. A copy of the first save is delayed until before or after the second save.
+#[rstest]
+#[tokio::test]
+async fn a_late_save_does_not_displace_a_newer_result(#[values(false, true)] arrives_last: bool) {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let (delayed, direct) = (connect(&link.url()).await, connect(&server.url()).await);
+    let (delayed, store, mut lock) = (delayed.store(), direct.store(), lock("k", OURS));
+    lock.timeout = LONG;
+    let (first, second) = ([saving("first", lock)], [saving("second", lock)]);
+    granted(&store, lock).await;
+
+    link.arm("first", 0, Trip::Hold(Way::Requests));
+    tokio::select! {
+        _ = renewed(&delayed, &first) => panic!("the save wasn't held back"),
+        () = link.tripped(1) => {}
+    }
+    renewed(&store, &first).await;
+    assert!(store.forget(lock).await.unwrap());
+
+    // A reply on the same connection shows that the delayed save has run.
+    let deliver = async || {
+        link.pass();
+        delayed.result(lock).await.unwrap();
+    };
+    if !arrives_last {
+        deliver().await;
+    }
+    assert_eq!(renewed(&store, &second).await, [Renewed::Extended]);
+    deliver().await;
+
+    assert_eq!(server.get(&result_of("k")).await.unwrap(), "second");
 }

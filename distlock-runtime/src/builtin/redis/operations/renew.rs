@@ -10,17 +10,25 @@ use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::scripts::{RENEW_ALL, renew_all, renewal};
 use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
-use crate::store::{Lock, StoreError};
+use crate::store::{Lock, StoreError, key_is_busy};
 
 /// The reply of the renewal script for each lock: positive for success, 0 if the lock is lost, and
 /// -1 if it is revoked.
 type Replies = Vec<Result<i64>>;
 
+/// The lowest reply of `renew.lua` that is the digest of another result.
+const MIN_DIGEST: i64 = 3;
+
 impl Connection {
     /// Renews locks. If no replies arrive on the connection during the request, marks the
     /// connection as broken so that the next attempt opens a new one.
     pub(crate) async fn renew(&self, locks: &[Lock<'_>], begin: Time) -> Replies {
-        let replies = self.send_renewals(locks, begin).await;
+        let mut replies = self.send_renewals(locks, begin).await;
+        for (lock, reply) in locks.iter().zip(&mut replies) {
+            if let Ok(digest @ MIN_DIGEST..) = *reply {
+                *reply = boxed(self.overwrite_result(lock, digest, begin)).await;
+            }
+        }
 
         let is_unanswered =
             |reply: &Result<_>| reply.as_ref().is_err_and(StoreError::is_unanswered);
@@ -28,6 +36,21 @@ impl Connection {
             self.retire_if_silent_for(timeout_of(locks));
         }
         replies
+    }
+
+    /// Repeats a renewal that found another result, and overwrites the result that has `digest`.
+    async fn overwrite_result(&self, lock: &Lock<'_>, digest: i64, begin: Time) -> Result<i64> {
+        let script = renewal(lock);
+        let command = |eval| {
+            let command = script.command(eval, lock, self.identity());
+            command.number(digest.unsigned_abs())
+        };
+
+        let reply = self.call(&script.source, &command, left(lock.timeout, begin));
+        match self.int_reply(reply.await)? {
+            MIN_DIGEST.. => Err(key_is_busy()),
+            reply => Ok(reply),
+        }
     }
 
     /// Renews exclusive locks in a single command. Shared locks and locks with a result to save get

@@ -34,9 +34,12 @@ local member = ARGV[5] .. kind .. ':' .. value
 local now = milliseconds()
 local result = KEYS[5] and redis.call('GET', KEYS[5])
 if result then
-  -- The result is all we need, so leave the queue, and release the lock if it was handed to us.
-  local freed = is_held_by(lock, kind, value, now) and redis.call('DEL', lock) or 0
-  if leave(queue, member) + freed > 0 then
+  -- The result is all we need, so leave the queue, and release the lock if it was handed to us. If
+  -- we aren't in the queue, this request may be a late one, and our call may be using the lock.
+  if leave(queue, member) > 0 then
+    if is_held_by(lock, kind, value, now) then
+      redis.call('DEL', lock)
+    end
     pcall(hand_over, lock, queue, reservation, now)
   end
   return {2, #result > 8192 and #result or result, 0}
