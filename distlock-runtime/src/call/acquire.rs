@@ -229,7 +229,6 @@ async fn acquire_from_store(
     } else {
         (boxed(acquiring.wait_for_several()).await?, None)
     };
-    drop(wait);
 
     let mut guard = LockGuard::new(acquiring.call, lease, front);
     // From here on, the guard is responsible for clearing any mark that the acquisition wrote.
@@ -237,6 +236,8 @@ async fn acquire_from_store(
         guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), Some(first));
     }
 
+    // Log only now that the guard exists, so that the lock is released if the logger panics.
+    drop(wait);
     Ok(guard.reported()?)
 }
 

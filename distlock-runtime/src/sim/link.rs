@@ -395,6 +395,13 @@ impl Store for Link {
         Box::pin(async move { self.ask(lock.timeout, request).await? })
     }
 
+    fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
+        let owned = OwnedLock::new(&lock);
+        let request =
+            move |server: &Server| server.step(|store| now(store.revoke_token(owned.get())));
+        Box::pin(async move { self.ask(lock.timeout, request).await? })
+    }
+
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         Box::pin(async move {
             let renew = |server: &Server, lock: &OwnedLock| {

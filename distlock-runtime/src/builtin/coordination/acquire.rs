@@ -108,10 +108,13 @@ impl<S: Service> CoordinatedStore<S> {
         };
         let releases = join_all(to_release.into_iter().map(undo)).await;
 
+        let is_rolled_back = !releases.is_empty();
         match (answer, releases.into_iter().find_map(Result::err)) {
             // Return the error instead of the result. The failed release may have left a node
             // behind, and a caller that receives a result would never release that node.
-            (Ok(Acquired::Done(_)), Some(error)) => Err(error),
+            (Ok(Acquired::Done(_)), Some(error)) => Err(error.into_unsettled()),
+            // The token has been released, so a retry needs a new one.
+            (Err(error), _) if is_rolled_back => Err(error.into_unsettled()),
             (answer, _) => answer,
         }
     }

@@ -6,10 +6,10 @@
 //! | ended without a result | records the end time, from which `settle` is measured | before the release |
 //! | has a result | is deleted, or expires with the result | together with the save, or after the save but before the call returns |
 //!
-//! The outcome of a save reaches this file along the path `LockGuard` → `CleanupTask` →
-//! `CallResult::close_mark` → `Mark::close_after_save`. The cleanup task is only involved if the
-//! watchdog saves the result. If the guard's own release saves it, as is usual, the guard calls
-//! `close_mark` directly.
+//! The outcome of a save reaches this file along the path `LockGuard` → `SaveTask` →
+//! `CallResult::close_mark` → `Mark::close_after_save`. The task is only involved if the watchdog
+//! saves the result. If the guard's own release saves it, as is usual, the guard calls `close_mark`
+//! directly.
 //!
 //! If a write that has to precede the release fails, the lock can stay held for up to another
 //! `ttl`.
