@@ -61,6 +61,11 @@ impl Context {
         other
     }
 
+    /// Returns a context with another empty namespace on the same servers.
+    pub(crate) async fn in_new_namespace(&self) -> Context {
+        Context::new(self.fixture.clone(), self.capabilities, self.start.clone()).await
+    }
+
     async fn of(
         namespace: String,
         fixture: Arc<dyn Fixture>,
@@ -202,6 +207,11 @@ impl Context {
         .await;
     }
 
+    pub(crate) async fn shut_down(&self) {
+        let managers = self.managers.take();
+        join_all(managers.iter().map(|manager| manager.shutdown(LONG))).await;
+    }
+
     /// Runs at the end of every test, and asserts that only saved results remain in the store.
     pub(crate) async fn assert_nothing_is_left(&self) {
         let is_lock =
@@ -216,13 +226,7 @@ impl Context {
         // Don't poll for the queue entries to disappear, because even a leaked entry would soon
         // expire. Instead, shut down the managers, which waits for their pending releases, and then
         // check once.
-        join_all(
-            self.managers
-                .take()
-                .iter()
-                .map(|manager| manager.shutdown(LONG)),
-        )
-        .await;
+        self.shut_down().await;
         let left = self.entries().await;
         assert!(
             left.iter().all(|(_, entry)| *entry != Entry::Waiter),

@@ -173,6 +173,19 @@ const ENGINE_SAMPLE: &[&str] = &[
     "queue::local_waiter_keeps_its_place_in_the_queue_when_the_waiter_ahead_of_it_times_out",
 ];
 
+/// The stores that run the table of late requests. The others have no network, or use the same
+/// client code as one of these.
+const INTERCEPTED: &[&str] = &[
+    "redis",
+    "cluster",
+    "redlock",
+    "postgres",
+    "mysql",
+    "etcd",
+    "zookeeper",
+    "kubernetes",
+];
+
 /// The modules with tests that wait for half a minute or more.
 const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
 
@@ -314,7 +327,13 @@ impl Store {
         }
         let is_sampled = is_set("BEHAVIOR_SAMPLE");
         let tests: Vec<_> = suite::all()
-            .filter(|test| !is_sampled || self.samples(name_of(test)))
+            .filter(|test| {
+                // The table of late requests samples its own cases.
+                if name_of(test).starts_with("late::") {
+                    return INTERCEPTED.contains(&self.name);
+                }
+                !is_sampled || self.samples(name_of(test))
+            })
             .collect();
         let store = Arc::new(self);
         tests

@@ -61,6 +61,7 @@ mod reentrancy;
 mod fencing;
 mod idempotent;
 mod late_results;
+mod late;
 mod at_most_once;
 mod doubts;
 mod recovery;
@@ -101,6 +102,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         fencing::TESTS,
         idempotent::TESTS,
         late_results::TESTS,
+        late::TESTS,
         at_most_once::TESTS,
         doubts::TESTS,
         recovery::TESTS,

@@ -39,6 +39,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("partitions", partitions),
     ("patroni", patroni),
     ("failovers", failovers),
+    ("late", late_requests),
     ("simulation", simulation),
     ("new-seeds", new_seeds),
     ("faulty-stores", faulty_stores),
@@ -288,6 +289,22 @@ fn failovers(run: &Run) {
     let mysqld = versions::binary("mysql-server", "8.4", "mysqld");
     let on_mysql = format!("DISTLOCK_MYSQLD={mysqld} {tests}mysql");
     run.command("planned failover on MySQL", &on_mysql);
+}
+
+/// Runs every case in the table of late requests, one store at a time.
+fn late_requests(run: &Run) {
+    if !needs::provide(run, STORES) {
+        return;
+    }
+
+    for store in STORES {
+        let variables = format!("LATE_CASES=all BEHAVIOR_STORE={store}");
+        test_selection(
+            run,
+            &format!("late requests on {store}"),
+            &format!("{variables} {ALL_FEATURES} --test behavior -- --test-threads 4 ::late::"),
+        );
+    }
 }
 
 fn simulation(run: &Run) {

@@ -91,8 +91,8 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let (target, test) = selection
         .rsplit_once(' ')
         .ok_or_else(|| format!("`{selection}` names no test program"))?;
-    let line =
-        format!("CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false cargo test {target} -- --exact {test}");
+    let variables = "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false LATE_CASES=all";
+    let line = format!("{variables} cargo test {target} -- --exact {test}");
     let (_, output) = captured(&mut copy::command_in(copy, &line))?;
     if output.contains(&format!("test {test} ... {outcome}")) {
         Ok(())

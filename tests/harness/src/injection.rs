@@ -3,6 +3,7 @@
 
 pub mod network;
 pub mod proxy;
+pub mod interceptor;
 pub mod sharding_proxy;
 pub mod dns;
 pub mod faketime;

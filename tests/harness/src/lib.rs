@@ -13,7 +13,7 @@ pub mod machine;
 pub mod runtime;
 
 // Re-export the modules, so that tests can use short paths such as `harness::proxy::Proxy`.
-pub use injection::{dns, faketime, network, proxy, sharding_proxy, tmpfs};
+pub use injection::{dns, faketime, interceptor, network, proxy, sharding_proxy, tmpfs};
 pub use processes::{daemon, holders, process, program, tied};
 #[cfg(feature = "mysql")]
 pub use servers::mysql;

@@ -55,6 +55,7 @@ const LONG_WAITS: &[&str] = &[
     "file::aging::",
     "redis::aging::",
     "redis::bystanders::",
+    "redis::late::",
     "redis::names::",
 ];
 

@@ -14,27 +14,6 @@ use super::{fencing_token, locks};
 use crate::calls::{Call, FOREVER, SHORT_TTL, acquire_and_release, hold, lock_and_release};
 use crate::fixture::{builder, connect_fail_fast};
 
-/// The server only receives the request after the caller has given up and sent its release.
-#[tokio::test]
-async fn a_request_that_arrives_after_the_caller_gave_up_does_not_leave_the_key_locked() {
-    let server = Postgres::start().await;
-    let locks = connect_fail_fast(&server.url()).await;
-    let elsewhere = super::locks(&server.url()).await;
-    server.freeze();
-    let given_up = locks
-        .lock("order:42")
-        .ttl(FOREVER)
-        .acquire()
-        .await
-        .unwrap_err();
-    assert!(given_up.is_transient(), "{given_up}");
-    server.thaw();
-    lock_and_release(&elsewhere, "order:42").await;
-    // Check that the lock stays free.
-    tokio::time::sleep(Duration::from_millis(500)).await;
-    acquire_and_release(elsewhere.lock("order:42")).await;
-}
-
 /// The connection breaks during the acquisition, during a renewal, and during the release.
 #[rstest]
 #[case::lost(Trip::LoseReply(Duration::ZERO))]
@@ -120,43 +99,6 @@ async fn fencing_tokens_increase_even_if_the_clock_is_set_back() {
     let first = fencing_token(&locks).await;
     server.clock().unwrap().jump_to(-1800);
     assert!(fencing_token(&locks).await > first);
-}
-
-/// The proxy injects its fault into the first request that contains the key. The key is a
-/// parameter, so the fault hits the request that executes the statement, not the one that prepares
-/// it.
-#[rstest]
-#[case::lost(Trip::LoseReply(Duration::ZERO))]
-#[case::late(Trip::Late(Duration::from_millis(1_500)))]
-#[case::cut_and_late(Trip::ResetThenLate(Duration::from_millis(500)))]
-#[tokio::test]
-async fn a_waiting_call_recovers_from_an_unanswered_request(#[case] trip: Trip) {
-    let server = Postgres::start().await;
-    let proxy = Proxy::before_postgres(&server).await;
-    let (locks, elsewhere) = (
-        connect_fail_fast(&server.url_at(&proxy.address())).await,
-        locks(&server.url()).await,
-    );
-    for (times, idempotent) in [(1, false), (2, true)] {
-        let key = format!("key-{times}");
-        proxy.arm(&key, 0, trip);
-        let request = locks.lock(&key).ttl(FOREVER).wait(FOREVER);
-        let call = async {
-            if idempotent {
-                request
-                    .idempotent(FOREVER)
-                    .run(async { Ok::<_, LockError>(()) })
-                    .await
-            } else {
-                request.run(async { Ok::<_, LockError>(()) }).await
-            }
-        };
-        soon("the call to end", call).await.unwrap();
-        proxy.tripped(times).await;
-        // Give the delayed request time to arrive.
-        tokio::time::sleep(Duration::from_secs(2)).await;
-        lock_and_release(&elsewhere, &key).await;
-    }
 }
 
 #[distributed_lock(keys = ["account:<from>", "account:<to>"], idempotent = "24h", manager = locks)]

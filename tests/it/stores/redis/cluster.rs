@@ -1,7 +1,6 @@
 //! Tests how the client discovers the nodes of a Redis Cluster and routes requests to them.
 
 mod failover;
-mod links;
 mod slots;
 
 use futures_util::StreamExt;

@@ -33,24 +33,6 @@ async fn a_failed_attempt_leaves_no_lock_on_slow_servers() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_releases_its_lock_on_every_server() {
-    let five = Five::start().await;
-    let manager = over(&five.links).await;
-    five.fail(Fault::LostAnswers, 5);
-    // A server that was slow to connect doesn't receive the request, so only wait for a majority.
-    let is_on_majority = async || {
-        let places = places(&five.servers, "k").await;
-        places.iter().filter(|has_lock| **has_lock).count() >= 3
-    };
-    tokio::select! {
-        outcome = manager.lock("k").acquire() => panic!("the call has ended without answers: {outcome:?}"),
-        _ = eventually("a majority to have it", is_on_majority) => {}
-    }
-    five.recover(Fault::LostAnswers, 5).await;
-    is_free(&five.servers, "k").await;
-}
-
-#[tokio::test]
 async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     let five = Five::start().await;
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;
@@ -65,32 +47,6 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
         monitor.count(&["\"del\"", "{k}"]).await > 0
     })
     .await;
-}
-
-/// A call that waited for several keys requests them again together, and is cancelled while that
-/// request is delayed. Its releases find the keys held, but the request will still set them again.
-#[tokio::test]
-async fn a_late_request_for_keys_that_the_call_already_held_leaves_no_lock() {
-    // A call skips a slow server if it can. With two servers down, it needs all of the others.
-    let five = Five::start().await;
-    five.fail(Fault::Dead, 2);
-    let (servers, links) = (&five.servers[2..], &five.links[2..]);
-
-    let manager = over(&five.links).await;
-    let guard = hold(over(&five.links).await.lock("b")).await;
-    let waiter = tokio::spawn(manager.lock_all(["a", "b"]).wait(LONG).acquire());
-    until_on_all(servers, "a").await;
-
-    for link in links {
-        link.arm("{a}", 0, Trip::Late(TIMEOUT / 2));
-    }
-    release(guard).await;
-    join_all(links.iter().map(|link| link.tripped(1))).await;
-    waiter.abort();
-    drop(waiter.await);
-
-    join_all(links.iter().map(Proxy::delivered)).await;
-    join_all(servers.iter().map(until_empty)).await;
 }
 
 /// The client never learns whether its unanswered request has arrived, so it can't prove that the

@@ -1,0 +1,199 @@
+//! Runs a scenario once for each of its cases. A *case* is a request together with a shape of
+//! fault.
+//!
+//! The requests aren't listed in advance, because a polling caller sends more of them on a slow
+//! machine. Instead, each run injects a fault into the first request that still has an untried
+//! case. Every case therefore reaches its request, and the enumeration ends with a run in which all
+//! requests have been tried.
+//!
+//! `LATE_CASES` selects the cases: `all`, a seed for a sample, or a part of a case's description.
+
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::join_all;
+use harness::interceptor::{Fault, Request};
+
+use super::stage::{Run, Scenario, Stage, Verdict};
+use crate::context::Context;
+
+/// A sample contains one in this many cases.
+const SAMPLE_RATE: u64 = 30;
+
+/// How many of a scenario's cases run concurrently, except in a sample. They mostly wait.
+const CONCURRENT_CASES: usize = 4;
+
+/// A limit far above any scenario's number of cases, which turns an endless loop into a failure.
+const MAX_RUNS: usize = 1_000;
+
+/// What happens to a request, and when that ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Shape {
+    /// The request is held back, and its call is dropped. It arrives at the end of the scenario.
+    Cancelled,
+    /// The request is held back until it times out, and arrives at the end of the scenario.
+    TimedOut,
+    /// The request is held back until it times out, and arrives while the rival holds the lock.
+    TimedOutUntilNextHolder,
+    /// The request's connection is reset, and it arrives while the subject holds the lock.
+    Reset,
+    /// The request arrives, but its connection is reset before the reply.
+    ReplyLost,
+    /// All requests of this kind fail, while the others work.
+    KeepsFailing,
+}
+
+impl Shape {
+    const ALL: [Shape; 6] = [
+        Shape::Cancelled,
+        Shape::TimedOut,
+        Shape::TimedOutUntilNextHolder,
+        Shape::Reset,
+        Shape::ReplyLost,
+        Shape::KeepsFailing,
+    ];
+
+    pub(super) fn fault(self) -> Fault {
+        match self {
+            Shape::Cancelled | Shape::TimedOut | Shape::TimedOutUntilNextHolder => Fault::Hold,
+            Shape::Reset => Fault::HoldAndReset,
+            Shape::ReplyLost => Fault::LoseReply,
+            Shape::KeepsFailing => Fault::Reject,
+        }
+    }
+
+    /// Returns how many similar requests are tried. Later ones only repeat a poll or a heartbeat.
+    fn max_count(self, request: &Request) -> usize {
+        match (self, &request.keys) {
+            // Encrypted requests all look alike, so they can only be told apart by their count.
+            (Shape::KeepsFailing, None) => 0,
+            (_, None) => 12,
+            (Shape::KeepsFailing, _) => 1,
+            (_, Some(keys)) if keys.is_empty() => 1,
+            (_, Some(_)) => 4,
+        }
+    }
+}
+
+pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scenario) {
+    let plan = Plan::new(name);
+    let concurrency = match plan.selection {
+        Selection::Sample { .. } => 1,
+        Selection::Containing(_) => CONCURRENT_CASES,
+    };
+
+    let plan = Arc::new(Mutex::new(plan));
+    let runs = join_all((0..concurrency).map(|_| run_untried(test, &plan, scenario))).await;
+    let runs: Vec<Run> = runs.into_iter().flatten().collect();
+
+    let count = |verdict| runs.iter().filter(|run| run.verdict == verdict).count();
+    println!(
+        "NOTE {}: {} cases, {} delivered early, {} too late to judge",
+        std::thread::current().name().unwrap(),
+        runs.iter().filter(|run| run.case.is_some()).count(),
+        count(Verdict::DeliveredEarly),
+        count(Verdict::TooLateToJudge),
+    );
+
+    let failures: Vec<_> = runs.iter().filter_map(failure).collect();
+    assert!(failures.is_empty(), "\n{}", failures.join("\n\n"));
+}
+
+/// Runs one case after another, until none is left or one fails.
+async fn run_untried(test: &Context, plan: &Arc<Mutex<Plan>>, scenario: Scenario) -> Vec<Run> {
+    // A late request may leave a lock behind, so keep the cases out of the test's own namespace.
+    let cx = test.in_new_namespace().await;
+
+    let mut runs = Vec::new();
+    loop {
+        let plan = plan.clone();
+        let choose = move |request: &Request| plan.lock().unwrap().next_shape(request);
+        let run = Stage::play(&cx, runs.len(), scenario, choose).await;
+        test.restart_deadline();
+
+        // On a slow machine, a call can time out without a fault, and then it doesn't send its
+        // remaining requests. Such a run doesn't show that all cases have been tried.
+        let is_complete = run.case.is_none() && !run.has_store_failed;
+        assert!(
+            !(is_complete && run.requests.is_empty()),
+            "nothing was intercepted"
+        );
+        assert!(runs.len() < MAX_RUNS, "the scenario never completes");
+
+        let is_last = is_complete || matches!(run.verdict, Verdict::Failed(_));
+        runs.push(run);
+        if is_last {
+            cx.shut_down().await;
+            return runs;
+        }
+    }
+}
+
+/// Explains why a run has failed, and how to repeat it.
+fn failure(run: &Run) -> Option<String> {
+    let Verdict::Failed(why) = &run.verdict else {
+        return None;
+    };
+
+    let case = match &run.case {
+        Some((request, shape)) => describe(request, *shape),
+        None => "no fault".to_owned(),
+    };
+    let requests: Vec<_> = run.requests.iter().map(Request::to_string).collect();
+    Some(format!("LATE_CASES='{case}'\n{why}\n{requests:#?}"))
+}
+
+/// Decides which cases of a scenario are run.
+struct Plan {
+    scenario: &'static str,
+    selection: Selection,
+    tried: HashSet<(Request, Shape)>,
+}
+
+enum Selection {
+    Sample { seed: u64 },
+    Containing(String),
+}
+
+impl Plan {
+    fn new(scenario: &'static str) -> Plan {
+        let selection = match std::env::var("LATE_CASES").as_deref() {
+            Err(_) => Selection::Sample { seed: 1 },
+            Ok("all") => Selection::Containing(String::new()),
+            Ok(text) => match text.parse() {
+                Ok(seed) => Selection::Sample { seed },
+                Err(_) => Selection::Containing(text.to_owned()),
+            },
+        };
+        Plan {
+            scenario,
+            selection,
+            tried: HashSet::new(),
+        }
+    }
+
+    /// Returns a shape that hasn't been tried on this request yet, if there is one.
+    fn next_shape(&mut self, request: &Request) -> Option<Shape> {
+        Shape::ALL.into_iter().find(|shape| {
+            request.count <= shape.max_count(request)
+                && self.selects(request, *shape)
+                && self.tried.insert((request.clone(), *shape))
+        })
+    }
+
+    fn selects(&self, request: &Request, shape: Shape) -> bool {
+        match &self.selection {
+            Selection::Containing(text) => describe(request, shape).contains(text),
+            Selection::Sample { seed } => {
+                let mut hasher = DefaultHasher::new();
+                (seed, self.scenario, request, shape).hash(&mut hasher);
+                hasher.finish().is_multiple_of(SAMPLE_RATE)
+            }
+        }
+    }
+}
+
+fn describe(request: &Request, shape: Shape) -> String {
+    format!("{shape:?}: {request}")
+}
