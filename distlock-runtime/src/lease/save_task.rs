@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cleanup::Streak;
 use super::save::{renew_unsaved, save, save_tombstone};
+use super::schedule::MAX_CLEANUPS;
 use super::shared::Shared;
 use crate::admission::Lane;
 use crate::base::clock::Time;
@@ -77,7 +78,8 @@ impl SaveTask<'_> {
         outcome
     }
 
-    /// Makes attempts until one is conclusive or time runs out.
+    /// Makes attempts until one is conclusive, time runs out, or the watchdog has too many saves
+    /// and releases to retry.
     async fn retry(&mut self) -> Outcome {
         let ttl = self.acquisition.request.settings.ttl;
         let mut failures = 0_u32;
@@ -87,7 +89,8 @@ impl SaveTask<'_> {
 
             failures = failures.saturating_add(1);
             let pause = Streak::Unanswered(failures).pause(ttl);
-            if outcome != Outcome::Unsaved || pause > self.expires.remaining() {
+            let is_overloaded = self.shared.lock().releasing > MAX_CLEANUPS;
+            if outcome != Outcome::Unsaved || pause > self.expires.remaining() || is_overloaded {
                 return outcome;
             }
             sleep(pause).await;

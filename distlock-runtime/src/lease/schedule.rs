@@ -19,7 +19,7 @@ use crate::base::clock::Time;
 
 /// The maximum number of scheduled cleanups. This is only reached in a long outage during which
 /// calls keep failing.
-const MAX_CLEANUPS: usize = 65_536;
+pub(super) const MAX_CLEANUPS: usize = 65_536;
 
 /// The maximum number of leases in one renewal request. This is limited because a server doesn't
 /// respond to anybody else while it is processing a batch.

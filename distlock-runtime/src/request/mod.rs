@@ -348,6 +348,11 @@ impl Acquisition {
         self.token.as_str()
     }
 
+    /// Returns whether this acquisition was made by [`Self::of_parts`].
+    pub(crate) fn has_parts(&self) -> bool {
+        !self.others.is_empty()
+    }
+
     /// Returns whether any of these locks uses `token`.
     pub(crate) fn has_token(&self, token: &str) -> bool {
         self.token() == token || self.others.iter().any(|other| other.as_str() == token)
@@ -356,7 +361,7 @@ impl Acquisition {
     /// Builds the `Lock`s for a store request with the given `timeout`.
     pub(crate) fn locks<'a>(&'a self, timeout: Duration) -> Locks<'a> {
         let keys = &self.request.keys;
-        let asked_before = self.request.attempts() > 1 || !self.others.is_empty();
+        let asked_before = self.request.attempts() > 1 || self.has_parts();
 
         let lock = |key: &'a Key, token: &'a Token| {
             let result = self.result().filter(|result| result.key == *key);

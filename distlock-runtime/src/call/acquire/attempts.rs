@@ -54,7 +54,7 @@ impl Acquiring<'_> {
 
             // Each key has its own cooldown after a reservation. If the call asked again before all
             // of them had ended, its keys could take turns being reserved, and never all be free.
-            if let Some(pause) = next_try
+            if let (Some(pause), Refused::Held(_)) = (next_try, &refused)
                 && request.keys.len() > 1
             {
                 cooldown_end = Time::after(2 * pause.min(MAX_RESERVATION) + RESERVATION_SLACK);

@@ -136,6 +136,13 @@ impl Claim {
                             .released(&self.acquisition.request, last),
                     )
                     .await;
+
+                    // This request doesn't count as an attempt, so Redlock would send the value
+                    // that it has just rolled back. Several keys have a new token already.
+                    let request = self.acquisition.request.clone();
+                    if request.keys.len() == 1 {
+                        self.replace(Acquisition::new(request));
+                    }
                     self.send_acquisition(timeout, next_try).await
                 }
                 (answer, _) => answer,
@@ -241,10 +248,11 @@ impl Claim {
         let keys = &self.acquisition.request.keys;
         match refused {
             Refused::Failed(error) => error.is_unsettled(),
-            // A refusal doesn't say whether the store had to release the call's other locks.
+            // A refusal doesn't say whether the store had to release the call's other locks. Rely
+            // on an atomic store only where a new token would give up locks that the call holds.
             Refused::Held(_) if keys.len() > 1 => {
                 let shard = self.engine.store.shard(keys.first().as_str());
-                !shard.is_some_and(|shard| shard.acquires_atomically)
+                !(self.acquisition.has_parts() && shard.is_some_and(|it| it.acquires_atomically))
             }
             Refused::Held(_) | Refused::Late | Refused::Done(_) => false,
         }

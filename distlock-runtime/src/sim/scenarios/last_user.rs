@@ -122,6 +122,18 @@ fn giving_up_a_nested_calls_save_does_not_release_its_callers_lock() {
 }
 
 #[test]
+fn a_save_is_not_retried_if_the_watchdog_has_too_much_to_retry() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|_, lock| lock.save.is_some());
+        let expect_release = |_| locks.engine.watchdog.expect_release();
+        let _others: Vec<_> = (0..1 << 16).map(expect_release).collect();
+
+        let outer = locks.lock("k").run(pay(&locks, 1));
+        assert_eq!(timeout(KEEP / 2, outer).await.unwrap().unwrap(), 1);
+    });
+}
+
+#[test]
 fn giving_up_a_save_does_not_release_a_lock_that_background_work_retains() {
     with_slow_store(async |locks, store| {
         store.lose_all(|_, lock| lock.save.is_some());

@@ -70,6 +70,8 @@ impl Shape {
             (Shape::KeepsFailing, None) => 0,
             (_, None) => 12,
             (Shape::KeepsFailing, _) => 1,
+            // It makes no difference when a read arrives, once its caller has stopped waiting.
+            (Shape::TimedOutUntilNextHolder | Shape::Reset, _) if request.name == "read" => 0,
             (_, Some(keys)) if keys.is_empty() => 1,
             (_, Some(_)) => 4,
         }

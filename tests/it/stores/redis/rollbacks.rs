@@ -5,7 +5,7 @@ use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, one_by_one,
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, one_by_one,
 };
 use harness::monitor::Monitor;
 
@@ -166,6 +166,8 @@ async fn a_call_changes_its_token_after_too_few_replicas_confirm(
 struct OneByOne {
     inner: Arc<dyn Store>,
     is_failing: AtomicBool,
+    /// Whether to pass on the inner store's shard, which says that it acquires keys atomically.
+    has_shard: bool,
 }
 
 impl Store for OneByOne {
@@ -185,6 +187,22 @@ impl Store for OneByOne {
     fn release<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Released>) -> Boxed<'a, ()> {
         self.inner.release(locks, answer)
     }
+
+    fn shard(&self, key: &str) -> Option<Shard> {
+        self.inner.shard(key).filter(|_| self.has_shard)
+    }
+}
+
+#[tokio::test]
+async fn a_retry_changes_its_token_even_if_a_wrapper_seems_to_be_atomic() {
+    let server = Server::start().await;
+    let store = OneByOne {
+        inner: connect(&server.url()).await.store(),
+        is_failing: false.into(),
+        has_shard: true,
+    };
+    let locks = base_builder().store(store).build().await.unwrap();
+    contend(Strategy::Retry, &locks, &server, ["b", "c"]).await;
 }
 
 #[rstest]
@@ -198,6 +216,7 @@ async fn a_call_changes_its_token_after_one_by_one_rolls_back(
     let store = Arc::new(OneByOne {
         inner: redis.store(),
         is_failing: is_failing.into(),
+        has_shard: false,
     });
     let locks = base_builder().store(store.clone()).build().await.unwrap();
     if !is_failing {

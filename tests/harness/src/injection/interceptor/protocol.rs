@@ -228,6 +228,9 @@ fn zookeeper_name(message: &[u8]) -> Option<String> {
     }
 
     match big_endian(message.get(8..12)?) {
+        // A `sync` accompanies every read.
+        9 => None,
+        3 | 4 | 8 | 12 | 22 => Some("read".to_owned()),
         14 => Some(format!("multi of {}", big_endian(message.get(12..16)?))),
         operation => Some(format!("operation {operation}")),
     }
