@@ -19,6 +19,7 @@ use self::ledger::Ending::{Fails, IsDeclined, Succeeds};
 use self::stage::{Stage, Step};
 use super::at_most_once::once;
 use super::*;
+use crate::spy::Spy;
 
 /// Registers each scenario as a test that runs its cases.
 macro_rules! scenarios {
@@ -35,6 +36,7 @@ scenarios![
     two_calls_in_a_row,
     a_fencing_token_and_a_background_release,
     retrying,
+    retrying_after_a_wrapper_has_lost_the_grant,
     waiting,
     retrying_on_several_keys,
     waiting_for_several_keys,
@@ -51,6 +53,7 @@ scenarios![
     saving_a_result_that_is_then_forgotten(Results),
     waiting_and_then_leaving_a_blocking_closure(Results),
     forgetting(Results),
+    forgetting_a_key_that_has_no_result(Results),
     saving_twice_under_one_lock(Results),
     a_nested_save_that_is_given_up(Results),
     charging(Results),
@@ -79,6 +82,17 @@ async fn a_fencing_token_and_a_background_release(s: &Stage<'_>) {
 async fn retrying(s: &Stage<'_>) {
     let call = s.hold(s.subject.lock(s.a).retry(RETRIES));
     s.attempt_behind(s.rival(s.a), call).await;
+}
+
+/// The store knows of no unanswered request, although the call's first request has set the lock.
+async fn retrying_after_a_wrapper_has_lost_the_grant(s: &Stage<'_>) {
+    let spy = Spy::around(s.subject.store());
+    let call = async {
+        let locks = s.wrap(spy.clone()).await?;
+        spy.inject(Fault::DropNextAnswer);
+        s.hold(locks.lock(s.a).retry(RETRIES)).await
+    };
+    s.attempt(call).await;
 }
 
 async fn waiting(s: &Stage<'_>) {
@@ -140,7 +154,7 @@ async fn shutting_down(s: &Stage<'_>) {
 
 async fn revoking(s: &Stage<'_>) {
     let holder = hold(s.rival(s.a)).await;
-    s.attempt(s.subject.revoke(s.a)).await;
+    s.command(s.attempt(s.subject.revoke(s.a))).await;
     drop(holder);
 }
 
@@ -195,9 +209,14 @@ async fn waiting_and_then_leaving_a_blocking_closure(s: &Stage<'_>) {
 async fn forgetting(s: &Stage<'_>) {
     s.pay(s.rival(s.a)).await.unwrap();
     s.ledger.allow_any_outcome();
-    s.attempt(s.subject.forget(s.a)).await;
+    s.command(s.attempt(s.subject.forget(s.a))).await;
 
     s.rival_forgets().await;
+    s.pay(s.rival(s.a)).await.unwrap();
+}
+
+async fn forgetting_a_key_that_has_no_result(s: &Stage<'_>) {
+    s.command(s.attempt(s.subject.forget(s.a))).await;
     s.pay(s.rival(s.a)).await.unwrap();
 }
 
@@ -207,8 +226,11 @@ async fn saving_twice_under_one_lock(s: &Stage<'_>) {
     let work = async {
         pay().await?;
         s.ledger.allow_any_outcome();
-        until("`forget`", async || s.subject.forget(s.a).await.is_ok()).await;
-        pay().await
+        let forgets = async || s.subject.forget(s.a).await.is_ok();
+        s.command(until("`forget`", forgets)).await;
+        let paid = pay().await;
+        s.work().await;
+        paid
     };
     s.attempt(s.subject.lock(s.a).run::<_, _, Step<'_>>(Box::pin(work)))
         .await;
@@ -266,7 +288,7 @@ where
 {
     s.charge(s.rival(s.a), Fails).await.unwrap_err();
     s.ledger.allow_any_outcome();
-    s.attempt(command()).await;
+    s.command(s.attempt(command())).await;
     s.rival_forgets().await;
 }
 

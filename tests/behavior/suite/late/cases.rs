@@ -85,6 +85,15 @@ pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scen
         Selection::Containing(_) => CONCURRENT_CASES,
     };
 
+    // Load the scenario's scripts, because Redis would otherwise reject the late request.
+    if test.url().starts_with("red") {
+        let no_cases = Plan {
+            selection: Selection::Containing("no fault".to_owned()),
+            ..Plan::new(name)
+        };
+        run_untried(test, &Arc::new(Mutex::new(no_cases)), scenario).await;
+    }
+
     let plan = Arc::new(Mutex::new(plan));
     let runs = join_all((0..concurrency).map(|_| run_untried(test, &plan, scenario))).await;
     let runs: Vec<Run> = runs.into_iter().flatten().collect();

@@ -32,9 +32,12 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// for this long, the request is delivered before its event.
 const MAX_STANDSTILL: Duration = Duration::from_secs(2);
 
+/// The same limit during an operator's command, whose requests time out only after 5 s.
+const MAX_COMMAND_STANDSTILL: Duration = Duration::from_secs(7);
+
 /// The limits of a fault that blocks the scenario even though the subject keeps sending requests.
-const MAX_FAULT_TIME: Duration = Duration::from_secs(8);
-const MAX_REJECTIONS: usize = 12;
+const MAX_FAULT_TIME: Duration = Duration::from_secs(10);
+const MAX_REJECTIONS: usize = 24;
 
 /// distlock repeats a release for at least 5 s. An acquisition that arrives later than that may
 /// keep its lock until the `ttl` expires.
@@ -59,6 +62,7 @@ pub(super) struct Stage<'a> {
     /// The shape of the fault, once a request has been chosen.
     shape: Arc<OnceLock<Shape>>,
     is_subjects_turn: Cell<bool>,
+    max_standstill: Cell<Duration>,
     last_payment: Cell<Option<Payment>>,
     allows_loss: Cell<bool>,
     allows_leftover_locks: Cell<bool>,
@@ -129,6 +133,7 @@ impl Stage<'_> {
             interceptor,
             shape,
             is_subjects_turn: Cell::default(),
+            max_standstill: Cell::new(MAX_STANDSTILL),
             last_payment: Cell::default(),
             allows_loss: Cell::default(),
             allows_leftover_locks: Cell::default(),
@@ -217,7 +222,7 @@ impl Stage<'_> {
     /// Ends a fault that blocks the scenario. Returns only if the case can't finish.
     async fn supervise(&self) -> Verdict {
         let begin = Instant::now();
-        let mut last_change = ((0, 0), begin);
+        let mut last_change = ((0, 0, MAX_STANDSTILL), begin);
         while begin.elapsed() < LONG {
             sleep(5 * POLL).await;
             if let Some(violation) = self.ledger.violation() {
@@ -225,14 +230,18 @@ impl Stage<'_> {
             }
 
             let history = self.interceptor.history();
-            let progress = (history.requests.len(), self.ledger.holders());
+            let progress = (
+                history.requests.len(),
+                self.ledger.holders(),
+                self.max_standstill.get(),
+            );
             if progress != last_change.0 {
                 last_change = (progress, Instant::now());
             }
 
             match (history.fault, history.delivered_at) {
                 (Some((.., since)), None)
-                    if last_change.1.elapsed() > MAX_STANDSTILL
+                    if last_change.1.elapsed() > self.max_standstill.get()
                         || since.elapsed() > MAX_FAULT_TIME
                         || history.rejections >= MAX_REJECTIONS =>
                 {

@@ -11,7 +11,7 @@ use harness::proxy::{Proxy, Trip};
 use rstest::rstest;
 
 use super::{fencing_token, locks};
-use crate::calls::{Call, FOREVER, SHORT_TTL, acquire_and_release, hold, lock_and_release};
+use crate::calls::{Call, FOREVER, SHORT_TTL, hold, lock_and_release};
 use crate::fixture::{builder, connect_fail_fast};
 
 /// The connection breaks during the acquisition, during a renewal, and during the release.

@@ -1,12 +1,13 @@
 //! The steps that scenarios are made of.
 
+use distlock::store::Store;
 use distlock::{Lease, LockError, LockManager, LockRequest};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use harness::interceptor::History;
 use tokio::time::sleep;
 
-use super::{POLL, Payment, Stage, Step, TIMEOUT, connect};
+use super::{MAX_COMMAND_STANDSTILL, MAX_STANDSTILL, POLL, Payment, Stage, Step, TIMEOUT, connect};
 use crate::call::hold;
 use crate::context::{TTL, until};
 use crate::suite::at_most_once::once;
@@ -76,6 +77,14 @@ impl Stage<'_> {
             }
         });
         tokio::join!(self.attempt(must_succeed), release);
+    }
+
+    /// Runs an operator's command, and allows for its longer timeout.
+    pub(in crate::suite::late) async fn command<T>(&self, command: impl Future<Output = T>) -> T {
+        self.max_standstill.set(MAX_COMMAND_STANDSTILL);
+        let outcome = command.await;
+        self.max_standstill.set(MAX_STANDSTILL);
+        outcome
     }
 
     /// Returns a call that does [`Self::work`] under its lock.
@@ -163,6 +172,15 @@ impl Stage<'_> {
     /// Connects another lock manager whose requests are intercepted.
     pub(in crate::suite::late) async fn start_process(&self) -> Result<LockManager, LockError> {
         connect(self.cx, &self.interceptor).await
+    }
+
+    /// Builds a lock manager with the subject's settings, on a wrapper around the subject's store.
+    pub(in crate::suite::late) async fn wrap(
+        &self,
+        store: impl Store,
+    ) -> Result<LockManager, LockError> {
+        let builder = LockManager::builder().store(store).ttl(TTL);
+        builder.command_timeout(TIMEOUT).build().await
     }
 
     /// Waits for a pause in the subject's background work, so that its requests are part of the
