@@ -57,6 +57,7 @@ scenarios![
     saving_twice_under_one_lock(Results),
     a_nested_save_that_is_given_up(Results),
     charging(Results),
+    waiting_to_charge(Results),
     a_declined_charge(Results),
     resolving(Results),
     recovering(Results),
@@ -253,6 +254,11 @@ async fn a_nested_save_that_is_given_up(s: &Stage<'_>) {
 
 async fn charging(s: &Stage<'_>) {
     s.attempt(s.charge(s.subject.lock(s.a), Succeeds)).await;
+}
+
+async fn waiting_to_charge(s: &Stage<'_>) {
+    let call = s.charge(s.subject.lock(s.a).wait(LONG), Succeeds);
+    s.attempt_behind(s.rival(s.a), call).await;
 }
 
 async fn a_declined_charge(s: &Stage<'_>) {

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::protocol::Decoder;
+use super::protocol::{Decoder, spare_backends};
 use super::{Fault, Shared};
 
 /// How long to wait for the reply to a delivered request. Some data has no reply, for example the
@@ -54,7 +54,7 @@ impl Connection {
                     let names = self.decoder.requests(&data);
                     is_overtaking |= !names.is_empty() && self.shared.may_overtake(self.index);
                     match self.inspect(&names, &data) {
-                        None => self.server.write_all(&data).await?,
+                        None => self.server.write_all(&spare_backends(data)).await?,
                         Some(fault) => self.inject(fault, &data).await?,
                     }
                 }
