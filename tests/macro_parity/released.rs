@@ -38,6 +38,7 @@ const REFUSED_SINCE: &[&str] = &[
 #[case("2411fc7", "tests/macro_parity/accepted")]
 #[case("b5014a9", "tests/macro_parity/accepted")]
 #[case("6471892", "tests/macro_parity/accepted")]
+#[case("bf06062", "tests/macro_parity/accepted")]
 fn programs_written_for_earlier_releases_still_compile(#[case] commit: &str, #[case] shapes: &str) {
     let copy = tempfile::tempdir().unwrap();
     let folder = copy.path();

@@ -13,7 +13,7 @@ use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The most recent commit that we treat as a release.
-pub(crate) const RELEASED: &str = "6471892";
+pub(crate) const RELEASED: &str = "bf06062";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
