@@ -84,6 +84,12 @@ use crate::types::key::Key;
 use crate::types::options::{Origin, Settings};
 use crate::{FencingToken, LockError, LostReason, events};
 
+#[cfg(test)]
+thread_local! {
+    /// Lets the simulation see each lease that the watchdog creates.
+    pub(crate) static ON_WATCH: std::cell::Cell<fn(&Lease)> = const { std::cell::Cell::new(|_| ()) };
+}
+
 /// A handle for checking whether a lock is still held.
 ///
 /// A `Lease` is cheap to clone. It can't release the lock, and keeping a clone doesn't keep the

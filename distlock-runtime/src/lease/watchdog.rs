@@ -166,7 +166,7 @@ impl Watchdog {
             Phase::Until(progress.end()),
         );
         #[cfg(test)]
-        crate::sim::tokens::note_lease(&lease);
+        super::ON_WATCH.get()(&lease);
 
         self.shared
             .add(|schedule| (schedule.watch(lease.clone(), progress), ()));

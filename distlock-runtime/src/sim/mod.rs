@@ -15,7 +15,7 @@ mod judge;
 mod link;
 mod schedules;
 mod scenarios;
-pub(crate) mod tokens;
+mod tokens;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;

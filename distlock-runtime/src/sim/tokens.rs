@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{APPLICATION, Process, age, here};
-use crate::lease::{Lease, WeakLease};
+use crate::lease::{Lease, ON_WATCH, WeakLease};
 use crate::store::Lock;
 
 #[derive(Default)]
@@ -32,6 +32,7 @@ thread_local! {
 /// Runs `simulation`, and panics if it has broken a rule.
 pub(super) fn checked<T>(seed: u64, simulation: impl FnOnce() -> T) -> T {
     TOKENS.set(Some(Tokens::default()));
+    ON_WATCH.set(note_lease);
     let output = simulation();
 
     if let Some(violation) = TOKENS.take().unwrap().violation {
@@ -41,7 +42,7 @@ pub(super) fn checked<T>(seed: u64, simulation: impl FnOnce() -> T) -> T {
 }
 
 /// Records a lease that the watchdog has created.
-pub(crate) fn note_lease(lease: &Lease) {
+fn note_lease(lease: &Lease) {
     TOKENS.with_borrow_mut(|tokens| {
         let Some(tokens) = tokens else { return };
         for lock in &*lease.acquisition().locks(Duration::ZERO) {
