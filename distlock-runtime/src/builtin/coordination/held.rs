@@ -14,7 +14,7 @@ use futures_util::future::try_join_all;
 
 use super::attempt::{MAX_ROUNDS, OnRefusal, lost_races};
 use super::registry::CallerState;
-use super::{CoordinatedStore, Entry, Node, Service};
+use super::{CoordinatedStore, Node, Service};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::builtin::Result;
@@ -106,13 +106,12 @@ impl<S: Service> CoordinatedStore<S> {
             self.registry.change(lock, |caller| {
                 caller.keep_until = caller.keep_until.max(Time::after(lock.ttl));
             });
-            let entry = node.entry.renewed(lock);
-            let written = match lock.save {
-                Some(_) => boxed(self.update_and_save(lock, &node, &entry)).await?,
-                None => self.service.update(lock, &node, &entry).await?,
-            };
-            if written.is_some() {
-                return Ok(written);
+            if let Some(node) = self
+                .service
+                .update(lock, &node, &node.entry.renewed(lock))
+                .await?
+            {
+                return Ok(Some(node));
             }
 
             // The version has changed, or the node is gone. An operator may have revoked the lock,
@@ -125,38 +124,6 @@ impl<S: Service> CoordinatedStore<S> {
         }
 
         Err(lost_races())
-    }
-
-    /// Writes `entry` into a node, and saves the lock's result unless that could overwrite a newer
-    /// one.
-    ///
-    /// Nested calls share a token, so another call may have saved its result since this save was
-    /// first sent. A possible retry therefore looks for a result first. Any save after that read
-    /// changes the node's version, which makes this write fail.
-    async fn update_and_save(
-        &self,
-        lock: &Lock<'_>,
-        node: &Node,
-        entry: &Entry,
-    ) -> Result<Option<Node>> {
-        let mut may_be_retry = false;
-        self.registry.change(lock, |caller| {
-            may_be_retry = caller.unconfirmed_saves > 0;
-            caller.unconfirmed_saves += 1;
-        });
-
-        let mut lock = *lock;
-        if may_be_retry && self.saved_result(&lock).await?.is_some() {
-            lock.save = None;
-        }
-
-        let written = self.service.update(&lock, node, entry).await?;
-        if written.is_some() {
-            self.registry.change(&lock, |caller| {
-                caller.unconfirmed_saves = caller.unconfirmed_saves.saturating_sub(1);
-            });
-        }
-        Ok(written)
     }
 
     /// Releases one lock or leaves its queue. Saves the result if the caller still holds the lock.

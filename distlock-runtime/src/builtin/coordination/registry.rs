@@ -51,9 +51,6 @@ pub(super) struct CallerState {
     /// The earliest time at which the caller can expire, even if its node's ttl has passed. This
     /// protects the node from cleanup while a write is in flight or a result is still unsaved.
     pub(super) keep_until: Time,
-    /// How many renewals with a result have been sent without being confirmed. If there are any,
-    /// the next one may be a retry.
-    pub(super) unconfirmed_saves: usize,
     /// How many requests this caller has sent to create a node.
     creations: usize,
     /// The ttl that the caller last asked for.

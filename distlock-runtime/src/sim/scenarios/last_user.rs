@@ -121,6 +121,21 @@ fn giving_up_a_nested_calls_save_does_not_release_its_callers_lock() {
     });
 }
 
+/// If the later call ran, a retry of the first save could overwrite its result, because both saves
+/// would have the same token.
+#[test]
+fn a_nested_call_does_not_run_while_an_earlier_calls_save_is_being_retried() {
+    with_slow_store(async |locks, store| {
+        store.lose_all(|_, lock| lock.save.is_some());
+        let outer = locks.lock("k").run(async {
+            timeout(ms(1_000), pay(&locks, 1)).await.unwrap_err();
+            pay(&locks, 2).await
+        });
+
+        assert_eq!(outer.await.unwrap(), 1);
+    });
+}
+
 #[test]
 fn a_save_is_not_retried_if_the_watchdog_has_too_much_to_retry() {
     with_slow_store(async |locks, store| {

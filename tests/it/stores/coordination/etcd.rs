@@ -72,13 +72,6 @@ async fn a_shutdown_spares_the_winning_retry_of_another_lock_manager() {
 }
 
 #[tokio::test]
-async fn a_retried_save_spares_a_newer_result() {
-    let (etcd, _) = shared().await;
-    let url_at = |address: &str| format!("etcd://{address}");
-    shared_token::a_retried_save_spares_a_newer_result(&etcd.addresses[0], url_at).await;
-}
-
-#[tokio::test]
 async fn fencing_tokens_exceed_the_current_timestamp_and_unresponsive_holders_lose_their_locks() {
     let (etcd, locks) = single().await;
     tokens_are_above_the_time(&locks).await;

@@ -44,13 +44,10 @@ async fn locking_logins_and_cleanup_work_against_a_real_api_server() {
 }
 
 #[tokio::test]
-async fn sweeps_and_retries_spare_what_is_still_in_use() {
+async fn a_sweep_spares_what_is_still_in_use() {
     let cluster = Kubernetes::start().await;
     cluster.create_namespace("shop").await;
     a_sweep_spares_a_lease_with_a_finalizer(&cluster).await;
-
-    let url_at = |address: &str| format!("kubernetes://shop?server=http://{address}");
-    shared_token::a_retried_save_spares_a_newer_result(&cluster.admin_address, url_at).await;
 }
 
 /// Runs the checks that count requests. They need the flow control API of Kubernetes 1.29.

@@ -1,6 +1,6 @@
 //! Checks that a request does no harm to another user of its token.
 
-use distlock::store::{Acquired, Lock, LockMode, Renewed, Save};
+use distlock::store::{Acquired, Lock, LockMode};
 use futures_util::FutureExt;
 use harness::proxy::{Trip, Way};
 
@@ -61,42 +61,4 @@ pub(super) async fn a_shutdown_spares_a_winning_retry(
         }
     }
     panic!("the reservation always expired before the retry");
-}
-
-/// Asserts that the retry of a nested call's save doesn't overwrite the result that a later nested
-/// call has saved with the same token.
-pub(super) async fn a_retried_save_spares_a_newer_result(
-    address: &str,
-    url_at: impl Fn(&str) -> String,
-) {
-    let proxy = Proxy::start_before(address.to_owned(), free_port()).await;
-    let other = connect(url_at(address)).await;
-    let locks = connect(url_at(&proxy.address())).await;
-    let (store, held) = (locks.store(), lock("nested"));
-    let saved = async || other.store().result(held).await.unwrap();
-    let save = async |result| {
-        let mut saving = held;
-        saving.save = Some(Save {
-            result,
-            keep: FOREVER,
-            late: true,
-        });
-        let is_extended = |_, renewed| assert!(matches!(renewed, Ok(Renewed::Extended)));
-        store.renew(&[saving], &is_extended).await;
-    };
-    store.acquire(&[held]).await.unwrap();
-
-    // The server applies the first save, but its caller gives up before the reply arrives.
-    proxy.arm("older", 0, Trip::Hold(Way::Replies));
-    tokio::select! {
-        () = save("older") => panic!("the reply wasn't held back"),
-        _ = eventually("the first save", async || saved().await.is_some()) => {}
-    }
-    proxy.tripped(1).await;
-    proxy.pass();
-
-    assert!(other.forget("nested").await.unwrap());
-    save("newer").await;
-    save("older").await;
-    assert_eq!(saved().await.as_deref(), Some("newer"));
 }

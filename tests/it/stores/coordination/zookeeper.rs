@@ -84,18 +84,6 @@ async fn a_shutdown_spares_the_winning_retry_of_another_lock_manager() {
 }
 
 #[tokio::test]
-async fn a_retried_save_spares_a_newer_result() {
-    let (server, _) = shared().await;
-    // Create the result's folder, so that the first request of the save succeeds.
-    let client = server.client().await;
-    let created = client.mkdir("/distlock/%results/23", &PERSISTENT).await;
-    created.unwrap();
-
-    let url_at = |address: &str| format!("zookeeper://{address}?session_timeout=600");
-    shared_token::a_retried_save_spares_a_newer_result(&server.addresses[0], url_at).await;
-}
-
-#[tokio::test]
 async fn locks_and_results_survive_a_failover() {
     let ensemble = Options {
         config: "maxSessionTimeout=600000".to_owned(),
