@@ -305,7 +305,14 @@ async fn holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly(cx: &
                 before.is_none_or(|before| !before.is_held()),
                 "{key} has two holders"
             );
-            revocations.set(revocations.get() + cx.other.revoke(&key).await?.len());
+            let before = revocations.get();
+            let revoked = cx.other.revoke(&key).await?.len();
+            revocations.set(before + revoked);
+
+            // The revocations take over a minute in all, so only a lack of progress is a hang.
+            if revoked > 0 {
+                cx.restart_deadline();
+            }
             pending::<Outcome>().await
         };
         let call = async |locks: &LockManager| {
