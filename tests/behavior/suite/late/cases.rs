@@ -19,7 +19,7 @@ use super::stage::{Run, Scenario, Stage, Verdict};
 use crate::context::Context;
 
 /// A sample contains one in this many cases.
-const SAMPLE_RATE: u64 = 30;
+const SAMPLE_RATE: u64 = 8;
 
 /// How many of a scenario's cases run concurrently, except in a sample. They mostly wait.
 const CONCURRENT_CASES: usize = 4;
