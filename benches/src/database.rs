@@ -7,7 +7,7 @@ use crate::forwarder::{self, Effect};
 use crate::{Failure, cpu};
 
 /// A query that returns the process ID of the postmaster, which starts the other server processes.
-pub(crate) const POSTMASTER: &str = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
+const POSTMASTER: &str = "SELECT split_part(pg_read_file('postmaster.pid'), E'\\n', 1)";
 
 pub(crate) struct Database {
     server: Postgres,

@@ -8,11 +8,8 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
   --quick            a first look, in about two minutes; a full run takes more than an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
                      contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
-                     for resilience.md: outage, overload, waiters, poolers, transactions;
-                     for recipes.md: recipes; for jobs.md: jobs, jobstart, jobload;
-                     for fleet.md: fleet, or one table of it, such as fleet/standby; backup (ten minutes, or one with --quick);
-                     for records.md: records;
-                     for marks.md: marks, trips, bytes;
+                     for recipes.md: recipes; for jobs.md: jobs; for records.md: records; for marks.md: bytes;
+                     for fleet.md: fleet, or one table of it, such as fleet/standby;
                      weight or size, without any other option: what distlock adds to a build and a binary
   --against <path>   also measure distlock in another build of this program, in the same rounds;
                      this applies to the workloads from shared to postgresheld

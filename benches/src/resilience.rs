@@ -1,5 +1,5 @@
-//! Measures distlock under outages, overload and large numbers of waiters, and compares it with the
-//! locks of etcd and ZooKeeper. Each case runs in its own process, with its own server.
+//! Runs the workloads that set up their own measurement, such as jobs, idle replicas and the locks
+//! of etcd and ZooKeeper. Each case runs in its own process, with its own server.
 
 mod fleet;
 mod floor;
@@ -7,14 +7,9 @@ mod jobs;
 mod lease_by_hand;
 mod marks;
 mod meter;
-mod outage;
-mod overload;
-mod poolers;
 mod recipes;
 mod records;
 mod service;
-mod transactions;
-mod waiters;
 
 use std::fmt::Write;
 use std::io;
@@ -29,49 +24,16 @@ use crate::{Failure, machine, write_report};
 /// A child process runs a single benchmark case if this is its first command-line argument.
 pub(crate) const ROLE: &str = "--case";
 
-const RESILIENCE: &str = "\
-# Resilience
-
-This page measures outages and overload. Unless a section says otherwise, calls have \
-`ttl = \"5s\", wait = \"10s\", idempotent = \"24h\", on_drop = finish`, and the lock manager has its defaults. Client and server share the machine. \
-Redis has `appendonly yes`, and PostgreSQL `fsync = on`. Each row is one run of a release build.";
-
 /// The file name, introduction and scenarios of each report page.
-const PAGES: [(&str, &str, &[Scenario]); 6] = [
-    (
-        "resilience.md",
-        RESILIENCE,
-        &[
-            outage::SCENARIO,
-            overload::SCENARIO,
-            waiters::SCENARIO,
-            poolers::SCENARIO,
-            transactions::SCENARIO,
-        ],
-    ),
-    (
-        "marks.md",
-        marks::ABOUT,
-        &[marks::LOAD, marks::ROUND_TRIPS, marks::BYTES],
-    ),
+const PAGES: [(&str, &str, &[Scenario]); 5] = [
+    ("marks.md", marks::ABOUT, &[marks::BYTES]),
     ("recipes.md", recipes::ABOUT, &[recipes::FREE]),
     (
         "jobs.md",
         "# Jobs\n\nClient and servers share the machine. Each row is one run of a release build.",
-        &[jobs::SCENARIO, jobs::START_UP, jobs::OVERLOAD],
+        &[jobs::SCENARIO],
     ),
-    (
-        "fleet.md",
-        fleet::ABOUT,
-        &[
-            fleet::REPLICAS,
-            fleet::STANDBY,
-            jobs::TRAFFIC,
-            fleet::SWEEP,
-            fleet::LISTINGS,
-            fleet::BACKUP,
-        ],
-    ),
+    ("fleet.md", fleet::ABOUT, &[fleet::REPLICAS, fleet::STANDBY]),
     ("records.md", "# Files and MySQL", &[records::FREE]),
 ];
 
@@ -80,7 +42,7 @@ pub(crate) fn scenarios() -> impl Iterator<Item = &'static Scenario> {
 }
 
 pub(crate) struct Scenario {
-    /// The scenario's name. A name like `fleet/sweep` means that the scenario belongs to a group.
+    /// The scenario's name. A name like `fleet/standby` means that the scenario belongs to a group.
     /// Grouped scenarios measure counts rather than times, so their cases can run concurrently.
     pub(crate) name: &'static str,
     title: &'static str,

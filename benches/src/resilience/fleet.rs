@@ -1,10 +1,8 @@
 //! Measures the load that idle or nearly idle instances of a service put on their store. The code
 //! calls these instances replicas.
 
-mod backup;
 mod election;
 mod standby;
-mod tables;
 
 use std::future::pending;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,10 +11,8 @@ use distlock::{LockError, LockManager, Schedule};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-pub(super) use self::backup::BACKUP;
 use self::election::Election;
 pub(super) use self::standby::STANDBY;
-pub(super) use self::tables::{LISTINGS, SWEEP};
 use super::meter::Meter;
 use super::service::{replicas, seconds};
 use super::{Scenario, numbers};
@@ -72,7 +68,7 @@ async fn run(case: &str) -> String {
     sleep(seconds(15)).await;
 
     let cost = meter.cost_of(sleep(seconds(60))).await;
-    format!("{} | {}", cost.cells(1), forwarder::connections())
+    format!("{} | {}", cost.cells(), forwarder::connections())
 }
 
 /// Schedules a job that never finishes, and waits until one service instance has started it.

@@ -2,9 +2,6 @@
 //! lock.
 
 mod by_hand;
-mod overload;
-mod start_up;
-mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,9 +17,6 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-pub(super) use self::overload::OVERLOAD;
-pub(super) use self::start_up::START_UP;
-pub(super) use self::traffic::TRAFFIC;
 use super::service::{Store, seconds};
 use super::{Scenario, is_quick, numbers};
 use crate::statistics::Spread;

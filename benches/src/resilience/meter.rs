@@ -18,11 +18,11 @@ pub(super) struct Meter {
 }
 
 pub(super) struct Cost {
-    pub(super) requests: usize,
+    requests: usize,
     /// The number of commands, which is only measured on Redis.
     commands: Option<usize>,
     /// The number of shared buffer accesses, which is only measured on PostgreSQL.
-    pub(super) buffers: Option<usize>,
+    buffers: Option<usize>,
     bytes: usize,
 }
 
@@ -42,13 +42,6 @@ impl Meter {
         };
         let url = store.url_at(&forwarder::before(store.address(), effect));
         Meter { store, url }
-    }
-
-    pub(super) async fn run(&self, sql: &str) {
-        let Store::Postgres(server) = &self.store else {
-            panic!("only PostgreSQL runs SQL");
-        };
-        server.run(sql).await;
     }
 
     /// Returns the load that all clients caused while `work` ran.
@@ -78,17 +71,15 @@ impl Meter {
 }
 
 impl Cost {
-    /// Returns the table cells for requests, commands, buffers and bytes, each divided by `runs`.
-    pub(super) fn cells(&self, runs: usize) -> String {
-        let decimals = usize::from(runs > 1);
-        let share = |count: usize| format!("{:.decimals$}", count as f64 / runs as f64);
+    /// Returns the table cells for requests, commands, buffers and bytes.
+    pub(super) fn cells(&self) -> String {
         [
             Some(self.requests),
             self.commands,
             self.buffers,
             Some(self.bytes),
         ]
-        .map(|count| count.map_or("-".to_owned(), share))
+        .map(|count| count.map_or("-".to_owned(), |count| count.to_string()))
         .join(" | ")
     }
 }
@@ -110,7 +101,7 @@ fn commands(connection: &mut redis::Connection) -> usize {
 }
 
 /// Runs a query that returns one number.
-pub(super) async fn number(server: &Postgres, sql: &str) -> usize {
+async fn number(server: &Postgres, sql: &str) -> usize {
     let value = server.query(sql).await.remove(0).remove(0);
     value.unwrap().parse().unwrap()
 }

@@ -1,8 +1,8 @@
-//! Provides the service under test, starts its store, and generates load.
+//! Starts the store for a benchmark case, and connects lock managers to it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use distlock::{LockError, LockGuard, LockManager, distributed_lock};
+use distlock::LockManager;
 use harness::etcd::{self, Etcd};
 use harness::folder::Folder;
 use harness::kubernetes::Kubernetes;
@@ -11,7 +11,6 @@ use harness::postgres::Postgres;
 use harness::quorum::Quorum;
 use harness::server::Server;
 use harness::zookeeper::{self, ZooKeeper};
-use tokio::time::sleep;
 
 pub(super) enum Store {
     Redis(Server),
@@ -96,7 +95,9 @@ impl Store {
     }
 
     pub(super) async fn connect_at(&self, address: &str) -> LockManager {
-        connect(self.url_at(address)).await
+        let locks = LockManager::connect(self.url_at(address)).await.unwrap();
+        locks.migrate().await.unwrap();
+        locks
     }
 
     pub(super) fn url_at(&self, address: &str) -> String {
@@ -112,7 +113,7 @@ impl Store {
     }
 }
 
-pub(super) async fn postgres() -> Postgres {
+async fn postgres() -> Postgres {
     Postgres::options()
         .setting("fsync", "on")
         .setting("shared_buffers", "128MB")
@@ -120,14 +121,8 @@ pub(super) async fn postgres() -> Postgres {
         .await
 }
 
-pub(super) async fn connect(url: String) -> LockManager {
-    let locks = LockManager::connect(url).await.unwrap();
-    locks.migrate().await.unwrap();
-    locks
-}
-
-/// Creates `count` lock managers, one at a time. Unlike [`connect`], this doesn't run migrations,
-/// so any tables must already exist.
+/// Creates `count` lock managers, one at a time. Unlike [`Store::connect`], this doesn't run
+/// migrations, so any tables must already exist.
 pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
     let mut replicas = Vec::new();
     for number in 0..count {
@@ -137,69 +132,6 @@ pub(super) async fn replicas(url: &str, count: usize) -> Vec<LockManager> {
         replicas.push(builder.build().await.unwrap());
     }
     replicas
-}
-
-/// Simulates a payment for a new order ID, so the lock is uncontended.
-pub(super) async fn pay_any(work: Duration) -> Result<u64, LockError> {
-    pay(fastrand::u64(..), work).await
-}
-
-#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s", idempotent = "24h", on_drop = finish)]
-async fn pay(id: u64, work: Duration) -> Result<u64, LockError> {
-    if !work.is_zero() {
-        sleep(work).await;
-    }
-    Ok(id)
-}
-
-/// Like [`pay`], but for stores that don't save results.
-#[distributed_lock(key = "order:<id>", ttl = "5s", wait = "10s")]
-pub(super) async fn lock_only(id: u64, work: Duration) -> Result<u64, LockError> {
-    sleep(work).await;
-    Ok(id)
-}
-
-/// Starts calls at a fixed rate, even if earlier calls haven't finished. `start` receives the time
-/// at which its call was scheduled to begin.
-pub(super) async fn open_loop(rate: f64, time: Duration, mut start: impl FnMut(Instant)) {
-    let begin = Instant::now();
-    for offset in (0_u32..)
-        .map(|number| Duration::from_secs_f64(f64::from(number) / rate))
-        .take_while(|offset| *offset < time)
-    {
-        if begin.elapsed() < offset {
-            tokio::time::sleep_until((begin + offset).into()).await;
-        }
-        start(begin + offset);
-    }
-}
-
-/// Acquires `count` locks, with keys numbered from `<prefix>:0`.
-pub(super) async fn hold(
-    locks: &LockManager,
-    prefix: &str,
-    count: u64,
-    ttl: Duration,
-) -> Vec<LockGuard> {
-    let mut guards = Vec::new();
-    for number in 0..count {
-        guards.push(
-            locks
-                .lock(format!("{prefix}:{number}"))
-                .ttl(ttl)
-                .acquire()
-                .await
-                .unwrap(),
-        );
-    }
-    guards
-}
-
-pub(super) fn lost(guards: &[LockGuard]) -> usize {
-    guards
-        .iter()
-        .filter(|guard| !guard.lease().is_held())
-        .count()
 }
 
 pub(super) const fn seconds(seconds: u64) -> Duration {
