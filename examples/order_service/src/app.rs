@@ -124,26 +124,3 @@ fn warn_of_gaps(config: &ServeConfig) {
         );
     }
 }
-
-#[cfg(test)]
-impl App {
-    /// Creates an instance with its database in `folder`, and its locks in memory.
-    pub(crate) async fn in_folder(folder: &tempfile::TempDir) -> App {
-        use crate::config::{Cli, Role};
-        use clap::Parser as _;
-
-        let database = format!("sqlite:{}", folder.path().join("orders.db").display());
-        let arguments = [
-            "order-service",
-            "serve",
-            "--database",
-            &database,
-            "--locks",
-            "memory://",
-        ];
-        let Role::Serve(config) = Cli::parse_from(arguments).role else {
-            panic!("expected the `serve` subcommand")
-        };
-        App::connect(config).await.unwrap()
-    }
-}

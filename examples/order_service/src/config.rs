@@ -17,7 +17,7 @@ pub struct Cli {
 /// The server to run.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Role {
-    /// Serves orders, accounts and stock over HTTP.
+    /// Serves orders and payments over HTTP.
     Serve(ServeConfig),
     /// Runs a mock payment provider that is slow and sometimes fails.
     Provider(ProviderConfig),

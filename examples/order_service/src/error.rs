@@ -17,14 +17,6 @@ pub enum Error {
     /// The lock couldn't be acquired, or was lost.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// A write was rejected, because this call's lease has expired and a later holder of the lock
-    /// has used the row.
-    #[error("the write was rejected because another request has since acquired the lock")]
-    Late,
-    /// The idempotency key was used for a different request. Usually distlock detects that, and
-    /// returns [`LockError::DifferentRequest`].
-    #[error("this request doesn't match an earlier request with the same key")]
-    DifferentRequest,
     /// The provider definitely didn't charge the card.
     #[error("the payment provider didn't charge the card: {0}")]
     NotCharged(String),
@@ -34,10 +26,7 @@ pub enum Error {
     /// The request for the provider's list of charges failed.
     #[error(transparent)]
     Provider(#[from] Unreachable),
-    /// The stock or the balance is too low.
-    #[error("not enough {0}")]
-    NotEnough(&'static str),
-    /// The order, account, stock or path doesn't exist.
+    /// The order or path doesn't exist.
     #[error("{0} not found")]
     NotFound(&'static str),
     /// A value in the request is invalid.
@@ -60,9 +49,6 @@ pub enum Error {
     /// A database error.
     #[error("database error: {0}")]
     Store(#[from] sqlx::Error),
-    /// A Redis error. This only occurs when the stock is stored in Redis.
-    #[error("Redis error: {0}")]
-    Redis(#[from] redis::RedisError),
 }
 
 impl Error {
@@ -72,20 +58,16 @@ impl Error {
             Error::Lock(LockError::Busy { .. }) => "busy",
             Error::Lock(LockError::Lost { .. }) => "lost",
             Error::Lock(error) if error.http_status() == 422 => "different_request",
-            Error::DifferentRequest => "different_request",
             Error::Lock(LockError::InDoubt { .. }) => "in_doubt",
             Error::Lock(_) => "lock",
-            Error::Late => "late",
             Error::NotCharged(_) => "not_charged",
             Error::NoAnswer(_) => "no_answer",
             Error::Provider(_) => "provider",
-            Error::NotEnough(_) => "not_enough",
             Error::NotFound(_) => "not_found",
             Error::Invalid(_) | Error::Unreadable { .. } => "invalid",
             Error::TimedOut => "timed_out",
             Error::Stopped => "stopped",
             Error::Store(_) => "database",
-            Error::Redis(_) => "redis",
         }
     }
 
@@ -97,11 +79,8 @@ impl Error {
             // done.
             Error::Lock(error) if !error.is_lost() => StatusCode::from_u16(error.http_status())
                 .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
-            Error::NotEnough(_) => StatusCode::CONFLICT,
-            Error::DifferentRequest | Error::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
-            Error::Lock(_) | Error::Late | Error::TimedOut | Error::Redis(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Error::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
+            Error::Lock(_) | Error::TimedOut => StatusCode::SERVICE_UNAVAILABLE,
             Error::Unreadable { status, .. } => *status,
             Error::NotCharged(_) | Error::Provider(_) => StatusCode::BAD_GATEWAY,
             Error::NoAnswer(_) => StatusCode::GATEWAY_TIMEOUT,
@@ -124,15 +103,14 @@ impl Error {
             Error::Lock(LockError::InvalidKey { .. }) => {
                 "a value in the request is empty or too long".to_owned()
             }
-            Error::Lock(error) if error.http_status() == 422 => Error::DifferentRequest.to_string(),
+            Error::Lock(error) if error.http_status() == 422 => {
+                "this request doesn't match an earlier request with the same key".to_owned()
+            }
             Error::NoAnswer(_) => "the payment provider didn't confirm the charge".to_owned(),
-            Error::Lock(_) | Error::Provider(_) | Error::Store(_) | Error::Redis(_) => {
+            Error::Lock(_) | Error::Provider(_) | Error::Store(_) => {
                 "the service is temporarily unavailable; try again later".to_owned()
             }
-            Error::Late
-            | Error::DifferentRequest
-            | Error::NotCharged(_)
-            | Error::NotEnough(_)
+            Error::NotCharged(_)
             | Error::NotFound(_)
             | Error::Invalid(_)
             | Error::Unreadable { .. }
@@ -147,18 +125,14 @@ impl Error {
             Error::Lock(error) => error.retry_after(),
             // Retry soon, because the provider may already list the charge.
             Error::NoAnswer(_) => Some(Duration::from_secs(1)),
-            Error::Late
-            | Error::DifferentRequest
-            | Error::NotCharged(_)
+            Error::NotCharged(_)
             | Error::Provider(_)
-            | Error::NotEnough(_)
             | Error::NotFound(_)
             | Error::Invalid(_)
             | Error::Unreadable { .. }
             | Error::TimedOut
             | Error::Stopped
-            | Error::Store(_)
-            | Error::Redis(_) => None,
+            | Error::Store(_) => None,
         }
     }
 }

@@ -2,8 +2,7 @@
 //! distlock in front of a database and a payment provider.
 //!
 //! Start with the `pay` module. `store` is the database layer, `service` is the HTTP API, and
-//! `provider` is a slow and unreliable mock payment provider. `alternatives` shows how to reserve
-//! stock without a distributed lock.
+//! `provider` is a slow and unreliable mock payment provider.
 
 #![cfg_attr(
     test,
@@ -17,9 +16,6 @@
 
 pub mod pay;
 pub mod store;
-pub mod transfer;
-pub mod stock;
-pub mod alternatives;
 pub mod weaker;
 pub mod reconcile;
 pub mod provider;

@@ -89,15 +89,18 @@ pub async fn serve(config: ServeConfig) -> Result<(), Failure> {
 
 /// Returns the router with all routes.
 pub fn router(app: Arc<App>) -> Router {
-    // This example has no authentication. In your service, use the customer's ID as the scope.
-    let once = IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
-    let once = once
-        .required(true)
-        .wait(app.config.wait)
-        .max_hold(app.longest_request());
-
     let pay = match app.config.protection {
-        Protection::DeviceKey => post(handlers::pay).route_layer(once.clone()),
+        Protection::DeviceKey => {
+            // This example has no authentication. In your service, use the customer's ID as the
+            // scope.
+            let once =
+                IdempotencyLayer::new(app.locks.clone(), "api", |_| Some("anonymous".to_owned()));
+            let once = once
+                .required(true)
+                .wait(app.config.wait)
+                .max_hold(app.longest_request());
+            post(handlers::pay).route_layer(once)
+        }
         _ => post(handlers::pay),
     };
 
@@ -105,12 +108,6 @@ pub fn router(app: Arc<App>) -> Router {
         .route("/orders", post(handlers::add_order))
         .route("/orders/{id}", get(handlers::order))
         .route("/orders/{id}/pay", pay)
-        .route("/accounts", post(handlers::add_account))
-        .route("/accounts/{id}", get(handlers::account))
-        .route("/transfers", post(handlers::transfer).route_layer(once))
-        .route("/stock", post(handlers::set_stock))
-        .route("/stock/{sku}", get(handlers::stock))
-        .route("/stock/{sku}/reserve", post(handlers::reserve))
         .route("/health", get(handlers::health))
         // Let a running payment finish even if its client disconnects. The timeout must wrap this
         // layer, or it would cancel the payment.

@@ -7,14 +7,12 @@ use std::time::Duration;
 use sqlx::any::AnyPoolOptions;
 use sqlx::{AnyPool, Executor};
 
-use crate::error::Error;
-
 pub use orders::Order;
 
 /// The database connection pool.
 #[derive(Clone, Debug)]
 pub struct Store {
-    pub(crate) pool: AnyPool,
+    pool: AnyPool,
     kind: Kind,
 }
 
@@ -103,31 +101,6 @@ impl Store {
         transaction.commit().await
     }
 
-    /// Begins a transaction that reads and then writes. On `SQLite`, it acquires the write lock up
-    /// front. Otherwise, its first write would fail if another transaction had written in the
-    /// meantime.
-    pub(crate) async fn begin(&self) -> sqlx::Result<sqlx::Transaction<'static, sqlx::Any>> {
-        let statement = match self.kind {
-            Kind::Sqlite => "BEGIN IMMEDIATE",
-            Kind::Postgres => "BEGIN",
-        };
-
-        // If sqlx is cancelled here, it can return an open transaction to the pool. A task finishes
-        // even without its caller, and then rolls the transaction back.
-        let pool = self.pool.clone();
-        let task = tokio::spawn(async move { pool.begin_with(statement).await });
-        task.await.map_err(std::io::Error::other)?
-    }
-
-    /// Returns the clause that locks the rows of a `SELECT` until the transaction ends. `SQLite`
-    /// needs none, because the transaction has locked the whole database.
-    pub(crate) fn for_update(&self) -> &'static str {
-        match self.kind {
-            Kind::Sqlite => "",
-            Kind::Postgres => "FOR UPDATE",
-        }
-    }
-
     /// Returns how long a statement may wait for a connection or for `SQLite`'s write lock.
     pub(crate) fn patience(&self) -> Duration {
         self.kind.patience()
@@ -145,12 +118,6 @@ impl Store {
             .map_err(|_| sqlx::Error::PoolTimedOut)?
             .map(drop)
     }
-}
-
-/// Returns [`Error::Late`] if a conditional write changed no rows, which means that another call
-/// got there first.
-pub(crate) fn taken(rows: u64) -> Result<(), Error> {
-    if rows == 0 { Err(Error::Late) } else { Ok(()) }
 }
 
 /// Returns whether the database is unreachable or overloaded, so that a retry may succeed.

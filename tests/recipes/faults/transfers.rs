@@ -3,11 +3,16 @@
 use distlock::distributed_lock;
 
 use crate::begin;
-use crate::replica::pool;
+use crate::replica::{count, pool, with_tables};
 use crate::scenario::{Call, Scenario};
 
 sample!("transfer-between-two-accounts-1");
 sample!("transfer-between-two-accounts-2");
+
+const SETUP: &[&str] = &[
+    tables!("transfer-between-two-accounts"),
+    "INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100)",
+];
 
 scenarios! {
     recipe: competing(
@@ -29,6 +34,26 @@ scenarios! {
     flawed_begin: repeated(call!(begin_without_a_task())), on redis, broken by [Disconnect];
 }
 
+#[tokio::test]
+async fn invalid_or_unfunded_transfers_move_no_money() {
+    with_tables(SETUP, async {
+        for (to, cents, reason) in [
+            (2, 101, "insufficient funds"),
+            (2, -1, "must be positive"),
+            (1, 1, "two different accounts"),
+            (4, 1, "accounts that exist"),
+        ] {
+            let error = transfer(&pool(), "a", 1, to, cents).await.unwrap_err();
+            assert!(error.to_string().contains(reason), "{error}");
+        }
+        assert_eq!(count("accounts WHERE balance = 100").await, 3);
+
+        transfer(&pool(), "a", 1, 2, 100).await.unwrap();
+        assert_eq!(count("accounts WHERE balance = 200").await, 1);
+    })
+    .await;
+}
+
 /// Returns a scenario in which two transfers each try to empty the first account. Exactly one of
 /// them must succeed.
 const fn competing(holder: Call, rival: Call) -> Scenario {
@@ -42,10 +67,7 @@ const fn competing(holder: Call, rival: Call) -> Scenario {
 
 const fn repeated(transfer: Call) -> Scenario {
     Scenario {
-        setup: &[
-            tables!("transfer-between-two-accounts"),
-            "INSERT INTO accounts VALUES (1, 100), (2, 100), (3, 100)",
-        ],
+        setup: SETUP,
         holder: transfer,
         rival: transfer,
         retry: Some(transfer),

@@ -1,14 +1,12 @@
 //! Tests that invalid input is rejected before it reaches a lock or the database, with a JSON error
 //! that has a `kind` field.
 
-use serde_json::json;
-
 use crate::harness::{Kind, Reply, World};
 
 const PROVIDER: &str = "--delay 10ms --failure-rate 0";
 
 #[tokio::test]
-async fn invalid_ids_and_skus_are_rejected() {
+async fn invalid_order_ids_are_rejected() {
     let world = World::new(Kind::Servers, PROVIDER).await;
     let customer = world.serve("").await;
     let long = "x".repeat(2_000);
@@ -20,46 +18,6 @@ async fn invalid_ids_and_skus_are_rejected() {
             id,
         );
         assert_is(&customer.pay(id).await, 404, "not_found", id);
-        assert_is(
-            &customer.get(&format!("/accounts/{id}")).await,
-            404,
-            "not_found",
-            id,
-        );
-        assert_is(
-            &customer.get(&format!("/stock/{id}")).await,
-            404,
-            "not_found",
-            id,
-        );
-        let reserved = customer
-            .post(&format!("/stock/{id}/reserve"), &json!({ "count": 1 }))
-            .await;
-        assert_is(&reserved, 404, "not_found", id);
-    }
-    let account = customer
-        .post("/accounts", &json!({ "balance": 10 }))
-        .await
-        .body["id"]
-        .clone();
-    for name in ["", " ", "a\0b", "a\nb", &long] {
-        assert_is(
-            &customer
-                .post("/stock", &json!({ "sku": name, "count": 1 }))
-                .await,
-            422,
-            "invalid",
-            name,
-        );
-        for (from, to) in [(&json!(name), &account), (&account, &json!(name))] {
-            let transfer = json!({ "from": from, "to": to, "amount": 1 });
-            assert_is(
-                &customer.post("/transfers", &transfer).await,
-                422,
-                "invalid",
-                name,
-            );
-        }
     }
 }
 

@@ -6,8 +6,7 @@ use axum::extract::rejection::JsonRejection;
 use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use serde::Deserialize;
-use serde::de::{DeserializeOwned, Error as _};
+use serde::de::DeserializeOwned;
 
 use crate::error::Error;
 
@@ -51,25 +50,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Id {
             .map(|Path(name)| name)
             .filter(|name| is_name(name));
         name.map(Id).ok_or(Error::NotFound("resource"))
-    }
-}
-
-/// A validated name in a request body.
-#[derive(Deserialize)]
-#[serde(try_from = "String")]
-pub(super) struct Name(pub(super) String);
-
-impl TryFrom<String> for Name {
-    type Error = serde_json::Error;
-
-    fn try_from(name: String) -> serde_json::Result<Name> {
-        let why = "a name must be 1 to 200 bytes long, and can't be blank or contain control \
-                   characters";
-        if is_name(&name) {
-            Ok(Name(name))
-        } else {
-            Err(serde_json::Error::custom(why))
-        }
     }
 }
 

@@ -79,19 +79,6 @@ impl Customer {
         .await
     }
 
-    /// Retries the request until it acquires its lock. That is safe, because a request does nothing
-    /// without the lock.
-    pub(crate) async fn post_at_last(&self, path: &str, body: &Value) -> Reply {
-        eventually("the lock is to be had", async || {
-            let reply = self.post(path, body).await;
-            let is_refused = reply.body["kind"] == "busy"
-                || reply.body["kind"] == "lock"
-                || reply.body["type"] == "urn:distlock:unavailable";
-            (!is_refused).then_some(reply)
-        })
-        .await
-    }
-
     pub(crate) async fn get(&self, path: &str) -> Reply {
         reply(
             self.http
@@ -104,29 +91,19 @@ impl Customer {
         .unwrap()
     }
 
-    /// Posts a request with a new idempotency key.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Reply {
-        self.post_with(&uuid::Uuid::new_v4().to_string(), path, body)
-            .await
-    }
-
-    /// Posts a request with the given idempotency key.
-    pub(crate) async fn post_with(&self, key: &str, path: &str, body: &Value) -> Reply {
         let request = self
             .http
             .post(format!("{}{path}", self.service.url))
             .json(body);
-        reply(request.header("Idempotency-Key", key).send().await.unwrap())
-            .await
-            .unwrap()
+        reply(request.send().await.unwrap()).await.unwrap()
     }
 
-    /// Posts a raw body, which may not be valid JSON, with an idempotency key.
+    /// Posts a raw body, which may not be valid JSON.
     pub(crate) async fn send(&self, path: &str, content_type: Option<&str>, body: &[u8]) -> Reply {
         let request = self
             .http
             .post(format!("{}{path}", self.service.url))
-            .header("Idempotency-Key", "key")
             .body(body.to_vec());
         let request = match content_type {
             Some(content_type) => request.header("Content-Type", content_type),
