@@ -2,7 +2,8 @@
 //!
 //! A request starts in `table`, which implements the backend. A `batcher` merges it with concurrent
 //! requests, and sends the batch over a connection from the `pool`. `sql` builds the statements,
-//! `servers` chooses the primary, and `cache` avoids the need to read before a write.
+//! `servers` connects to the primary that `election` chooses, and `cache` avoids the need to read
+//! before a write.
 
 mod table;
 mod sweep;
@@ -11,6 +12,7 @@ mod diagnose;
 mod batcher;
 mod pool;
 mod servers;
+mod election;
 mod promotion;
 mod connection;
 mod relay;

@@ -8,8 +8,9 @@ use futures_util::future::try_join;
 use tokio::sync::Mutex;
 
 use super::connection::{Endpoint, Rows};
+use super::election::FIX;
 use super::errors::explain;
-use super::servers::{FIX, Servers};
+use super::servers::Servers;
 use super::url::Address;
 use crate::builtin::Result;
 use crate::store::{Finding, Severity};
@@ -71,14 +72,16 @@ pub(super) async fn diagnose<F: Future<Output = Result<Rows>>>(
     let tls = transport(&servers.dialer.address);
     let mut findings = settings(&variables);
     findings.extend([table, replicas(&variables, count, target.hosts.len()), tls]);
-    for rival in servers.rivals.lock().values() {
+
+    let election = servers.election.lock();
+    for rival in election.rivals.values() {
         findings.push(Finding::error("replicas", rival, FIX));
     }
 
     for host in &target.hosts {
         // Treat a host as up if any of its addresses is reachable. A host may have an IPv6 address
         // even though its server listens only on IPv4.
-        let is_up = servers.reachable.lock().iter().any(|found| match found {
+        let is_up = election.reachable.iter().any(|found| match found {
             (Endpoint::Tcp(name, _), is_up) => name == host && *is_up,
             (Endpoint::Socket(_), _) => true,
         });

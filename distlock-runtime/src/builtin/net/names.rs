@@ -18,7 +18,7 @@
 //! leads to the same server, no locks are lost. [`Names::addresses`] applies the same rule to each
 //! additional connection.
 //!
-//! MySQL implements this rule in its `servers` module, which also guards against two writable
+//! MySQL implements this rule in its `election` module, which also guards against two writable
 //! servers.
 
 use std::collections::HashMap;
