@@ -101,11 +101,10 @@ impl<S: Service> CoordinatedStore<S> {
                 return Ok(Some(node));
             }
 
-            // The server may apply the write long before the reply arrives. Extend `keep_until` so
+            // The server may apply the write long before the reply arrives. Keep the caller, so
             // that the background task doesn't remove the node as expired in the meantime.
-            self.registry.change(lock, |caller| {
-                caller.keep_until = caller.keep_until.max(Time::after(lock.ttl));
-            });
+            self.registry
+                .change(lock, |caller| caller.keep_at_least(lock.ttl));
             if let Some(node) = self
                 .service
                 .update(lock, &node, &node.entry.renewed(lock))
@@ -130,21 +129,25 @@ impl<S: Service> CoordinatedStore<S> {
     pub(super) async fn release_one(&self, lock: &Lock<'_>) -> Result<Released> {
         self.keep_for_result(lock);
         let caller = self.registry.get(lock).unwrap_or_default();
-        let (held, settled) = match (&caller.node, caller.unanswered_since) {
+        let answered = |held| Released {
+            held,
+            settled: true,
+        };
+        let Released { held, settled } = match (&caller.node, caller.unanswered_since) {
             (_, Some(since)) => boxed(self.remove_unanswered(lock, &caller, since)).await?,
-            (None, None) => (false, true),
+            (None, None) => answered(false),
             (Some(node), None) if self.remove_own(lock, node, &caller).await? => {
-                (self.holds_by(node, &caller), true)
+                answered(self.holds_by(node, &caller))
             }
             // The removal failed because the cached node is outdated, so search by token instead.
-            (Some(_), None) => (boxed(self.remove_all(lock, &caller)).await?, true),
+            (Some(_), None) => answered(boxed(self.remove_all(lock, &caller)).await?),
         };
 
         // If an unanswered request could still create a node, keep the caller in the registry for
         // up to one ttl. After that, the background task looks for the node and removes it.
         self.registry.remove_if(lock, |caller| {
             caller.clear_node();
-            caller.keep_until = caller.keep_until.min(Time::after(lock.ttl));
+            caller.keep_at_most(lock.ttl);
             settled
         });
 
@@ -156,20 +159,16 @@ impl<S: Service> CoordinatedStore<S> {
 
     /// Removes a caller's nodes when some of its requests to create a node have had no reply.
     /// `since` is when the first of those requests was sent.
-    ///
-    /// Returns `(held, settled)`. `held` means that the caller held the lock, and `settled` means
-    /// that no delayed request can still create a node.
     async fn remove_unanswered(
         &self,
         lock: &Lock<'_>,
         caller: &CallerState,
         since: Time,
-    ) -> Result<(bool, bool)> {
-        // Extend `keep_until` while we search for the nodes. Otherwise, the caller could expire
-        // during the search, and the background task would start a second search.
-        self.registry.change(lock, |caller| {
-            caller.keep_until = caller.keep_until.max(Time::after(MAX_SEARCH_TIME));
-        });
+    ) -> Result<Released> {
+        // Keep the caller while we search for the nodes. Otherwise, it could expire during the
+        // search, and the background task would start a second search.
+        self.registry
+            .change(lock, |caller| caller.keep_at_least(MAX_SEARCH_TIME));
 
         // Wait for the unanswered requests before searching. A search that overtook them would find
         // nothing and have to be repeated. Skip the wait if we already know of a node, because that
@@ -187,7 +186,7 @@ impl<S: Service> CoordinatedStore<S> {
         let settled = is_answered
             || self.registry.get(lock).is_some_and(is_found)
             || self.service.is_settled(since);
-        Ok((held, settled))
+        Ok(Released { held, settled })
     }
 
     /// Removes every node with the caller's token. Returns whether one of them was the granted
@@ -319,7 +318,7 @@ impl<S: Service> CoordinatedStore<S> {
     fn keep_for_result(&self, lock: &Lock<'_>) {
         if let Some(save) = lock.save {
             self.registry
-                .change(lock, |caller| caller.keep_until = Time::after(save.keep));
+                .change(lock, |caller| caller.keep_for(save.keep));
         }
     }
 }

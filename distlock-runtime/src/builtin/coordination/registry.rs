@@ -50,7 +50,7 @@ pub(super) struct CallerState {
     pub(super) written: Time,
     /// The earliest time at which the caller can expire, even if its node's ttl has passed. This
     /// protects the node from cleanup while a write is in flight or a result is still unsaved.
-    pub(super) keep_until: Time,
+    keep_until: Time,
     /// How many requests this caller has sent to create a node.
     creations: usize,
     /// The ttl that the caller last asked for.
@@ -145,6 +145,21 @@ impl CallerState {
         self.keep_until = now.saturating_add(self.ttl);
     }
 
+    /// Protects the caller from cleanup for `time`, whatever its earlier protection was.
+    pub(super) fn keep_for(&mut self, time: Duration) {
+        self.keep_until = Time::after(time);
+    }
+
+    /// Like [`keep_for`](Self::keep_for), but never shortens the protection.
+    pub(super) fn keep_at_least(&mut self, time: Duration) {
+        self.keep_until = self.keep_until.max(Time::after(time));
+    }
+
+    /// Like [`keep_for`](Self::keep_for), but never extends the protection.
+    pub(super) fn keep_at_most(&mut self, time: Duration) {
+        self.keep_until = self.keep_until.min(Time::after(time));
+    }
+
     pub(super) fn clear_node(&mut self) {
         self.node = None;
         self.is_granted = false;
@@ -163,7 +178,7 @@ impl Registry {
     pub(super) fn begin<'a>(&'a self, lock: &'a Lock<'a>) -> (AttemptGuard<'a>, CallerState) {
         let mut registry = self.0.lock();
         let caller = registry.callers.entry(id(lock)).or_default();
-        caller.keep_until = Time::after(lock.ttl);
+        caller.keep_for(lock.ttl);
         caller.ttl = lock.ttl;
         caller.attempts += 1;
 
