@@ -309,7 +309,7 @@ impl Servers for Cluster {
         let mut redirects = Redirects::begin(self, locks, self.connect_timeout()).await?;
         loop {
             let in_time: Vec<_> = locks.iter().map(|lock| redirects.in_time(lock)).collect();
-            match Servers::raise(redirects.node(), &in_time, token).await {
+            match redirects.node().raise(&in_time, token).await {
                 Err(error) if redirects.follow(&error).await => {}
                 answer => return redirects.end(answer),
             }

@@ -110,7 +110,7 @@ impl Servers for Server {
         // to the next waiter.
         let mut fast_path = Ok(());
         if has_wait_flag(lock) && lock.save.is_none() {
-            let connection = self.connection(lock.timeout).await?;
+            let connection = self.connection_within(lock.timeout).await?;
             let answer = connection
                 .free_unwaited(lock, left(lock.timeout, begin))
                 .await;
@@ -127,7 +127,7 @@ impl Servers for Server {
     }
 
     async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<()> {
-        if Server::raise(self, locks, token).await? {
+        if self.try_raise(locks, token).await? {
             return Ok(());
         }
         Err(StoreError::transient(format!(
@@ -182,7 +182,7 @@ impl Server {
     /// Connects to the server. The first call also checks the server's settings and our user's
     /// permissions for `key`.
     pub(super) async fn connect_and_check(&self, key: &str) -> Result<()> {
-        let connection = self.connected().await?;
+        let connection = self.connection().await?;
         if !self.is_checked.load(Ordering::Relaxed) {
             connection.check().await;
             connection.check_topology().await?;
@@ -208,7 +208,7 @@ impl Server {
     }
 
     /// Returns the current runtime's connection, and opens it within `timeout` if necessary.
-    pub(crate) async fn connection(&self, timeout: Duration) -> Result<Arc<Connection>> {
+    pub(crate) async fn connection_within(&self, timeout: Duration) -> Result<Arc<Connection>> {
         let connection = self.pool.get(timeout).await?;
         Ok(if self.asking {
             Arc::new(connection.asking())
@@ -217,9 +217,9 @@ impl Server {
         })
     }
 
-    /// Like [`connection`](Self::connection), with the whole connect timeout.
-    async fn connected(&self) -> Result<Arc<Connection>> {
-        self.connection(self.connect_timeout()).await
+    /// Like [`connection_within`](Self::connection_within), with the whole connect timeout.
+    async fn connection(&self) -> Result<Arc<Connection>> {
+        self.connection_within(self.connect_timeout()).await
     }
 
     fn connect_timeout(&self) -> Duration {
@@ -235,7 +235,7 @@ impl Server {
         sent_on: &mut Option<Arc<Connection>>,
     ) -> Result<AcquireReply> {
         let connection = self
-            .connection(time_to_connect(locks, self.connect_timeout()))
+            .connection_within(time_to_connect(locks, self.connect_timeout()))
             .await?;
         *sent_on = Some(connection.clone());
         connection.acquire(locks, kind).await
@@ -243,8 +243,8 @@ impl Server {
 
     /// Raises each lock's stored fencing token to `token`. Returns `false` if the server rejects
     /// the token for being more than a day ahead of the server's clock.
-    pub(crate) async fn raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
-        let connection = self.connected().await?;
+    pub(crate) async fn try_raise(&self, locks: &[Lock<'_>], token: FencingToken) -> Result<bool> {
+        let connection = self.connection().await?;
         let answer = connection
             .call(
                 &RAISE,
@@ -262,7 +262,7 @@ impl Server {
         locks: &[Lock<'_>],
     ) -> Vec<Result<i64>> {
         let begin = Time::now();
-        match self.connection(timeout_of(locks)).await {
+        match self.connection_within(timeout_of(locks)).await {
             Ok(_) if locks.is_empty() => Vec::new(),
             Ok(connection) => connection.run_all(&|_| script, locks, begin).await,
             Err(error) => vec![Err(error); locks.len()],
@@ -292,7 +292,7 @@ impl Server {
 
     async fn renew_unconfirmed(&self, locks: &[Lock<'_>]) -> Vec<Result<i64>> {
         let begin = Time::now();
-        let connection = match self.connection(timeout_of(locks)).await {
+        let connection = match self.connection_within(timeout_of(locks)).await {
             Ok(connection) => connection,
             Err(error) => return vec![Err(error); locks.len()],
         };
@@ -322,15 +322,15 @@ impl Server {
 
     /// Checks that the server accepts requests. Retries once if the connection was closed.
     pub(crate) async fn ping(&self, lock: &Lock<'_>) -> Result<()> {
-        match self.connected().await?.ping(lock).await {
-            Err(error) if error.is_interrupted() => self.connected().await?.ping(lock).await,
+        match self.connection().await?.ping(lock).await {
+            Err(error) if error.is_interrupted() => self.connection().await?.ping(lock).await,
             answer => answer,
         }
     }
 
     /// Issues a new fencing token, and waits for replicas. Returns `None` if the lock isn't ours.
     pub(crate) async fn mint(&self, lock: &Lock<'_>) -> Result<Option<FencingToken>> {
-        let token = self.connected().await?.run(&MINT, lock).await?;
+        let token = self.connection().await?.run(&MINT, lock).await?;
         let token =
             FencingToken::new(token.unsigned_abs()).filter(|token| *token > FencingToken::MIN);
 
@@ -343,7 +343,7 @@ impl Server {
 
     /// Reads a lock's saved result, and waits for enough replicas to confirm it.
     pub(crate) async fn result(&self, lock: &Lock<'_>) -> Result<Option<String>> {
-        let connection = self.connected().await?;
+        let connection = self.connection().await?;
         let replicas = match &self.replicas {
             Some(replicas) if !lock.is_of_holder => replicas,
             _ => return connection.result(lock).await,
@@ -361,7 +361,7 @@ impl Server {
 
     /// Deletes a lock's saved result. Returns `true` if there was one.
     pub(crate) async fn forget(&self, lock: &Lock<'_>) -> Result<bool> {
-        self.connected().await?.forget(lock).await
+        self.connection().await?.forget(lock).await
     }
 
     /// Compares and swaps a lock's saved result, and waits for enough replicas to confirm the new
@@ -371,7 +371,7 @@ impl Server {
         lock: &Lock<'_>,
         replacement: Replacement<'_>,
     ) -> Result<Option<String>> {
-        let connection = self.connection(lock.timeout).await?;
+        let connection = self.connection_within(lock.timeout).await?;
         let must_confirm = !lock.is_of_holder && replacement.new_result().is_some();
         let replicas = match &self.replicas {
             Some(replicas) if must_confirm => replicas,
@@ -395,7 +395,7 @@ impl Server {
         script: &'static Script,
         lock: &Lock<'_>,
     ) -> Result<LockStatus> {
-        self.connected().await?.inspect(script, lock).await
+        self.connection().await?.inspect(script, lock).await
     }
 
     /// Checks once whether our user may publish, and logs a warning if not. The scripts ignore
@@ -405,7 +405,7 @@ impl Server {
             return;
         }
 
-        let Ok(connection) = self.connected().await else {
+        let Ok(connection) = self.connection().await else {
             return;
         };
         if let Err(error) = connection.try_to_publish(self.connect_timeout()).await {
@@ -430,7 +430,7 @@ fn renewed(answer: RenewReply) -> Result<Renewed> {
 
 impl SendHeartbeats for Server {
     async fn send(&self, locks: &[Lock<'_>], extra: Duration) -> Result<Refusals> {
-        self.connection(timeout_of(locks))
+        self.connection_within(timeout_of(locks))
             .await?
             .heartbeats(locks, extra)
             .await

@@ -181,7 +181,7 @@ pub(super) async fn raise(
     token: FencingToken,
 ) -> Result<bool> {
     let call = node.track(timeout_of(&requests));
-    let answer = node.server.raise(&locks_of(&requests), token).await;
+    let answer = node.server.try_raise(&locks_of(&requests), token).await;
     call.finish(&answer);
     answer
 }

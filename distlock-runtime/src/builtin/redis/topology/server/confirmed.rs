@@ -111,7 +111,7 @@ impl Server {
         };
 
         // Read the result again to find out whether it expired, or too few replicas confirmed it.
-        match self.connected().await?.result(lock).await? {
+        match self.connection().await?.result(lock).await? {
             None => Ok(false),
             Some(_) => Err(unconfirmed),
         }

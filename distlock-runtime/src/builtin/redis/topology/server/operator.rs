@@ -29,7 +29,7 @@ impl Server {
         };
 
         let fix = "start the server, or check the network";
-        let mut findings = match self.connected().await {
+        let mut findings = match self.connection().await {
             Ok(connection) => {
                 let mut findings = connection.diagnose(replication, timeout).await;
                 let has_queue = !in_redlock && !connection.identity().is_bare();

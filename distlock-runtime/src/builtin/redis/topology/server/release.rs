@@ -19,7 +19,7 @@ impl Server {
     /// Releases a lock without touching its queue, which may be on another node during a migration.
     /// Waiters notice the release at their next poll.
     pub(crate) async fn release_alone(&self, lock: &Lock<'_>) -> Result<Released> {
-        self.connection(lock.timeout)
+        self.connection_within(lock.timeout)
             .await?
             .run(&FREE, lock)
             .await
@@ -86,7 +86,7 @@ impl Server {
     ) -> Result<Released> {
         let mut answer = match fast_path {
             Ok(()) => {
-                self.connection(lock.timeout)
+                self.connection_within(lock.timeout)
                     .await?
                     .release(lock, left(lock.timeout, begin))
                     .await
@@ -96,7 +96,7 @@ impl Server {
 
         if answer.as_ref().is_err_and(StoreError::is_interrupted) {
             let timeout = left(lock.timeout, begin);
-            if let Ok(connection) = self.connection(timeout).await
+            if let Ok(connection) = self.connection_within(timeout).await
                 && let Ok(Freed::Released) = connection.release(lock, timeout).await
             {
                 answer = Ok(Freed::Released);

@@ -343,7 +343,7 @@ async fn query(nodes: Vec<(Host, Arc<Server>)>, within: Duration) -> (Vec<View>,
 impl Server {
     /// Returns the node's replies to `CLUSTER NODES` and `CLUSTER SLOTS`.
     async fn topology(&self, timeout: Duration) -> Result<(String, Value)> {
-        let connection = self.connection(timeout).await?;
+        let connection = self.connection_within(timeout).await?;
         let queries = ["NODES", "SLOTS"].map(|what| Command::new("CLUSTER").arg(what));
         let answers: Result<Vec<_>, _> = connection
             .send_all(&queries, timeout)
