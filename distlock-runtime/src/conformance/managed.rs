@@ -69,7 +69,7 @@ async fn acquired(request: LockRequest) -> LockGuard {
 
 /// Checks that `request` fails with `Busy`. Returns the holder's name and the number of attempts
 /// from the error.
-async fn is_busy(request: LockRequest) -> (String, u32) {
+async fn assert_busy(request: LockRequest) -> (String, u32) {
     let text = format!("{request:?}");
     match request.acquire().await {
         Err(LockError::Busy {
@@ -92,7 +92,7 @@ async fn freed(guard: LockGuard) {
         .unwrap_or_else(|error| panic!("failed to release a held lock: {error}"));
 }
 
-fn is_lost(result: Result<(), LockError>, expected: LostReason) {
+fn assert_lost(result: Result<(), LockError>, expected: LostReason) {
     match result {
         Err(LockError::Lost { reason, .. }) => {
             assert_eq!(
@@ -108,7 +108,7 @@ async fn a_call_acquires_a_lock_only_if_it_is_free(store: Tested) {
     let request = requests(&store).await;
     let guard = acquired(request()).await;
 
-    let (holder, attempts) = is_busy(request().retry(1)).await;
+    let (holder, attempts) = assert_busy(request().retry(1)).await;
     assert_eq!(
         (holder.as_str(), attempts),
         (OWNER, 2),
@@ -137,7 +137,7 @@ async fn a_lock_is_renewed_while_it_is_held(store: Tested) {
     // Wait for longer than the ttl, so that the locks expire unless they are renewed.
     sleep(SHORT * 2).await;
     for guard in guards {
-        is_busy(locks.lock(guard.lease().key())).await;
+        assert_busy(locks.lock(guard.lease().key())).await;
         freed(guard).await;
     }
 }
@@ -148,7 +148,7 @@ async fn a_lock_that_is_not_renewed_stops_its_function(store: Tested) {
         .lock(store.key)
         .ttl(SHORT)
         .watchdog(false);
-    is_lost(request.run(pending()).await, LostReason::Expired);
+    assert_lost(request.run(pending()).await, LostReason::Expired);
 }
 
 async fn a_deleted_lock_is_noticed(store: Tested) {
@@ -186,7 +186,7 @@ async fn max_hold_stops_the_function(store: Tested) {
         .lock(store.key)
         .ttl(SHORT)
         .max_hold(SHORT * 2);
-    is_lost(request.run(pending()).await, LostReason::HeldTooLong);
+    assert_lost(request.run(pending()).await, LostReason::HeldTooLong);
 }
 
 async fn a_shutdown_frees_all_locks(store: Tested) {
@@ -202,7 +202,7 @@ async fn a_shutdown_frees_all_locks(store: Tested) {
     started.notified().await;
 
     locks.shutdown(Duration::ZERO).await;
-    is_lost(
+    assert_lost(
         call.await
             .expect("the task holding the lock panicked during shutdown"),
         LostReason::Shutdown,
@@ -222,7 +222,7 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     let one = acquired(reader()).await;
     let other = acquired(reader()).await;
 
-    let (holder, _) = is_busy(request().mode(Mode::Write)).await;
+    let (holder, _) = assert_busy(request().mode(Mode::Write)).await;
     assert_eq!(
         holder,
         format!("{OWNER} and 1 other"),
@@ -230,14 +230,14 @@ async fn readers_exclude_writers_until_all_have_released_the_lock(store: Tested)
     );
 
     freed(one).await;
-    is_busy(request()).await;
+    assert_busy(request()).await;
     // A dropped guard frees only its own share.
     drop(acquired(reader()).await);
     // `freed` checks that the other reader still holds the lock after the drop.
     freed(other).await;
 
     let writer = acquired(request().mode(Mode::Write).retry(100)).await;
-    is_busy(reader()).await;
+    assert_busy(reader()).await;
     freed(writer).await;
 }
 
@@ -248,7 +248,7 @@ async fn a_lost_read_lock_does_not_affect_other_readers(store: Tested) {
     let deleted = acquired(reader()).await;
 
     delete_and_await_the_loss(&store, &deleted, LockMode::Read).await;
-    is_lost(
+    assert_lost(
         reader().watchdog(false).run(pending()).await,
         LostReason::Expired,
     );
@@ -309,8 +309,8 @@ async fn a_call_acquires_a_permit_only_if_one_is_free(store: Tested) {
 
     // Wait for longer than the ttl, so that the permits expire unless they are renewed.
     sleep(SHORT * 2).await;
-    is_busy(permit()).await;
-    is_busy(request()).await;
+    assert_busy(permit()).await;
+    assert_busy(request()).await;
 
     freed(one).await;
     freed(acquired(permit()).await).await;
@@ -327,7 +327,7 @@ async fn a_shutdown_frees_permits(store: Tested) {
         acquired(permit(&closing)).await,
         acquired(permit(&closing)).await,
     ];
-    is_busy(permit(&locks)).await;
+    assert_busy(permit(&locks)).await;
 
     closing.shutdown(Duration::ZERO).await;
     for guard in [
