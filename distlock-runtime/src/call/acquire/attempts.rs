@@ -29,6 +29,13 @@ const RESERVATION_SLACK: Duration = Duration::from_millis(250);
 /// shorter. The store's client may have to log in again or rediscover the nodes.
 const MIN_TIMEOUT_AFTER_IDLING: Duration = Duration::from_secs(1);
 
+/// The outcome of the first attempt of a call with `wait`.
+pub(super) enum FirstAttempt {
+    Granted(Lease),
+    /// The call has to queue, because of this refusal.
+    MustWait(Refused),
+}
+
 impl Acquiring<'_> {
     /// Retries with backoff until the call acquires the locks, runs out of attempts, or receives a
     /// permanent refusal.
@@ -71,22 +78,22 @@ impl Acquiring<'_> {
         }
     }
 
-    /// Makes one plain attempt to acquire the locks. Returns the refusal if the call has to queue.
+    /// Makes one plain attempt to acquire the locks.
     ///
     /// When the locks are available, a plain attempt is much cheaper for the store than queueing.
     /// The store grants a released lock to the first waiter, so a plain attempt can only jump the
     /// queue after a holder has crashed.
-    pub(super) async fn try_first(&mut self) -> Result<Result<Lease, Refused>, NoLock> {
+    pub(super) async fn try_first(&mut self) -> Result<FirstAttempt, NoLock> {
         let timeout = self.first_timeout();
         let admitted = self.admit(Some(self.deadline)).await?;
         self.announce_request();
         let was_sent = admitted.is_ok();
 
         match self.claim.acquire(admitted, timeout, WILL_QUEUE).await {
-            Ok(lease) => Ok(Ok(lease)),
+            Ok(lease) => Ok(FirstAttempt::Granted(lease)),
             Err(refused) if refused.is_permanent() || !was_sent => Err(self.give_up(refused)),
             Err(failure @ Refused::Failed(_)) => boxed(self.repeat_until_answered(failure)).await,
-            Err(refused) => Ok(Err(self.must_wait(refused))),
+            Err(refused) => Ok(self.must_wait(refused)),
         }
     }
 
@@ -107,7 +114,7 @@ impl Acquiring<'_> {
     async fn repeat_until_answered(
         &mut self,
         mut failure: Refused,
-    ) -> Result<Result<Lease, Refused>, NoLock> {
+    ) -> Result<FirstAttempt, NoLock> {
         // Retry at least once, even if the deadline has passed. The first attempt may have timed
         // out only because this process stalled.
         let until = self.deadline_for_an_answer();
@@ -125,11 +132,11 @@ impl Acquiring<'_> {
             pause = (2 * pause).clamp(RETRY_PAUSE, MAX_PAUSE);
 
             match self.try_acquire(until, WILL_QUEUE).await? {
-                Some(Ok(lease)) => return Ok(Ok(lease)),
+                Some(Ok(lease)) => return Ok(FirstAttempt::Granted(lease)),
                 Some(Err(refused @ (Refused::Failed(_) | Refused::Done(_)))) => {
                     failure = refused;
                 }
-                Some(Err(refused)) => return Ok(Err(self.must_wait(refused))),
+                Some(Err(refused)) => return Ok(self.must_wait(refused)),
                 None => {
                     return Err(failure.into_no_lock(
                         &self.call.engine,
@@ -143,13 +150,13 @@ impl Acquiring<'_> {
         Err(self.give_up(failure))
     }
 
-    /// Cleans up after a refused first attempt, and returns the refusal.
+    /// Cleans up after a refused first attempt.
     ///
     /// The refusal isn't reported, because the store will repeat it when the call joins the queue.
-    fn must_wait(&mut self, refused: Refused) -> Refused {
+    fn must_wait(&mut self, refused: Refused) -> FirstAttempt {
         self.claim.undo();
         self.share(&refused);
-        refused
+        FirstAttempt::MustWait(refused)
     }
 
     /// Polls a store that has no queue, with backoff, until the call acquires the lock or the

@@ -28,6 +28,7 @@
 use std::sync::Arc;
 
 use super::acquiring::{Acquiring, MIN_WAIT};
+use super::attempts::FirstAttempt;
 use super::claim::{NoLock, Refused, accept, granted};
 use crate::base::erased::boxed;
 use crate::call::engine::{Engine, RETRY_PAUSE};
@@ -137,7 +138,7 @@ impl Acquiring<'_> {
         // attempt waits for the connection.
         let is_connected = self.call.engine.admission().preflight.has_passed();
         if at_front.waiting.is_none() && (queue.is_new() || !is_connected) {
-            if let Ok(lease) = self.try_first().await? {
+            if let FirstAttempt::Granted(lease) = self.try_first().await? {
                 return Ok((lease, HandOvers::uncontended()));
             }
             // The deadline might already have passed if this call was polled late. Extend it if

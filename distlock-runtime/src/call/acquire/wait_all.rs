@@ -21,7 +21,7 @@ use std::time::Duration;
 use futures_util::future::select;
 
 use super::acquiring::Acquiring;
-use super::attempts::MAX_PAUSE;
+use super::attempts::{FirstAttempt, MAX_PAUSE};
 use super::claim::{NoLock, Refused};
 use super::result_poll::poll_for_result;
 use crate::admission::Lane;
@@ -66,9 +66,9 @@ impl Acquiring<'_> {
     /// Acquires the locks, following the steps in the module documentation.
     async fn wait_for_each(&mut self) -> Result<Lease, NoLock> {
         let busy = match self.try_first().await? {
-            Ok(lease) => return Ok(lease),
-            Err(Refused::Held(refusal)) => refusal.index,
-            Err(_) => 0,
+            FirstAttempt::Granted(lease) => return Ok(lease),
+            FirstAttempt::MustWait(Refused::Held(refusal)) => refusal.index,
+            FirstAttempt::MustWait(_) => 0,
         };
 
         self.call.lane = Lane::Waiter;
