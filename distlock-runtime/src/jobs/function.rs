@@ -17,13 +17,11 @@
 //!   therefore has the same checks of its lease as any locked function.
 //! - The function's future is dropped before its locks are released, because both requests hold a
 //!   [`Retention`] on the locks. The loop also awaits [`Mailbox::stopped`] before it saves anything.
-//! - The mailbox wakes nobody, so each poll of the loop must reach it. The futures in between may
-//!   use `select`, but nothing that polls only woken futures, such as `FuturesUnordered`.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use futures_util::future::BoxFuture;
 use pin_project_lite::pin_project;
@@ -48,11 +46,12 @@ struct Messages {
     result: Option<Result<(), String>>,
 }
 
+/// A request from the loop, with the waker of the future that waits for the reply.
 enum Request {
     /// Poll the function, and call it first if it isn't running.
-    Poll(Arc<Invocation>),
+    Poll(Arc<Invocation>, Waker),
     /// Drop the function's future, because the run was cancelled.
-    Stop(Arc<Invocation>),
+    Stop(Arc<Invocation>, Waker),
 }
 
 /// The argument and the surroundings of one call of the function.
@@ -86,13 +85,13 @@ impl Mailbox {
             mailbox: self,
             invocation: Some(invocation.clone()),
         };
-        let result = poll_fn(|_| {
+        let result = poll_fn(|cx| {
             let mut messages = self.0.lock();
             if let Some(result) = messages.result.take() {
                 return Poll::Ready(result);
             }
 
-            messages.request = Some(Request::Poll(invocation.clone()));
+            messages.request = Some(Request::Poll(invocation.clone(), cx.waker().clone()));
             Poll::Pending
         })
         .await;
@@ -109,8 +108,11 @@ impl Mailbox {
 
     /// Waits until the future of a cancelled run has been dropped.
     pub(super) async fn stopped(&self) {
-        poll_fn(|_| match self.0.lock().request {
-            Some(Request::Stop(_)) => Poll::Pending,
+        poll_fn(|cx| match &mut self.0.lock().request {
+            Some(Request::Stop(_, waker)) => {
+                waker.clone_from(cx.waker());
+                Poll::Pending
+            }
             _ => Poll::Ready(()),
         })
         .await;
@@ -128,7 +130,7 @@ impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(invocation) = self.invocation.take() {
             *self.mailbox.0.lock() = Messages {
-                request: Some(Request::Stop(invocation)),
+                request: Some(Request::Stop(invocation, Waker::noop().clone())),
                 result: None,
             };
         }
@@ -162,13 +164,22 @@ impl JobLoop {
             }
 
             let request = self.mailbox.0.lock().request.take();
-            match request {
-                Some(Request::Poll(invocation)) => {
-                    let result = ready!(invocation.poll(work, cx));
+            let waker = match request {
+                Some(Request::Poll(invocation, waker)) => {
+                    let result = ready!(invocation.poll(work, &mut Context::from_waker(&waker)));
                     self.mailbox.0.lock().result = Some(result);
+                    waker
                 }
-                Some(Request::Stop(_retains_the_locks)) => work.stop(),
+                Some(Request::Stop(_retains_the_locks, waker)) => {
+                    work.stop();
+                    waker
+                }
                 None => return Poll::Pending,
+            };
+
+            // The task itself needs no wake-up, because we are about to poll the loop again.
+            if !waker.will_wake(cx.waker()) {
+                waker.wake();
             }
         }
     }
@@ -237,5 +248,54 @@ impl<W: FnMut(JobRun) -> F, F: Future<Output = T>, T> Work for Function<W, F, T>
 
     fn stop(&mut self) {
         self.running = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, UNIX_EPOCH};
+
+    use futures_util::StreamExt;
+    use futures_util::stream::FuturesUnordered;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::base::erased::boxed;
+
+    const RUN_TIME: Duration = Duration::from_secs(1);
+
+    /// Polls `future` with its own waker, and only after that waker was woken.
+    async fn when_woken<F: Future>(future: F) -> F::Output {
+        let mut futures = FuturesUnordered::from_iter([future]);
+        futures.next().await.unwrap()
+    }
+
+    async fn call(mailbox: &Mailbox) -> Result<(), String> {
+        let run = JobRun {
+            due: UNIX_EPOCH,
+            attempt: 1,
+            is_triggered: false,
+            lease: Lease::none(),
+        };
+        mailbox.call(run, &Lease::none(), Span::none()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_loop_is_woken_after_a_result_or_a_stop() {
+        let mailbox = Mailbox::default();
+        let job_loop = JobLoop {
+            mailbox: mailbox.clone(),
+            steps: boxed(async move {
+                when_woken(call(&mailbox)).await.unwrap();
+
+                timeout(RUN_TIME / 2, call(&mailbox)).await.unwrap_err();
+                when_woken(mailbox.stopped()).await;
+                Ok(())
+            }),
+        };
+
+        let job = job_loop.run(|_| sleep(RUN_TIME), Ok);
+        let ended = timeout(RUN_TIME * 10, job).await;
+        ended.expect("the loop wasn't woken").unwrap();
     }
 }
