@@ -21,13 +21,25 @@ pub(crate) struct Retention {
     _outer: Vec<Retention>,
 }
 
+impl Drop for Retention {
+    fn drop(&mut self) {
+        self.own.live.lock().count -= 1;
+    }
+}
+
 /// Holds the guard of a call that has finished. Dropping the last retention drops the guard, which
 /// releases the locks.
 #[derive(Default)]
 pub(super) struct Retained {
     guard: Mutex<Option<Box<dyn Send>>>,
+    live: Mutex<LiveRetentions>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct LiveRetentions {
+    count: usize,
     /// The end of `min_hold`, while one of the retentions is waiting for it.
-    min_hold: Mutex<Option<Time>>,
+    min_hold: Option<Time>,
 }
 
 /// The retention that implements `min_hold`.
@@ -35,7 +47,7 @@ pub(crate) struct MinHoldRetention(Retention);
 
 impl Drop for MinHoldRetention {
     fn drop(&mut self) {
-        *self.0.own.min_hold.lock() = None;
+        self.0.own.live.lock().min_hold = None;
     }
 }
 
@@ -72,6 +84,7 @@ impl Lease {
         };
         let own = retained.upgrade().unwrap_or_default();
         *retained = Arc::downgrade(&own);
+        own.live.lock().count += 1;
 
         Some(Retention { own, _outer: outer })
     }
@@ -79,7 +92,7 @@ impl Lease {
     /// Like [`retain`](Self::retain), for a `min_hold` that lasts until `end`.
     pub(crate) fn retain_for_min_hold(&self, end: Time) -> Option<MinHoldRetention> {
         let retention = self.retain()?;
-        *retention.own.min_hold.lock() = Some(end);
+        retention.own.live.lock().min_hold = Some(end);
         Some(MinHoldRetention(retention))
     }
 
@@ -89,10 +102,9 @@ impl Lease {
         let mut state = self.0.retention.lock();
         let retained = state.as_ref()?.upgrade()?;
 
-        // Count the references first. If `min_hold` ends in between, the other reference may be a
-        // different retention, but then the time is no longer set.
-        let is_alone = Arc::strong_count(&retained) == 2;
-        let end = (*retained.min_hold.lock())?;
+        let live = *retained.live.lock();
+        let end = live.min_hold?;
+        let is_alone = live.count == 1;
         if !is_alone || end.remaining() >= longest {
             return None;
         }
