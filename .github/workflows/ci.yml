@@ -24,7 +24,7 @@ jobs:
       image: rust:1-bookworm
       # Their servers keep their data in /dev/shm, and some tests create namespaces.
       options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
-    timeout-minutes: 90
+    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 90 }}
     steps:
       - uses: actions/checkout@v6
         with:
@@ -37,10 +37,12 @@ jobs:
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ github.event_name == 'schedule' && 'nightly' || 'ci' }}
-      # Pushes have fixed seeds and the lock file's versions. The nightly run has new seeds, and the newest versions.
+      # Pushes run the gate. The nightly run has the long suite, new seeds, and the newest versions.
       - if: github.event_name != 'schedule'
         run: CARGO_BUILD_BUILD_DIR="$PWD/target" .ci/run
       - if: github.event_name == 'schedule'
+        run: cargo xtask long
+      - if: ${{ github.event_name == 'schedule' && !cancelled() }}
         run: cargo xtask new-seeds
       - if: ${{ github.event_name == 'schedule' && !cancelled() }}
         run: cargo xtask full newest

@@ -15,7 +15,11 @@ use crate::spy::Spy;
 /// released, because it can't have expired.
 pub(crate) const TTL: Duration = Duration::from_secs(600);
 
-/// The ttl in tests that wait for a real renewal.
+/// The shortest ttl that the gate allows. A test that uses it waits 10 s for a renewal, and can
+/// survive a stall of the same length.
+pub(crate) const GATE_TTL: Duration = Duration::from_secs(30);
+
+/// The ttl in the long suite's tests that wait for a real renewal.
 pub(crate) const SHORT_TTL: Duration = Duration::from_secs(8);
 
 /// A generous timeout, whose only purpose is to turn a hang into a failure.

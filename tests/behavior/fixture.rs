@@ -49,6 +49,9 @@ pub(crate) enum Capability {
     Proxies,
     /// Other processes can connect to the store by URL.
     Url,
+    /// The test races a real clock, so it needs a machine that isn't overloaded. Such a test runs
+    /// on every store, but only in the long suite.
+    Clock,
 }
 
 /// How lock managers connect to the servers. A proxy is only needed to inject faults.

@@ -35,7 +35,7 @@ use tokio::sync::OnceCell;
 
 use crate::context::Context;
 use crate::fixture::Capability::{
-    self, Fencing, Proxies, Queue, Results, Servers, Shared, Tickets, Url,
+    self, Clock, Fencing, Proxies, Queue, Results, Servers, Shared, Tickets, Url,
 };
 use crate::fixture::{Files, Fixture, Memory, Redis, Route, Start};
 use crate::suite::Test;
@@ -103,14 +103,19 @@ fn stores() -> Vec<Store> {
     stores
 }
 
-/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests.
-/// Together, the tests cover every request type, an outage and a restart.
+/// The stores whose servers need the most CPU time.
+const HEAVY: &[&str] = &["mysql", "etcd", "zookeeper", "kubernetes"];
+
+/// With `BEHAVIOR_SAMPLE=true`, store variants such as Sentinel and pgbouncer run only these tests,
+/// and the [`HEAVY`] stores leave all others to the long suite. Together, the tests cover every
+/// request type, an outage and a restart.
 const SAMPLE: &[&str] = &[
     "store::conformance",
     "store::declared_capabilities_match_what_the_store_supports",
     "renewal::renewals_keep_every_kind_of_lock_held_beyond_its_ttl",
     "loss::stale_release_does_not_free_the_next_holders_lock",
     "exclusion::concurrent_callers_never_hold_a_lock_in_conflicting_modes_at_the_same_time",
+    "exclusion::only_one_of_two_racing_callers_gets_the_lock_unless_both_use_the_same_shared_mode",
     "queue::waiters_in_different_modes_are_served_in_arrival_order",
     "multi_key::calls_that_list_keys_in_opposite_orders_do_not_deadlock",
     "fencing::tokens_increase_after_release_and_expiry",
@@ -187,7 +192,14 @@ const INTERCEPTED: &[&str] = &[
 ];
 
 /// The modules with tests that wait for half a minute or more.
-const LONG_WAITS: &[&str] = &["::names::", "::bystanders::", "::outages::", "::aging::"];
+const LONG_WAITS: &[&str] = &[
+    "::names::",
+    "::bystanders::",
+    "::outages::",
+    "::aging::",
+    "::renewal::",
+    "::loss::",
+];
 
 /// The name prefix of the tests that only run on Linux, because they listen on 127.0.0.2 and
 /// override `getaddrinfo`.
@@ -319,14 +331,20 @@ impl Store {
     }
 
     fn trials(self) -> Vec<Trial> {
-        if self.is_missing {
+        // In CI, tests fail instead of being skipped if their server is missing. The exception is
+        // the Redis server, which is optional in a build without the `redis` feature.
+        let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
+        if self.is_missing && !is_required {
             eprintln!(
                 "the server of `{}` is missing or too old, so its tests can't run; see CONTRIBUTING.md",
                 self.name
             );
+            return Vec::new();
         }
+
         let is_sampled = is_set("BEHAVIOR_SAMPLE");
         let tests: Vec<_> = suite::all()
+            .filter(|test| self.supports(test))
             .filter(|test| {
                 // The table of late requests samples its own cases.
                 if name_of(test).starts_with("late::") {
@@ -342,6 +360,19 @@ impl Store {
             .collect()
     }
 
+    fn supports(&self, test: &Test) -> bool {
+        let has = |need: &Capability| *need == Clock || self.capabilities.contains(need);
+        test.needs.iter().all(has)
+            && (cfg!(target_os = "linux") || !name_of(test).starts_with(NEEDS_LINUX))
+    }
+
+    /// Whether the gate leaves this test to the long suite.
+    fn is_long(&self, test: &Test) -> bool {
+        let is_in_sample = SAMPLE.contains(&name_of(test)) || name_of(test).starts_with("late::");
+        test.needs.contains(&Clock)
+            || is_set("BEHAVIOR_SAMPLE") && HEAVY.contains(&self.name) && !is_in_sample
+    }
+
     /// Whether the store runs this test with `BEHAVIOR_SAMPLE=true`.
     fn samples(&self, test: &str) -> bool {
         if self.family != self.name {
@@ -353,15 +384,8 @@ impl Store {
 
     fn trial(self: Arc<Store>, test: &'static Test) -> Trial {
         let name = format!("{}::{}", self.name, name_of(test));
-        // In CI, tests fail instead of being skipped if their server is missing. The exception is
-        // the Redis server, which is optional in a build without the `redis` feature.
-        let is_required = is_set("CI") && (self.name != "redis" || cfg!(feature = "redis"));
-        let is_ignored = self.is_missing && !is_required
-            || !cfg!(target_os = "linux") && name_of(test).starts_with(NEEDS_LINUX)
-            || !test
-                .needs
-                .iter()
-                .all(|need| self.capabilities.contains(need));
+        let is_ignored = self.is_long(test);
+
         // Name the thread, so that a panic message shows which test it came from.
         let thread = std::thread::Builder::new().name(name.clone());
         let run = move || {

@@ -4,6 +4,9 @@
 //! A slow machine may slow a test down, but must never fail it. Tests therefore force expiry, wait
 //! for events, and assert only on ordering, counts and lower bounds. They don't need to check that
 //! their locks are released at the end, because the runner does that.
+//!
+//! A test that has to race a real clock lists the `Clock` capability, which moves it to the long
+//! suite.
 
 #![allow(clippy::wildcard_imports, reason = "the tests share these imports")]
 
@@ -23,7 +26,7 @@ use crate::call::{
     Body, Call, Outcome, Work, hold, lost, pay, poll_until, refused, returns, start, under,
     wait_or_retry, waiter,
 };
-use crate::context::{Context, LONG, SHORT_TTL, TTL, until};
+use crate::context::{Context, GATE_TTL, LONG, SHORT_TTL, TTL, until};
 use crate::fixture::{Capability, Entry, Outage};
 use crate::spy::Fault;
 

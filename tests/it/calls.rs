@@ -14,7 +14,11 @@ use harness::eventually::{eventually, soon};
 /// because it can't have expired.
 pub(crate) const FOREVER: Duration = Duration::from_secs(600);
 
-/// The ttl for tests that wait for a real renewal or expiry.
+/// The shortest ttl that the gate allows. A test that uses it waits 10 s for a renewal, and can
+/// survive a stall of the same length.
+pub(crate) const GATE_TTL: Duration = Duration::from_secs(30);
+
+/// The ttl for the long suite's tests that wait for a real renewal or expiry.
 pub(crate) const SHORT_TTL: Duration = Duration::from_secs(6);
 
 /// The error type of the locked functions in these tests.

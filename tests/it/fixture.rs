@@ -105,6 +105,12 @@ pub(crate) async fn connect_fail_fast(url: &str) -> LockManager {
     .await
 }
 
+/// Returns a lock manager with a short command timeout, for a call that the store will never
+/// answer. It connects with that call, so no request has to succeed in time.
+pub(crate) fn for_a_timeout(url: &str) -> LockManager {
+    builder(url).command_timeout(TIMEOUT).build_lazy().unwrap()
+}
+
 async fn migrated(builder: LockManagerBuilder) -> LockManager {
     let locks = builder.build().await.unwrap();
     locks.migrate().await.unwrap();

@@ -20,6 +20,10 @@ const ROLES: &[(&str, Role)] = &[
     #[cfg(feature = "grpc")]
     ("hang-ups: serve", http::hang_ups::servers::serve),
     ("http: serve", http::service::serve),
+    (
+        "http: serve with max_hold",
+        http::service::serve_with_max_hold,
+    ),
     #[cfg(feature = "postgres")]
     ("http: serve with sqlx", http::sqlx::serve),
     ("misuse: await twice", misuse::await_twice),

@@ -1,5 +1,5 @@
-//! `cargo xtask full`: the checks that take too long for CI, split into parts that can run
-//! independently.
+//! `cargo xtask full`: the checks that take too long even for the long suite, split into parts that
+//! can run independently.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,8 +7,11 @@ use crate::command::{built, relative};
 use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
 use crate::run::Run;
-use crate::tiers::{self, ALL_FEATURES, DEFAULT_FEATURES, Suite};
-use crate::{lints, newest, oldest, plant, promises, robustness, setups, skips, versions, windows};
+use crate::suites::Suite::{Gate, Long};
+use crate::tiers::{self, ALL_FEATURES, Behavior, DEFAULT_FEATURES};
+use crate::{
+    lints, long, newest, oldest, plant, promises, robustness, setups, skips, versions, windows,
+};
 
 type Part = fn(&Run);
 
@@ -82,13 +85,14 @@ pub(crate) fn part(name: &str) -> Result<Part, String> {
     ))
 }
 
-/// Runs everything that CI runs, with the whole behaviour suite on every topology.
+/// Runs the gate and the long suite, with the whole behaviour suite on every topology.
 fn whole_suite(run: &Run) {
     lints::all(run);
     tiers::quick(run);
     promises::all(run);
-    tiers::stores(run, Suite::Whole);
-    skips::check(run);
+    tiers::stores(run, Behavior::Whole);
+    skips::check_gate(run);
+    long::all(run, Behavior::Whole);
 }
 
 fn features(run: &Run) {
@@ -200,7 +204,7 @@ fn mysql(run: &Run) {
 
     for program in programs.iter().flatten() {
         // Skip the tests that rely on MariaDB-only settings.
-        program.test(run, |test| {
+        program.test(run, &[Gate, Long], |test| {
             test.contains("mysql") && !test.contains("galera") && !test.contains("mariadb")
         });
     }

@@ -1,7 +1,10 @@
 //! The project's development tasks. `.ci/run` just calls these commands, so you can run the same
 //! checks locally as in CI.
 
+mod suites;
 mod tiers;
+mod long;
+mod deadlines;
 mod lints;
 mod promises;
 mod weight;
@@ -33,14 +36,14 @@ use std::process::ExitCode;
 use crate::command::{command, succeed};
 use crate::needs::STORES;
 use crate::run::Run;
-use crate::tiers::Suite;
+use crate::tiers::Behavior;
 
 const HELP: &str = "\
 Usage: cargo xtask <command>
 
   check     before a commit: formatting, Clippy, and the quick tests that need no server
   test      the quick tier: the default features, on memory, files and, if it is available, one Redis
-  test all  lints, older Rust, other systems, the released API, and all tests with all features
+  test all  lints, older Rust, other systems, the released API, and the gate's tests with all features
   test lints, test promises, test stores
             the three parts of that
   test <store>
@@ -49,6 +52,10 @@ Usage: cargo xtask <command>
             the runtime's lines of LLVM IR against their budget, which is a part of `test promises`
   test windows
             builds for Windows, and runs the quickstart and the portable tests under Wine, on files and Redis
+  long      the long suite: the tests that race a clock, the tests on many servers, and random faults
+  long <part>..
+            some parts of that: file, redis, postgres, mysql, etcd, zookeeper, kubernetes or rest
+  deadlines checks that no test in the gate races a clock, which is a part of `check` and `test`
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks
   full <part>..
@@ -120,6 +127,9 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
             return Ok(has_passed);
         }
         ["test", tier @ ..] => test(run, tier)?,
+        ["long"] => long::all(run, Behavior::Sample),
+        ["long", parts @ ..] => long::some(run, parts)?,
+        ["deadlines"] => deadlines::check(run),
         ["full"] => full::PARTS.iter().for_each(|(_, part)| part(run)),
         ["full", names @ ..] => {
             let parts: Result<Vec<_>, _> = names.iter().copied().map(full::part).collect();
@@ -137,7 +147,7 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
             return Err("`report` sums up the other commands of .ci/run, so run that".to_owned());
         }
         ["report"] => {
-            skips::check(run);
+            skips::check_gate(run);
             return Ok(run.summarize());
         }
         _ => {
@@ -155,12 +165,12 @@ fn test(run: &Run, tier: &[&str]) -> Result<(), String> {
         ["all"] => {
             lints::all(run);
             promises::all(run);
-            tiers::stores(run, Suite::Sample);
-            skips::check(run);
+            tiers::stores(run, Behavior::Sample);
+            skips::check_gate(run);
         }
         ["lints"] | ["all", "lints"] => lints::all(run),
         ["promises"] | ["all", "promises"] => promises::all(run),
-        ["stores"] | ["all", "stores"] => tiers::stores(run, Suite::Sample),
+        ["stores"] | ["all", "stores"] => tiers::stores(run, Behavior::Sample),
         ["weight"] => weight::check_budget(run),
         ["windows"] => windows::test(run),
         ["memory"] => tiers::memory(run),

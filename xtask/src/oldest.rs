@@ -17,6 +17,7 @@ use crate::command::{ROOT, built, command, output_of, quietly};
 use crate::needs::{self, STORES};
 use crate::programs;
 use crate::run::Run;
+use crate::suites::Suite::{Gate, Long};
 
 const FOLDER: &str = "target/oldest";
 
@@ -57,7 +58,7 @@ pub(crate) fn test(run: &Run) {
 
     run.command("oldest: an application", &built("application"));
     for program in programs {
-        program.test(run, |_| true);
+        program.test(run, &[Gate, Long], |_| true);
     }
 }
 

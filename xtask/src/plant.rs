@@ -45,6 +45,14 @@ pub(crate) fn all(run: &Run, filter: &str) {
     }
 }
 
+/// Returns the name of each fault's test.
+pub(crate) fn tests() -> impl Iterator<Item = &'static str> {
+    let selections = FAULTS
+        .split("\n\n")
+        .filter_map(|fault| fault.lines().nth(3));
+    selections.filter_map(|selection| selection.rsplit(' ').next())
+}
+
 /// Returns the mutations that match `filter`, and a copy of the repository to apply them to.
 fn prepare(filter: &str) -> Result<(Vec<Fault>, PathBuf), String> {
     let mut faults = faults()?;
@@ -85,13 +93,13 @@ fn faults() -> Result<Vec<Fault>, String> {
     FAULTS.split("\n\n").map(read).collect()
 }
 
-/// Runs a test, and checks that it has the expected outcome. A build error, an ignored test or a
-/// missing test matches neither `ok` nor `FAILED`.
+/// Runs a test as the gate does, and checks that it has the expected outcome. A build error, an
+/// ignored test or a missing test matches neither `ok` nor `FAILED`.
 fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let (target, test) = selection
         .rsplit_once(' ')
         .ok_or_else(|| format!("`{selection}` names no test program"))?;
-    let variables = "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=false LATE_CASES=all";
+    let variables = "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=true";
     let line = format!("{variables} cargo test {target} -- --exact {test}");
     let (_, output) = captured(&mut copy::command_in(copy, &line))?;
     if output.contains(&format!("test {test} ... {outcome}")) {

@@ -14,10 +14,13 @@ use serde_json::Value;
 use crate::command::{ROOT, built, captured, command, logged, program, relative};
 use crate::journal::{Tested, doc_target};
 use crate::run::Run;
+use crate::suites::{self, Suite};
+use crate::tiers::ALL_FEATURES;
 
 /// If more tests than this fail in one program, the summary shows a single command for all of them.
 const MAX_REPEATS: usize = 10;
 
+#[derive(Clone)]
 pub(crate) struct Program {
     /// The name of the target, as in `--test <name>`.
     pub(crate) name: String,
@@ -146,13 +149,23 @@ impl Program {
         ours.flat_map(Tested::names).cloned().collect()
     }
 
-    /// Runs the tests whose names match `is_wanted`, and records them as one step.
-    pub(crate) fn test(&self, run: &Run, is_wanted: impl Fn(&str) -> bool) {
+    /// Returns this program with another prefix for the names of its steps.
+    pub(crate) fn in_tier(&self, tier: &str) -> Program {
+        Program {
+            tier: tier.to_owned(),
+            ..self.clone()
+        }
+    }
+
+    /// Runs the tests that are in one of `suites` and whose names match `is_wanted`, and records
+    /// them as one step.
+    pub(crate) fn test(&self, run: &Run, suites: &[Suite], is_wanted: impl Fn(&str) -> bool) {
         let name = format!("{}: {}", self.tier, self.source);
         run.detailed_step(&name, &self.repeat, |step| {
-            let (has_passed, output, tested) = self.execute(&name, is_wanted)?;
+            let (wanted, others) = self.select(suites, is_wanted)?;
+            let (has_passed, output, tested) = self.execute(&name, wanted, others)?;
             if tested.failed.len() <= MAX_REPEATS {
-                let repeat = |name| format!("{} -- --exact {name}", self.repeat);
+                let repeat = |name| format!("{} -- --include-ignored --exact {name}", self.repeat);
                 step.repeats.extend(tested.failed.iter().map(repeat));
             }
             step.tested.push(tested);
@@ -169,24 +182,49 @@ impl Program {
         });
     }
 
-    /// Runs the tests that match `is_wanted`. Returns whether they all passed, their output, and
-    /// the result of each test.
+    /// Returns the tests to run, and a record of all other tests.
+    fn select(
+        &self,
+        suites: &[Suite],
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(Vec<String>, Tested), String> {
+        let ignored = self.list(&["--ignored"])?;
+        let mut wanted = Vec::new();
+        let mut others = Tested {
+            target: self.source.clone(),
+            sources: self.sources()?,
+            ..Tested::default()
+        };
+
+        // Only a test in this build can be left to the other suite, because the long suite doesn't
+        // have any other build.
+        let is_in_both_suites = self.repeat.contains(ALL_FEATURES);
+        for name in self.list(&[])? {
+            let suite = suites::of(&self.source, &name, ignored.contains(&name));
+            if suites.contains(&suite) && is_wanted(&name) {
+                wanted.push(name);
+            } else if !suites.contains(&suite) && suite != Suite::Full && is_in_both_suites {
+                others.deferred.push(name);
+            } else {
+                others.left_out.push(name);
+            }
+        }
+        Ok((wanted, others))
+    }
+
+    /// Runs the `wanted` tests. Returns whether they all passed, their output, and `others`
+    /// together with the result of each test.
     fn execute(
         &self,
         step: &str,
-        is_wanted: impl Fn(&str) -> bool,
+        wanted: Vec<String>,
+        others: Tested,
     ) -> Result<(bool, String, Tested), String> {
-        let ignored = self.list(&["--ignored"])?;
-        let (wanted, mut left_out): (Vec<_>, _) = self
-            .list(&[])?
-            .into_iter()
-            .partition(|name| is_wanted(name) && !ignored.contains(name));
-
         // Select the tests by skipping all others, because the behaviour suite accepts only one
         // filter but any number of `--skip` arguments.
         let mut command = self.command();
-        command.args(["--color", "never", "--exact"]);
-        for name in &left_out {
+        command.args(["--color", "never", "--include-ignored", "--exact"]);
+        for name in others.left_out.iter().chain(&others.deferred) {
             command.args(["--skip", name]);
         }
         let (is_success, output) = logged(&mut command, step)?;
@@ -195,20 +233,16 @@ impl Program {
         // without printing it.
         let has_passed =
             is_success && output.contains(&format!(". {} passed; 0 failed", wanted.len()));
-        let mut tested = results(self.source.clone(), &output);
-        if has_passed {
-            // Record all selected tests as passed instead of relying on the individual result
-            // lines, which output from a test's child process may have garbled.
-            tested.passed = wanted;
-        }
+        let Tested { passed, failed, .. } = results(String::new(), &output);
 
-        // Don't report the behaviour suite's ignored tests as skipped. The suite ignores a test on
-        // purpose if the store doesn't have a capability that the test needs.
-        if self.name == "behavior" {
-            left_out.retain(|name| !ignored.contains(name));
-        }
-        tested.left_out = left_out;
-        tested.sources = self.sources()?;
+        // Record all selected tests as passed instead of relying on the individual result lines,
+        // which output from a test's child process may have garbled.
+        let passed = if has_passed { wanted } else { passed };
+        let tested = Tested {
+            passed,
+            failed,
+            ..others
+        };
         Ok((has_passed, output, tested))
     }
 

@@ -9,6 +9,7 @@ use std::process::Command;
 use crate::command::{BUILD_DIR, ROOT, TARGET, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
 use crate::run::Run;
+use crate::suites::Suite;
 use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
@@ -56,7 +57,7 @@ pub(crate) fn all(run: &Run) {
 
         let programs = programs::build(run, "macros", DEFAULT_FEATURES, "--test macro_parity");
         for program in programs.iter().flatten() {
-            program.test(run, |_| true);
+            program.test(run, &[Suite::Gate], |_| true);
         }
     });
 }

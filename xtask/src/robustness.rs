@@ -4,8 +4,7 @@ use crate::command::{built, command, logged};
 use crate::needs;
 use crate::run::{Run, two_at_a_time};
 
-/// All topologies except `bare`, which CI runs separately. They are ordered from highest to lowest
-/// CPU load.
+/// All topologies except `bare`. They are ordered from highest to lowest CPU load.
 pub(crate) const TOPOLOGIES: &[&str] = &[
     "kubernetes",
     "zookeeper",
@@ -47,8 +46,8 @@ fn test_topology(run: &Run, topology: &str, options: &str) {
     let line = line(&format!("--topology {topology} {options}"));
     let mut name = format!("random faults: {topology}");
     if options.contains("--no-clock-faults") {
-        // Use a different name, because CI runs one topology both with and without clock faults,
-        // and each run needs its own log file.
+        // Use a different name, because the long suite runs one topology both with and without
+        // clock faults, and each run needs its own log file.
         name.push_str(" without clock faults");
     }
 

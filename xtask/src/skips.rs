@@ -1,11 +1,13 @@
 //! Finds the tests that a run has silently skipped, by checking three rules:
 //!
-//! 1. Every test target in every manifest must have run at least one test.
+//! 1. Every test target in every manifest must have a test that ran, or that is in the long suite.
 //! 2. Every file that contains a test must be compiled into a program that ran. This catches files
 //!    that no manifest or `mod` refers to, and files behind a feature that no build enables.
-//! 3. A test that was filtered out or ignored in one step must have run in another step.
+//! 3. A test that was filtered out or ignored in one step must have run in another step, unless it
+//!    is in the other suite.
 //!
-//! [`EXCEPTIONS`] lists the tests that CI skips on purpose.
+//! The gate checks all three rules, and the long suite checks the third. Together, they prove that
+//! each test runs in one of the two. [`EXCEPTIONS`] lists the tests that both skip on purpose.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,6 +17,7 @@ use serde_json::Value;
 
 use crate::command::{ROOT, output_of, relative};
 use crate::journal::{Tested, doc_target};
+use crate::plant;
 use crate::run::Run;
 
 pub(crate) struct Exception {
@@ -98,23 +101,57 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
     },
 ];
 
-/// Checks that a full CI run didn't skip any tests.
-pub(crate) fn check(run: &Run) {
+pub(crate) fn is_exception(source: &str, test: &str) -> bool {
+    let name = format!("{source} {test}");
+    EXCEPTIONS.iter().any(|it| name.starts_with(it.path))
+}
+
+/// Checks that the gate didn't skip any tests, and that it ran the test of every planted fault.
+pub(crate) fn check_gate(run: &Run) {
+    run.step("the gate tests every planted fault", ".ci/run", || {
+        let tested = run.tested();
+        let done: BTreeSet<_> = tested.iter().flat_map(Tested::names).collect();
+        let missing = plant::tests().filter(|test| !done.contains(&(*test).to_owned()));
+        none_of(
+            missing.map(str::to_owned).collect(),
+            "Each fault in xtask/src/faults.txt needs a test that the gate runs.",
+        )
+    });
+
     run.step("no silent skip", ".ci/run", || {
         let problems = problems(&Expected::find()?, &run.tested(), EXCEPTIONS);
-        if !problems.is_empty() {
-            return Err(format!(
-                "{}\nRun these tests in CI, or give the reason and their tier in xtask/src/skips.rs. \
-                 A target without any tests needs `test = false` or `doctest = false`.",
-                problems.join("\n")
-            ));
-        }
+        none_of(
+            problems,
+            "Run these tests in CI, or give the reason and their tier in xtask/src/skips.rs. \
+             A target without any tests needs `test = false` or `doctest = false`.",
+        )?;
 
         for Exception { path, reason, tier } in EXCEPTIONS {
             println!("NOTE left to `cargo xtask {tier}`, because {reason}: {path}");
         }
+        let deferred: usize = run.tested().iter().map(|it| it.deferred.len()).sum();
+        println!("NOTE left to `cargo xtask long`: {deferred} tests");
         Ok(())
     });
+}
+
+/// Checks that the long suite ran every test that the gate leaves to it.
+pub(crate) fn check_long_suite(run: &Run) {
+    run.step("no silent skip in the long suite", &run.invocation, || {
+        let mut skipped = left_out_everywhere(&run.tested());
+        skipped.retain(|name| !EXCEPTIONS.iter().any(|it| name.starts_with(it.path)));
+        none_of(
+            skipped.into_iter().collect(),
+            "No part of the long suite has run these tests.",
+        )
+    });
+}
+
+fn none_of(problems: Vec<String>, advice: &str) -> Result<(), String> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err([problems, vec![advice.to_owned()]].concat().join("\n"))
 }
 
 /// All test targets in the repository, and all source files that contain tests.
@@ -193,7 +230,8 @@ fn has_tests(file: &str) -> Result<bool, String> {
 /// returns a message for each exception that is no longer needed.
 fn problems(expected: &Expected, tested: &[Tested], exceptions: &[Exception]) -> Vec<String> {
     let (mut targets, mut files) = (expected.targets.clone(), expected.files.clone());
-    for program in tested.iter().filter(|it| it.names().next().is_some()) {
+    let has_tests = |it: &&Tested| it.names().chain(&it.deferred).next().is_some();
+    for program in tested.iter().filter(has_tests) {
         targets.remove(&program.target);
         files.retain(|file| !program.sources.contains(file));
     }
@@ -225,7 +263,7 @@ fn left_out_everywhere(tested: &[Tested]) -> BTreeSet<String> {
     for program in tested {
         let with_target = |test| format!("{} {test}", program.target);
         left_out.extend(program.left_out.iter().map(with_target));
-        done.extend(program.names().map(with_target));
+        done.extend(program.names().chain(&program.deferred).map(with_target));
     }
     &left_out - &done
 }
@@ -248,6 +286,7 @@ mod tests {
                 passed: vec!["a test".to_owned()],
                 failed: Vec::new(),
                 left_out: Vec::new(),
+                deferred: Vec::new(),
                 sources: expected.files.iter().filter(has_run).cloned().collect(),
             });
         Ok(problems(&expected, &tested.collect::<Vec<_>>(), &[]))
@@ -292,6 +331,28 @@ mod tests {
         ];
         assert_eq!(
             problems(&Expected::default(), &steps, &[]),
+            ["main.rs lost: not run"]
+        );
+    }
+
+    #[test]
+    fn a_test_that_is_left_to_the_other_suite_is_not_reported() {
+        let expected = Expected {
+            targets: ["main.rs".to_owned()].into(),
+            ..Expected::default()
+        };
+        let quick = Tested {
+            target: "main.rs".to_owned(),
+            left_out: vec!["timed".to_owned(), "lost".to_owned()],
+            ..Tested::default()
+        };
+        let stores = Tested {
+            target: "main.rs".to_owned(),
+            deferred: vec!["timed".to_owned()],
+            ..Tested::default()
+        };
+        assert_eq!(
+            problems(&expected, &[quick, stores], &[]),
             ["main.rs lost: not run"]
         );
     }

@@ -1,34 +1,39 @@
 //! The test tiers: `cargo xtask check`, `test`, `test stores` and `test <store>`.
 //!
 //! A tier first builds everything that it needs. It then runs the CPU-bound tests, and finally the
-//! tests whose leases expire in real time. This order prevents a compiler or a simulation from
-//! starving those tests and delaying their lease renewals.
+//! tests that use servers. This order prevents a compiler or a simulation from starving the
+//! servers.
 
 mod lists;
 
-use self::lists::{DEPEND_ON_FEATURES, is_long};
+use self::lists::{DEPEND_ON_FEATURES, is_slow};
 use crate::command::built;
-use crate::lints;
 use crate::needs::{self, MIN_REDIS_VERSION, STORES};
 use crate::programs::{self, Program};
-use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES, TOPOLOGIES};
+use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
+use crate::suites::Suite::{Gate, Long};
+use crate::{deadlines, lints};
 
 /// The two configurations that CI builds. Any other choice of packages or features needs an
 /// additional build.
 pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
 pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
-/// The integration test programs that the quick tier runs in addition to the unit tests.
-const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "portable", "recipes"];
+/// The targets that the gate and the long suite build with all features.
+pub(crate) const ALL_TARGETS: &str = "--bins --examples --tests";
+
+/// The quick tier builds only the programs that it runs.
+const QUICK_TARGETS: &str = "--lib --test behavior --test it --test recipes";
 
 const LEFT_OUT: &str = "\
 This was the quick tier, and its whole output is in target/logs. It left out:
-  doc tests and the longest tests                                                       cargo test
+  doc tests and the slowest tests                                                       cargo test
   PostgreSQL, MySQL, etcd, ZooKeeper, Kubernetes, TLS, Sentinel, Cluster and Redlock    cargo xtask test <store>
   the tests of the Redis client itself, and random faults                               cargo xtask test redis
-  all of those, the command, the example services, clock faults, the macros' shapes
-  and messages, lints, older Rust, other systems and released programs                  cargo xtask test all";
+  the command, the macros' shapes and messages, lints, older Rust, other systems
+  and released programs                                                                 cargo xtask test all
+  the tests that race a clock, the example services, and recipes under faults           cargo xtask long";
 
 /// The tests that need servers from conda-forge. Each entry is a store, a test module in the `it`
 /// program, and the names of the servers.
@@ -47,10 +52,11 @@ pub(crate) fn check(run: &Run) {
     // Developers run this command after each edit, so incremental compilation pays off.
     let incremental = |line| format!("CARGO_INCREMENTAL=1 {line}");
     lints::formatting(run);
+    deadlines::check(run);
     run.command("Clippy", &incremental(lints::CLIPPY));
 
     let cargo_test = incremental(DEFAULT_FEATURES);
-    if let Some(programs) = programs::build(run, "check", &cargo_test, "--tests") {
+    if let Some(programs) = programs::build(run, "check", &cargo_test, QUICK_TARGETS) {
         test_quick(run, programs, |test| !test.starts_with("redis::"));
     }
 }
@@ -67,7 +73,8 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
         println!("Going on without Redis, because {why}.");
     }
 
-    let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--tests")?;
+    deadlines::check(run);
+    let programs = programs::build(run, "quick", DEFAULT_FEATURES, QUICK_TARGETS)?;
     test_quick(run, programs, |_| true);
 
     let mut left_out = vec![LEFT_OUT.to_owned()];
@@ -87,32 +94,36 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
     Some(left_out.join("\n\n"))
 }
 
-fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
-    programs.retain(|program| program.is_unit || QUICK_PROGRAMS.contains(&&*program.name));
+fn test_quick(run: &Run, programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
     in_phases(programs, |program| {
         lists::check(run, program);
-        program.test(run, |test| is_wanted(test) && !is_long(test));
+        program.test(run, &[Gate], |test| is_wanted(test) && !is_slow(test));
     });
 }
 
 /// Whether to run the whole behaviour suite on every variant of a store, or only a sample.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Suite {
+pub(crate) enum Behavior {
     Sample,
     Whole,
 }
 
-/// Tests the workspace with all features. It skips the tests that the quick tier already covered in
-/// the same run.
-pub(crate) fn stores(run: &Run, suite: Suite) {
+impl Behavior {
+    pub(crate) fn variable(self) -> String {
+        format!("BEHAVIOR_SAMPLE={}", self == Behavior::Sample)
+    }
+}
+
+/// Runs the gate's tests with all features. It skips the tests that the quick tier already covered
+/// in the same run.
+pub(crate) fn stores(run: &Run, behavior: Behavior) {
     interleavings(run);
 
-    if !needs::provide(run, &[STORES, &["alerts", "partitions"]].concat()) {
+    if !needs::provide(run, STORES) {
         return;
     }
-    let cargo_test = format!("BEHAVIOR_SAMPLE={} {ALL_FEATURES}", suite == Suite::Sample);
-    let Some(programs) = programs::build(run, "stores", &cargo_test, "--bins --examples --tests")
-    else {
+    let cargo_test = format!("{} {ALL_FEATURES}", behavior.variable());
+    let Some(programs) = programs::build(run, "stores", &cargo_test, ALL_TARGETS) else {
         return;
     };
     programs::test_docs(run, ALL_FEATURES);
@@ -121,15 +132,12 @@ pub(crate) fn stores(run: &Run, suite: Suite) {
     in_phases(programs, |program| {
         let mut done = program.done(run);
         done.retain(|test| !DEPEND_ON_FEATURES.contains(&test.as_str()));
-        program.test(run, |test| has_server(test) && !done.contains(test));
+        program.test(run, &[Gate], |test| {
+            has_server(test) && !done.contains(test)
+        });
     });
 
     run.quiet_command("quickstart", &built("examples/quickstart"));
-    robustness::test(run, TOPOLOGIES, FIXED_SEED);
-
-    // Also run without clock faults, because the checks can then be stricter.
-    let options = format!("--no-clock-faults {FIXED_SEED}");
-    robustness::test(run, &["single", "bare"], &options);
 }
 
 /// Runs the loom models, which have their own small workspace.
@@ -138,22 +146,22 @@ fn interleavings(run: &Run) {
         "cargo test --manifest-path tests/interleavings/Cargo.toml --target-dir target";
     let programs = programs::build(run, "interleavings", cargo_test, "--tests");
     for program in programs.iter().flatten() {
-        program.test(run, |_| true);
+        program.test(run, &[Gate], |_| true);
     }
 }
 
-/// Runs all tests that need no server. There are no random fault injection tests for the in-memory
-/// store, because the simulation serves that purpose.
+/// Runs the gate's tests that need no server. There are no random fault injection tests for the
+/// in-memory store, because the simulation serves that purpose.
 pub(crate) fn memory(run: &Run) {
     if let Some(programs) = programs::build(run, "memory", DEFAULT_FEATURES, "--tests") {
         in_phases(programs, |program| {
-            program.test(run, |test| !test.starts_with("redis::"));
+            program.test(run, &[Gate], |test| !test.starts_with("redis::"));
         });
     }
 }
 
-/// Runs the tests for one store, with only that store's features enabled. `store` is either `file`
-/// or one of [`STORES`].
+/// Runs the tests of both suites for one store, with only that store's features enabled. `store` is
+/// either `file` or one of [`STORES`].
 pub(crate) fn store(run: &Run, store: &str) {
     // `words` holds the name filters that select this store's tests in the `it` program. The Redis
     // filter matches every test, because most of them can use Redis.
@@ -182,10 +190,12 @@ pub(crate) fn store(run: &Run, store: &str) {
     let has_server = servers_for(&[store]);
     in_phases(programs, |program| match &*program.name {
         "distlock_runtime" => {
-            program.test(run, |test| test.starts_with(&format!("builtin::{store}::")));
+            program.test(run, &[Gate, Long], |test| {
+                test.starts_with(&format!("builtin::{store}::"))
+            });
         }
-        "behavior" => program.test(run, |_| true),
-        "it" => program.test(run, |test| {
+        "behavior" => program.test(run, &[Gate, Long], |_| true),
+        "it" => program.test(run, &[Gate, Long], |test| {
             has_server(test) && words.iter().any(|word| test.contains(word))
         }),
         _ => {}
@@ -217,7 +227,7 @@ impl Phase {
     }
 }
 
-fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
+pub(crate) fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
     // Start the longest-running program of each phase first, so that the shorter ones run alongside
     // it.
     programs.sort_by_key(|program| {
@@ -235,8 +245,8 @@ fn in_phases(mut programs: Vec<Program>, test: impl Fn(&Program) + Sync) {
 }
 
 /// Reports which servers for `stores` are missing, and returns a filter for the tests that can run
-/// without them. The behaviour suite ignores the affected tests automatically.
-fn servers_for(stores: &[&str]) -> impl Fn(&str) -> bool + use<> {
+/// without them. The behaviour suite leaves out the affected tests automatically.
+pub(crate) fn servers_for(stores: &[&str]) -> impl Fn(&str) -> bool + use<> {
     let mut modules = Vec::new();
     for [store, module, servers] in OF_CONDA {
         if stores.contains(&store) && needs::is_missing(store) {

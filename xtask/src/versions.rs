@@ -5,6 +5,7 @@ use crate::command::relative;
 use crate::needs::{self, STORES};
 use crate::programs;
 use crate::run::Run;
+use crate::suites::Suite::{Gate, Long};
 use crate::tiers::ALL_FEATURES;
 
 /// The name prefixes of one store's tests.
@@ -80,7 +81,7 @@ fn test_on(run: &Run, server: &str, variable: &str, tests: &Tests) {
         };
 
         // Some tests use settings that only MariaDB has, so they can't run on MySQL.
-        program.test(run, |test| {
+        program.test(run, &[Gate, Long], |test| {
             wanted.iter().any(|start| test.starts_with(start))
                 && !test.contains("galera")
                 && !test.contains("mariadb")

@@ -16,7 +16,7 @@ use super::at_most_once::{DECLINED, fails};
 use super::*;
 use crate::fixture::Object;
 
-tests![expired_objects_do_not_accumulate(Url)];
+tests![expired_objects_do_not_accumulate(Url, Clock)];
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -15,13 +15,13 @@ use tokio::time::timeout;
 use super::*;
 
 tests![
-    stalled_calls_do_not_leak_locks,
-    blocked_runtime_does_not_leak_a_lock(Results),
-    large_results_on_a_slow_link_do_not_block_other_calls(Servers, Results),
-    many_distinct_ttls_do_not_affect_other_locks(Servers, Results),
-    requests_that_hang_on_one_key_do_not_affect_other_locks(Proxies),
-    slow_store_is_not_treated_as_down(Proxies),
-    calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(Proxies)
+    stalled_calls_do_not_leak_locks(Clock),
+    blocked_runtime_does_not_leak_a_lock(Results, Clock),
+    large_results_on_a_slow_link_do_not_block_other_calls(Servers, Results, Clock),
+    many_distinct_ttls_do_not_affect_other_locks(Servers, Results, Clock),
+    requests_that_hang_on_one_key_do_not_affect_other_locks(Proxies, Clock),
+    slow_store_is_not_treated_as_down(Proxies, Clock),
+    calls_that_give_up_on_a_slow_store_do_not_make_other_calls_fail(Proxies, Clock)
 ];
 
 const BYSTANDER_TTL: Duration = Duration::from_secs(5);

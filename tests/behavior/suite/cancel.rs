@@ -15,7 +15,7 @@ tests![
     aborting_many_concurrent_calls_leaks_nothing,
     dropping_a_call_frees_the_lock_even_if_the_next_waiter_is_not_polled,
     a_waiter_that_is_no_longer_polled_does_not_block_later_waiters(Queue),
-    a_multi_key_waiter_that_is_no_longer_polled_does_not_keep_its_first_key_locked
+    a_multi_key_waiter_that_is_no_longer_polled_does_not_keep_its_first_key_locked(Clock)
 ];
 
 #[distributed_lock(key = key)]

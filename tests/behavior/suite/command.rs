@@ -10,7 +10,7 @@ use tokio::process::{Child, Command};
 use super::*;
 
 tests![
-    a_running_command_holds_a_lock_that_can_be_shown_and_revoked(Url),
+    a_running_command_holds_a_lock_that_can_be_shown_and_revoked(Url, Clock),
     an_idempotent_command_is_skipped_until_its_result_is_forgotten(Url, Results),
     a_command_can_run_again_after_a_failure_that_is_known_to_have_had_no_effect(Url, Results),
     an_in_doubt_key_is_reported_and_blocks_later_runs(Url, Results),

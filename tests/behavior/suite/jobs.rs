@@ -13,7 +13,7 @@ use super::*;
 use crate::context::connect_to;
 
 tests![
-    three_replicas_complete_each_scheduled_run_once(Url),
+    three_replicas_complete_each_scheduled_run_once(Url, Clock),
     a_failed_run_is_recorded,
     idle_jobs_send_only_one_request_per_second_in_total,
     a_job_can_be_triggered_and_paused_from_another_process,

@@ -55,7 +55,7 @@ scenarios![
     forgetting(Results),
     forgetting_a_key_that_has_no_result(Results),
     saving_twice_under_one_lock(Results),
-    a_nested_save_that_is_given_up(Results),
+    a_nested_save_that_is_given_up(Results, Clock),
     charging(Results),
     waiting_to_charge(Results),
     a_declined_charge(Results),

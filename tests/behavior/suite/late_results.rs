@@ -7,12 +7,13 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    result_is_saved_even_if_the_runtime_is_blocked(Results),
+    result_is_saved_even_if_the_runtime_is_blocked(Results, Clock),
     a_call_does_not_report_its_lock_as_lost_if_the_watchdog_released_it_first(Results),
     result_is_saved_after_the_lock_is_lost(Results),
+    result_is_saved_after_the_function_has_outlasted_its_lease(Results, Clock),
     late_result_is_discarded_if_another_call_holds_the_lock(Results),
     delayed_save_does_not_overwrite_the_result_of_a_later_nested_call(Results),
-    result_is_saved_over_a_slow_link(Results, Proxies)
+    result_is_saved_over_a_slow_link(Results, Proxies, Clock)
 ];
 
 /// The runtime is blocked after the function returns, but before the release is sent.
@@ -42,7 +43,7 @@ async fn result_is_saved_even_if_the_runtime_is_blocked(cx: &Context) {
 /// test then deletes the result, as if it had expired, before the delayed release completes.
 async fn a_call_does_not_report_its_lock_as_lost_if_the_watchdog_released_it_first(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    let mut call = pay(locks.lock("k").ttl(SHORT_TTL), returns(7));
+    let mut call = pay(locks.lock("k").ttl(GATE_TTL), returns(7));
     spy.inject(Fault::HoldRequestsTo("release"));
     let is_releasing = async || spy.requests().contains(&"release");
     poll_until(&mut call, until("the release", is_releasing)).await;
@@ -58,7 +59,9 @@ async fn result_is_saved_after_the_lock_is_lost(cx: &Context) {
     cx.expire("unnoticed").await;
     assert_eq!(lost(unnoticed.finish().await), LostReason::Gone);
     assert_eq!(replay(cx.other.lock("unnoticed")).await.unwrap(), 7);
+}
 
+async fn result_is_saved_after_the_function_has_outlasted_its_lease(cx: &Context) {
     let outlasts_its_lease = async {
         Lease::current().unwrap().lost().await;
         Ok(8)

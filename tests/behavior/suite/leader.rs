@@ -8,9 +8,9 @@ use super::*;
 use crate::context::connect_to;
 
 tests![
-    there_is_never_more_than_one_leader_even_when_candidates_fail(Url),
-    a_leader_that_loses_its_lock_in_an_outage_is_re_elected_afterwards(Proxies),
-    lead_returns_even_if_a_blocking_closure_spawned_by_the_leader_is_still_running
+    there_is_never_more_than_one_leader_even_when_candidates_fail(Url, Clock),
+    a_leader_that_loses_its_lock_in_an_outage_is_re_elected_afterwards(Proxies, Clock),
+    lead_returns_even_if_a_blocking_closure_spawned_by_the_leader_is_still_running(Clock)
 ];
 
 async fn there_is_never_more_than_one_leader_even_when_candidates_fail(cx: &Context) {

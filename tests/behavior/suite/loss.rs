@@ -6,17 +6,17 @@ use super::*;
 tests![
     the_function_is_cancelled_when_a_renewal_finds_the_lock_gone,
     annotated_functions_respect_the_on_lost_option,
-    a_multi_key_call_that_loses_one_key_releases_its_other_keys,
-    a_nested_function_is_cancelled_when_the_lock_is_lost,
+    a_multi_key_call_that_loses_one_key_releases_its_other_keys(Clock),
+    a_nested_function_is_cancelled_when_the_lock_is_lost(Clock),
     a_call_fails_if_its_release_finds_that_the_lock_was_lost,
     stale_release_does_not_free_the_next_holders_lock,
-    expired_holder_does_not_release_the_next_holders_lock
+    expired_holder_does_not_release_the_next_holders_lock(Clock)
 ];
 
 async fn the_function_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Context) {
     let case = async |mode: Mode, has_successor: bool| {
         let key = format!("{mode:?}:{has_successor}");
-        let request = || mode.of(cx.locks.lock(&key)).ttl(SHORT_TTL).wait(LONG);
+        let request = || mode.of(cx.locks.lock(&key)).ttl(GATE_TTL).wait(LONG);
         let calls =
             join_all((0..=usize::from(mode.is_shared())).map(|_| Call::start(request()))).await;
         cx.expire(&key).await;
@@ -32,7 +32,7 @@ async fn the_function_is_cancelled_when_a_renewal_finds_the_lock_gone(cx: &Conte
         if let Some(successor) = successor {
             let busy = cx.other.lock(&key).acquire().await;
             assert!(
-                matches!(busy, Err(LockError::Busy { remaining, .. }) if remaining > SHORT_TTL),
+                matches!(busy, Err(LockError::Busy { remaining, .. }) if remaining > GATE_TTL),
                 "{busy:?}"
             );
             successor.release().await.unwrap();

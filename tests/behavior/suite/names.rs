@@ -11,13 +11,13 @@ use super::*;
 use crate::resolver::Name;
 
 tests![
-    a_process_switches_to_the_new_server_after_a_dns_change(Proxies),
+    a_process_switches_to_the_new_server_after_a_dns_change(Proxies, Clock),
     an_idle_process_switches_to_the_new_cluster_after_a_dns_change(Proxies),
-    a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(Proxies),
-    a_process_finds_the_new_primary_while_dns_flaps(Proxies),
-    calls_succeed_when_dns_moves_to_another_address_of_the_same_server(Servers, Results),
-    lock_survives_round_robin_dns_and_a_resolver_outage(Proxies),
-    stale_address_is_not_reused_after_the_dns_record_is_removed(Proxies)
+    a_process_keeps_using_the_primary_while_dns_flaps_between_primary_and_replica(Proxies, Clock),
+    a_process_finds_the_new_primary_while_dns_flaps(Proxies, Clock),
+    calls_succeed_when_dns_moves_to_another_address_of_the_same_server(Servers, Results, Clock),
+    lock_survives_round_robin_dns_and_a_resolver_outage(Proxies, Clock),
+    stale_address_is_not_reused_after_the_dns_record_is_removed(Proxies, Clock)
 ];
 
 const ADDRESSES: [Ipv4Addr; 4] = [

@@ -6,7 +6,7 @@ use futures_util::{StreamExt, stream};
 use super::*;
 
 tests![work_does_not_start_if_a_required_permission_is_missing(
-    Servers
+    Servers, Clock
 )];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,17 +9,17 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    acquire_and_release_return_store_errors_during_an_outage(Servers),
-    a_disconnected_holder_stops_before_another_can_acquire_the_lock(Proxies),
-    unresponsive_connections_are_all_replaced_together(Proxies),
-    calls_succeed_after_an_idle_connection_is_reset(Servers),
-    calls_fail_fast_while_the_store_is_down(Servers),
+    acquire_and_release_return_store_errors_during_an_outage(Servers, Clock),
+    a_disconnected_holder_stops_before_another_can_acquire_the_lock(Proxies, Clock),
+    unresponsive_connections_are_all_replaced_together(Proxies, Clock),
+    calls_succeed_after_an_idle_connection_is_reset(Servers, Clock),
+    calls_fail_fast_while_the_store_is_down(Servers, Clock),
     a_lazy_manager_built_during_an_outage_works_once_the_store_is_back(Proxies),
     locks_and_fencing_tokens_survive_a_server_restart(Servers, Fencing),
-    result_is_saved_after_the_outage(Servers, Results),
+    result_is_saved_after_the_outage(Servers, Results, Clock),
     result_is_saved_even_if_the_lock_expires_in_the_store(Proxies, Results),
-    result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results),
-    a_process_that_pauses_for_too_long_loses_its_lock_but_saves_its_result(Results),
+    result_is_saved_even_if_the_outage_is_longer_than_the_ttl(Proxies, Results, Clock),
+    a_process_that_pauses_for_too_long_loses_its_lock_but_saves_its_result(Results, Clock),
     release_and_shutdown_wait_until_the_result_is_saved(Results),
     result_is_saved_even_if_the_reply_from_the_store_is_lost(Results),
     result_is_saved_even_if_the_call_is_cancelled_while_saving_it(Results)

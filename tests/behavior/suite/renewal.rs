@@ -5,30 +5,30 @@ use super::*;
 
 tests![
     renewals_keep_every_kind_of_lock_held_beyond_its_ttl,
-    writer_acquires_the_lock_after_the_last_reader_expires(Shared),
-    a_multi_key_lease_starts_when_the_last_key_is_acquired
+    writer_acquires_the_lock_after_the_last_reader_expires(Shared, Clock),
+    a_multi_key_lease_starts_when_the_last_key_is_acquired(Clock)
 ];
 
 async fn renewals_keep_every_kind_of_lock_held_beyond_its_ttl(cx: &Context) {
-    let lock = |key: &str| cx.locks.lock(key).ttl(SHORT_TTL).wait(LONG);
+    let lock = |key: &str| cx.locks.lock(key).ttl(GATE_TTL).wait(LONG);
     let (first, next) = (hold(lock("passed")).await, waiter(lock("passed")).await);
     first.release().await.unwrap();
     let mut guards = vec![
         next.await.unwrap(),
-        hold(cx.locks.lock_all(["a", "b"]).ttl(SHORT_TTL)).await,
+        hold(cx.locks.lock_all(["a", "b"]).ttl(GATE_TTL)).await,
     ];
     let mut writers = Vec::new();
     for (turn, mode) in cx.modes().into_iter().enumerate() {
         guards.push(hold(mode.of(lock(&turn.to_string()))).await);
         // A waiting writer blocks new callers, but must not block renewals.
-        let backoff = distlock::Backoff::new(SHORT_TTL / 20, SHORT_TTL / 20).unwrap();
+        let backoff = distlock::Backoff::new(GATE_TTL / 20, GATE_TTL / 20).unwrap();
         writers.push(tokio::spawn(hold(wait_or_retry(
             cx.other.lock(turn.to_string()).backoff(backoff),
             turn,
         ))));
     }
     // Sleep for a full ttl, so that the locks survive only if they are renewed.
-    sleep(SHORT_TTL).await;
+    sleep(GATE_TTL).await;
     assert!(writers.iter().all(|writer| !writer.is_finished()));
     for guard in guards {
         guard.release().await.unwrap();

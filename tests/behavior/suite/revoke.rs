@@ -9,19 +9,19 @@ use distlock::store::{
 use super::*;
 
 tests![
-    revoked_holders_stop_before_the_next_holder_starts,
+    revoked_holders_stop_before_the_next_holder_starts(Clock),
     a_revoked_lock_stays_held_until_its_holder_releases_it,
-    revoking_by_token_affects_only_the_matching_holder,
+    revoking_by_token_affects_only_the_matching_holder(Clock),
     an_unknown_token_revokes_nothing,
     a_delayed_revocation_spares_the_next_holder,
     a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free,
     revoke_fails_if_every_holder_is_gone_before_it_can_be_revoked,
     every_holder_of_a_crowded_lock_is_revoked(Shared),
     a_custom_store_can_revoke_without_tokens,
-    revoked_lock_stays_held_until_its_lease_expires,
+    revoked_lock_stays_held_until_its_lease_expires(Clock),
     result_is_saved_even_if_the_lock_was_revoked(Results),
-    a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process,
-    holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly
+    a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process(Clock),
+    holders_never_overlap_when_a_contended_lock_is_revoked_repeatedly(Clock)
 ];
 
 async fn revoked_holders_stop_before_the_next_holder_starts(cx: &Context) {

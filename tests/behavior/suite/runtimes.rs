@@ -9,7 +9,7 @@ use tokio::runtime::Builder;
 use super::*;
 
 tests![
-    leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked,
+    leases_are_renewed_even_if_their_runtime_shuts_down_or_is_blocked(Clock),
     a_guard_dropped_outside_a_runtime_releases_its_lock,
     shutting_down_a_runtime_releases_the_locks_of_its_tasks,
     a_manager_still_works_after_the_runtime_that_built_it_shuts_down,

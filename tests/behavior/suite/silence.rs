@@ -7,10 +7,10 @@ use super::idempotent::replay;
 use super::*;
 
 tests![
-    renewal_recovers_from_a_dead_connection(Proxies),
-    renewals_recover_from_a_pool_of_dead_connections(Proxies),
-    result_is_saved_even_if_all_pooled_connections_are_dead(Proxies, Results),
-    release_recovers_from_dead_connections(Proxies)
+    renewal_recovers_from_a_dead_connection(Proxies, Clock),
+    renewals_recover_from_a_pool_of_dead_connections(Proxies, Clock),
+    result_is_saved_even_if_all_pooled_connections_are_dead(Proxies, Results, Clock),
+    release_recovers_from_dead_connections(Proxies, Clock)
 ];
 
 /// A ttl that leaves enough time to detect the dead connection and reconnect, even on a slow

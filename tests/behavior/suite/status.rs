@@ -9,7 +9,7 @@ use super::*;
 
 tests![
     status_reports_holders_and_waiters,
-    status_reports_when_each_holder_acquired_the_lock,
+    status_reports_when_each_holder_acquired_the_lock(Clock),
     status_reports_a_saved_result_and_its_expiry(Results),
     list_treats_the_prefix_as_a_literal_string,
     list_returns_keys_from_every_page,

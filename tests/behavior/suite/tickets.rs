@@ -14,7 +14,7 @@ tests![
     suspending_a_lost_lock_fails(Tickets),
     revoke_frees_a_suspended_lock(Tickets),
     a_lock_can_be_resumed_and_then_suspended_again_for_longer(Tickets),
-    a_resumed_lock_is_renewed(Tickets),
+    a_resumed_lock_is_renewed(Tickets, Clock),
     the_fencing_token_increases_when_a_lock_is_resumed(Tickets, Fencing),
     waiters_stay_queued_while_a_lock_is_suspended_and_resumed(Tickets, Queue),
     an_annotated_function_reenters_a_resumed_lock(Tickets),

@@ -65,6 +65,7 @@ async fn a_waiter_acquires_the_locks_once_they_are_released(
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn renewals_keep_a_lock_held_past_its_ttl(
     #[values(Map::default(), MemoryBackend::new())] inner: impl Backend,
 ) {

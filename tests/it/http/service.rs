@@ -65,34 +65,33 @@ pub(super) async fn listen(app: Router) {
         .unwrap();
 }
 
+pub(crate) fn serve(arguments: &[&str]) {
+    serve_layers(arguments[0], |layer| layer);
+}
+
+/// Like [`serve`], but a handler loses its lock after 4 s.
+pub(crate) fn serve_with_max_hold(arguments: &[&str]) {
+    serve_layers(arguments[0], |layer| layer.max_hold(Duration::from_secs(4)));
+}
+
 #[tokio::main(flavor = "current_thread")]
-pub(crate) async fn serve(arguments: &[&str]) {
+async fn serve_layers(url: &str, configure: fn(IdempotencyLayer) -> IdempotencyLayer) {
     events::capture_logs();
-    let locks = connect(arguments[0]).await;
-    let crowded = builder(arguments[0]).max_waiters(1).build().await.unwrap();
-    let once = layer(&locks);
+    let locks = connect(url).await;
+    let crowded = builder(url).max_waiters(1).build().await.unwrap();
+    let once = configure(layer(&locks));
     let layers = [
         ("/pay", once.clone()),
         ("/refund", once.clone()),
         ("/required", once.clone().required(true)),
         ("/wait", once.clone().wait(LONG)),
         (
-            "/short",
-            once.clone().max_hold(Duration::from_secs(1)).wait(LONG),
-        ),
-        (
             "/custom",
             once.clone()
                 .fingerprint(|_, body| body.to_ascii_lowercase())
                 .save_if(|_| true),
         ),
-        (
-            "/once",
-            once.clone()
-                .at_most_once(true)
-                .max_hold(Duration::from_secs(4))
-                .wait(LONG),
-        ),
+        ("/once", once.clone().at_most_once(true).wait(LONG)),
         ("/wrong", once.keep(Duration::ZERO)),
         ("/crowded", layer(&crowded).wait(LONG)),
     ];

@@ -168,6 +168,7 @@ async fn a_retry_returns_500_if_the_streamed_response_was_not_saved() {
 
 /// Also checks that a retry doesn't run the handler again.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_stream_that_outlives_max_hold_is_not_cut_off() {
     let (layer, (chunks, body)) = (layer().max_hold(Duration::from_secs(1)), channel());
     let response = first(&layer, Response::new(body)).await;

@@ -14,10 +14,8 @@ use harness::eventually::soon;
 use rstest::rstest;
 use tokio::sync::Notify;
 
+use crate::calls::GATE_TTL;
 use crate::fixture::LONG;
-
-/// A `ttl` that is short enough for a holder to quickly notice a lost lock.
-const SHORT_TTL: Duration = Duration::from_secs(4);
 
 fn every_second() -> Schedule {
     Schedule::every(Duration::from_secs(1)).start_within(LONG)
@@ -139,9 +137,9 @@ async fn a_cancelled_run_is_dropped_before_its_lock_is_released(
     let request = match cancellation {
         Cancellation::MaxHold(on_lost) => {
             let request = locks.lock("job").ttl(LONG).on_lost(on_lost);
-            request.max_hold(Duration::from_secs(2))
+            request.max_hold(GATE_TTL)
         }
-        Cancellation::OuterLockLost => locks.lock("job").ttl(SHORT_TTL),
+        Cancellation::OuterLockLost => locks.lock("job").ttl(GATE_TTL),
         Cancellation::Shutdown | Cancellation::JobDropped => locks.lock("job").ttl(LONG),
     };
     let job = request.schedule(every_second(), |run| async move {
@@ -177,7 +175,7 @@ async fn a_job_run_is_recorded_as_successful_if_it_returns_right_after_losing_it
     let store = &TestStore::new();
     let locks = &manager(store).await;
 
-    let request = locks.lock("job").ttl(SHORT_TTL);
+    let request = locks.lock("job").ttl(GATE_TTL);
     let job = request.schedule(every_second(), |run| async move {
         locks.stop_job("job").await;
 

@@ -140,6 +140,7 @@ async fn an_outdated_password_is_reported_on_mysql() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_broken_credentials_callback_is_reported() {
     let server = Server::start().await;
     for (builder, expected) in [

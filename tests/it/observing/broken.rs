@@ -70,8 +70,8 @@ pub(crate) fn lock_with_a_broken_recorder(arguments: &[&str]) {
     println!("@done");
 }
 
-#[cfg_attr(not(feature = "redis"), ignore = "needs the feature `redis`")]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_panicking_recorder_does_not_affect_locks_or_calls() {
     let server = Server::start().await;
     let child = Child::spawn("observing: lock with a broken recorder", &[&server.url()]).await;

@@ -16,7 +16,7 @@ use harness::process::Child;
 use rustix::fs::{FlockOperation, flock};
 
 use crate::calls::{FOREVER, hold, lock_and_release};
-use crate::fixture::{LONG, TIMEOUT, connect, connect_fail_fast};
+use crate::fixture::{LONG, TIMEOUT, connect, for_a_timeout};
 
 pub(crate) async fn pay(locks: &LockManager, key: &str, value: u64) -> Result<u64, LockError> {
     locks
@@ -107,8 +107,7 @@ async fn a_stalled_file_write_does_not_block_other_keys() {
         .unwrap();
     let paused = File::open(&folder.files("")[0]).unwrap();
     flock(&paused, FlockOperation::LockExclusive).unwrap();
-    let error = connect_fail_fast(&folder.url())
-        .await
+    let error = for_a_timeout(&folder.url())
         .lock("stuck")
         .acquire()
         .await

@@ -68,7 +68,8 @@ use self::Mode::{Permits, Plain, Read};
 use self::contenders::Contenders;
 pub(crate) use self::inspect::*;
 use crate::calls::{
-    Body, Call, FOREVER, Failure, SHORT_TTL, fast_backoff, hold, lock_and_release, release,
+    Body, Call, FOREVER, Failure, GATE_TTL, SHORT_TTL, fast_backoff, hold, lock_and_release,
+    release,
 };
 use crate::events;
 use crate::fixture::{LONG, TIMEOUT, base_builder, builder, connect, connect_fail_fast};
@@ -138,9 +139,17 @@ async fn warm_up(manager: &LockManager) {
     release(guard).await;
 }
 
-/// Starts a server, a proxy in front of it, and a lock manager with short timeouts that connects
-/// through the proxy.
+/// Starts a server, a proxy in front of it, and a lock manager that connects through the proxy.
 async fn proxied() -> (Server, Proxy, LockManager) {
+    let server = Server::start().await;
+    let link = Proxy::start(&server).await;
+    let manager = connect(&link.url()).await;
+    warm_up(&manager).await;
+    (server, link, manager)
+}
+
+/// Like [`proxied`], but the lock manager has short timeouts.
+async fn proxied_fail_fast() -> (Server, Proxy, LockManager) {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
     let manager = connect_fail_fast(&link.url()).await;

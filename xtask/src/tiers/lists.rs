@@ -7,7 +7,7 @@ use crate::programs::Program;
 use crate::run::Run;
 
 /// The simulations that need the most CPU time.
-const LONG_SIMULATIONS: &[&str] = &[
+const SLOW_SIMULATIONS: &[&str] = &[
     "sim::at_most_once::a_payment_is_charged_once_after_a_crash_if_its_marker_is_written_in_a_separate_request",
     "sim::at_most_once::a_payment_is_charged_once_after_a_crash_at_any_step_of_the_call_or_its_recovery",
     "sim::each_request::a_retry_recovers_from_a_crash",
@@ -51,13 +51,16 @@ const LONG_SIMULATIONS: &[&str] = &[
 ];
 
 /// The behavior tests that spend the most time waiting.
-const LONG_WAITS: &[&str] = &[
-    "file::aging::",
-    "redis::aging::",
+const SLOW_BEHAVIOR: &[&str] = &[
+    "file::renewal::",
+    "memory::renewal::",
     "redis::bystanders::",
     "redis::late::",
-    "redis::names::",
+    "redis::renewal::",
 ];
+
+/// The API tests that spend the most time waiting.
+const SLOW_API: &[&str] = &["jobs::function::"];
 
 /// These tests have additional cases when all features are enabled, so both tiers run them.
 pub(super) const DEPEND_ON_FEATURES: &[&str] = &[
@@ -66,16 +69,17 @@ pub(super) const DEPEND_ON_FEATURES: &[&str] = &[
 ];
 
 /// Returns whether this test is too slow for the quick tier, and only runs in `test stores`.
-pub(super) fn is_long(test: &str) -> bool {
-    let mut entries = LONG_SIMULATIONS.iter().chain(LONG_WAITS);
+pub(super) fn is_slow(test: &str) -> bool {
+    let mut entries = SLOW_SIMULATIONS.iter().chain(SLOW_BEHAVIOR).chain(SLOW_API);
     entries.any(|entry| selects(entry, test))
 }
 
 /// Checks that every list entry for `program` still matches at least one test.
 pub(super) fn check(run: &Run, program: &Program) {
     let entries = match &*program.name {
-        "distlock_runtime" => [LONG_SIMULATIONS, DEPEND_ON_FEATURES].concat(),
-        "behavior" => LONG_WAITS.to_vec(),
+        "distlock_runtime" => [SLOW_SIMULATIONS, DEPEND_ON_FEATURES].concat(),
+        "behavior" => SLOW_BEHAVIOR.to_vec(),
+        "it" => SLOW_API.to_vec(),
         _ => return,
     };
 

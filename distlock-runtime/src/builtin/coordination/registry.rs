@@ -286,6 +286,19 @@ mod tests {
     use super::*;
     use crate::builtin::coordination::Entry;
 
+    /// A stalled attempt can still create a node, which only a registered caller would release.
+    #[test]
+    fn a_caller_is_not_removed_while_its_attempt_is_running() {
+        let (registry, lock) = (Registry::default(), Lock::new("k", "t", Duration::ZERO));
+        let (attempt, _) = registry.begin(&lock);
+        registry.remove_if(&lock, |_| true);
+        assert!(registry.get(&lock).is_some());
+
+        drop(attempt);
+        registry.remove_if(&lock, |_| true);
+        assert!(registry.get(&lock).is_none());
+    }
+
     /// A call with several keys acquires them again while the watchdog renews them.
     #[test]
     fn an_attempt_and_a_renewal_do_not_undo_each_others_grant() {

@@ -21,6 +21,14 @@ use crate::context::Context;
 /// A sample contains one in this many cases.
 const SAMPLE_RATE: u64 = 8;
 
+/// The tests that run all of their cases even in a sample, because planted faults depend on them.
+const NEVER_SAMPLED: &[&str] = &[
+    "cluster::late::retrying_on_several_keys",
+    "redis::late::retrying_after_a_wrapper_has_lost_the_grant",
+    "redis::late::waiting_for_several_keys",
+    "redlock::late::waiting_for_several_keys",
+];
+
 /// How many of a scenario's cases run concurrently, except in a sample. They mostly wait.
 const CONCURRENT_CASES: usize = 4;
 
@@ -169,7 +177,10 @@ enum Selection {
 
 impl Plan {
     fn new(scenario: &'static str) -> Plan {
+        let thread = std::thread::current();
+        let is_whole = NEVER_SAMPLED.contains(&thread.name().unwrap());
         let selection = match std::env::var("LATE_CASES").as_deref() {
+            Err(_) if is_whole => Selection::Containing(String::new()),
             Err(_) => Selection::Sample { seed: 1 },
             Ok("all") => Selection::Containing(String::new()),
             Ok(text) => match text.parse() {

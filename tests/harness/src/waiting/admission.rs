@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const MIN_TESTS: usize = 3;
 
 /// Another test only starts if there are at most this many runnable threads per core.
-const MAX_RUNNABLE: usize = 4;
+const MAX_RUNNABLE: usize = 2;
 
 /// The longest time that a heavyweight server waits for the load to drop before it starts anyway.
 const MAX_DELAY: Duration = Duration::from_secs(5);

@@ -46,6 +46,7 @@ pub(crate) async fn work_within_limits(arguments: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn calls_succeed_with_a_low_descriptor_limit_and_a_strict_umask() {
     let folder = Folder::new();
     let ended = Child::spawn("file: work within limits", &[&(folder.url() + "/below")])

@@ -68,6 +68,7 @@ async fn status(server: &Mysql, name: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_client_never_fails_over_to_a_host_that_was_writable_alongside_the_primary() {
     events::capture_logs();
     let (primary, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
@@ -132,6 +133,7 @@ async fn calls_to_the_second_host_fail_while_the_first_is_also_writable() {
 /// Commits on the old primary hang, because they wait for an acknowledgement from a replica that
 /// doesn't exist. This simulates the primary of a replication group that has lost its majority.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_mariadb_primary_that_cannot_commit_does_not_block_a_failover() {
     let (old, new) = tokio::join!(Mysql::start("--log-bin=log"), Mysql::start(""));
     drop((connect(&old.url()).await, connect(&new.url()).await));

@@ -56,6 +56,7 @@ async fn an_idle_manager_stops_listening_and_does_not_reconnect() {
 /// The lock manager's connections are closed while it is idle. The test then lowers the database
 /// user's connection limit, so that only one connection can be reopened.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lock_is_granted_only_if_a_connection_is_available_to_renew_it() {
     let database = Database::create().await;
     let (url, role) = limited(&database, -1).await;

@@ -119,6 +119,7 @@ async fn the_pool_closes_a_connection_so_that_the_watchdog_can_reconnect() {
 
 #[rstest::rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn blocked_releases_do_not_use_up_the_connection_needed_for_renewals(
     #[values(-1, 8)] limit: i32,
 ) {
@@ -166,6 +167,7 @@ async fn a_tcp_proxy_is_not_mistaken_for_a_pooler() {
 /// never opens. The existing connection is kept busy with back-to-back requests, as it would be
 /// during the cleanup of expired rows.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_renewal_uses_a_freed_connection_instead_of_waiting_for_a_new_one() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
@@ -200,6 +202,7 @@ async fn a_renewal_uses_a_freed_connection_instead_of_waiting_for_a_new_one() {
 /// A full pooler queues a new session instead of rejecting it. Here, the session stays queued for
 /// the rest of the test.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn calls_use_the_open_connection_while_a_pooler_queues_a_new_one() {
     let server = Postgres::start().await;
     drop(locks(&server.url()).await);

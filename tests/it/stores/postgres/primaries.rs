@@ -95,6 +95,7 @@ async fn the_client_follows_a_switchover_and_a_failback(#[values("postgres", "ap
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn several_poolers_for_one_server_are_treated_as_one_server() {
     capture_logs();
     let server = Postgres::start().await;
@@ -358,6 +359,7 @@ async fn connecting_fails_if_a_host_was_promoted_while_the_primary_still_has_a_s
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_first_call_after_an_idle_period_waits_for_a_slow_standby_only_if_it_was_promoted(
     #[values(false, true)] is_promoted: bool,
 ) {

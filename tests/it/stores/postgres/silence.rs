@@ -39,6 +39,7 @@ async fn the_server_sends_keepalives(#[case] query: &str, #[case] expected: [&st
 /// The test simulates a firewall that silently drops both of the watchdog's connections. Each new
 /// login takes one seventh of the ttl.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
     const TTL: Duration = Duration::from_secs(14);
 
@@ -76,6 +77,7 @@ async fn a_lock_survives_silently_dropped_connections_despite_slow_logins() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn an_unresponsive_first_connection_does_not_block_a_lazy_migration() {
     let server = Postgres::start().await;
     let proxy = Proxy::before_postgres(&server).await;
@@ -95,6 +97,7 @@ async fn an_unresponsive_first_connection_does_not_block_a_lazy_migration() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_migration_waits_for_a_slow_catalog_query() {
     let database = Database::create().await;
     database.run(&distlock::postgres::migration("public")).await;

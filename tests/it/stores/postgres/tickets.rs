@@ -12,7 +12,7 @@ use rstest::rstest;
 
 use super::{client, locks};
 use crate::calls::{FOREVER, acquire_and_release, hold};
-use crate::fixture::{LONG, connect_fail_fast};
+use crate::fixture::{LONG, for_a_timeout};
 
 #[rstest]
 #[case::direct(Database::url)]
@@ -23,7 +23,7 @@ async fn an_open_transaction_blocks_resuming_a_lock_but_not_suspending_it(
 ) {
     let database = Database::create().await;
     let url = url(&database);
-    let (issuer, resumer) = (locks(&url).await, connect_fail_fast(&url).await);
+    let (issuer, resumer) = (locks(&url).await, for_a_timeout(&url));
     let mut client = client(&database.url()).await;
 
     let guard = hold(issuer.lock("k")).await;

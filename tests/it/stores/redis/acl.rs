@@ -96,6 +96,7 @@ fn set_rule(user: &str, rule: &str) -> redis::Cmd {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_documented_rules_work_for_a_single_server() {
     let servers = followed(1, documented_server(&documented_acl())).await;
     does_everything(&servers[0], "k", || {
@@ -106,6 +107,7 @@ async fn the_documented_rules_work_for_a_single_server() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_documented_rules_work_with_sentinels() {
     let rights = documented_acl_with("+role");
     let asker = "asker on >password -@all +sentinel|get-master-addr-by-name +sentinel|master";
@@ -138,6 +140,7 @@ async fn the_documented_rules_work_with_sentinels() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_documented_rules_work_for_a_cluster() {
     let cluster = Cluster::start_with(
         3,
@@ -249,6 +252,7 @@ async fn the_error_names_each_missing_acl_rule() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_renewal_denied_by_the_acl_logs_a_warning() {
     events::capture_logs();
     let server = Server::options().user(&documented_acl()).start().await;

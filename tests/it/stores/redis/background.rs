@@ -123,6 +123,7 @@ async fn releasing_late() -> (Server, Proxy, LockManager, Runtime) {
 #[case::waiting(true, Duration::ZERO)]
 #[case::late_refusal(false, 3 * LATE)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "races a clock"]
 async fn a_delayed_release_does_not_fail_local_calls_for_the_same_key(
     #[case] waits: bool,
     #[case] delay: Duration,
@@ -182,6 +183,7 @@ async fn the_listener_is_notified_if_a_background_release_finds_that_the_lock_wa
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_shutdown_waits_for_the_release() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;
@@ -224,6 +226,7 @@ async fn the_lock_is_released_even_if_its_runtime_goes_idle() {
 /// An idempotent call must not return before its result is saved. Otherwise, a crash could cause
 /// the work to be repeated after the caller was told that it was done.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn an_idempotent_call_does_not_return_until_its_result_is_saved() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -105,6 +105,7 @@ async fn notifications_reach_waiters_across_nodes() {
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn the_subscription_moves_away_from_an_unusable_node(
     #[values("dead", "frozen", "without slots")] fault: &str,
 ) {

@@ -91,6 +91,7 @@ async fn the_error_mentions_maxclients_if_the_server_has_too_many_connections() 
 
 #[cfg(feature = "tls")]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn using_tls_with_a_plaintext_server_returns_a_clear_error() {
     let server = Server::start().await;
     let builder = builder(server.url().replace("redis://", "rediss://"));

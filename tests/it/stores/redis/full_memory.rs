@@ -7,6 +7,7 @@ use super::*;
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn locks_are_renewed_and_handed_over_while_the_server_is_out_of_memory(
     #[values(Plain, Read, Permits(1))] mode: Mode,
     #[values(0, 1)] acks: u32,

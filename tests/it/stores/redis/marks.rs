@@ -34,6 +34,7 @@ async fn rewrite_mark(locks: &LockManager) {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_running_call_finishes_even_if_the_server_runs_out_of_memory() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
@@ -55,6 +56,7 @@ async fn a_running_call_finishes_even_if_the_server_runs_out_of_memory() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_missing_replica_does_not_stop_a_running_call() {
     let servers = followed(1, Server::options()).await;
     let locks = builder(servers[0].url())
@@ -82,6 +84,7 @@ async fn a_missing_replica_does_not_stop_a_running_call() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_key_is_not_left_in_doubt_if_no_replica_confirms_its_lock() {
     let servers = followed(1, Server::options()).await;
     let builder = builder(servers[0].url()).replica_acks(1);
@@ -103,6 +106,7 @@ async fn a_key_is_not_left_in_doubt_if_no_replica_confirms_its_lock() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_running_call_survives_losing_the_node_with_its_in_progress_marker() {
     let options = Server::options().directive("cluster-require-full-coverage", "no");
     let cluster = Cluster::start_with(3, 0, options).await;
@@ -228,6 +232,7 @@ async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
 /// Older versions of distlock lock an in-progress marker's key while they update the marker. The
 /// test simulates such a version that has read the marker and is about to write it.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn an_at_most_once_call_fails_if_an_older_version_has_locked_its_in_progress_marker() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
@@ -328,6 +333,7 @@ async fn forget_deletes_any_value_even_if_the_server_is_out_of_memory() {
 /// The call is cancelled before the reply arrives. For the in-progress marker to be cleaned up, the
 /// store has to assume that the marker was written as soon as the request is sent.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_cancelled_acquisition_leaves_no_in_progress_marker() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -125,6 +125,7 @@ async fn a_server_without_lua_causes_a_warning() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn plain_locks_work_without_lua() {
     let server = without_lua().await;
     take_and_free(&server, &server.url()).await;
@@ -168,6 +169,7 @@ async fn suspending_and_resuming_a_lock_fail_if_lua_is_unavailable() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lock_granted_after_the_request_timed_out_is_released_even_without_lua() {
     let server = without_lua().await;
     let link = Proxy::start(&server).await;
@@ -197,6 +199,7 @@ async fn a_release_is_retried_after_a_connection_reset_without_lua() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_renewal_without_lua_does_not_touch_the_next_holders_lock() {
     let server = without_lua().await;
     let locks = connect(&server.url()).await;

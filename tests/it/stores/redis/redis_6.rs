@@ -88,6 +88,7 @@ async fn locks_are_released_during_a_migration(#[values(false, true)] is_moved: 
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_held_lock_is_not_granted_on_the_target_of_a_migration(
     #[values(Plain, Read, Permits(1))] held: Mode,
 ) {

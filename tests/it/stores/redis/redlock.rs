@@ -85,6 +85,7 @@ async fn is_free(servers: &[Server], key: &str) {
 /// servers.
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn locks_keep_working_while_a_minority_of_servers_are_down(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
@@ -112,6 +113,7 @@ async fn locks_keep_working_while_a_minority_of_servers_are_down(
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn locks_cannot_be_acquired_or_renewed_while_a_majority_of_servers_are_down(
     #[values(Fault::Dead, Fault::Frozen, Fault::LostAnswers)] fault: Fault,
 ) {
@@ -174,6 +176,7 @@ async fn using_four_servers_logs_a_warning_and_requires_a_quorum_of_three() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lost_lock_is_released_on_the_servers_that_still_have_it() {
     let five = Five::start().await;
     let guard = hold(over(&five.links).await.lock("k").ttl(SHORT_TTL)).await;

@@ -115,8 +115,8 @@ async fn a_call_changes_its_token_after_a_later_slot_fails(
     #[values(Strategy::Retry, Strategy::Wait)] strategy: Strategy,
 ) {
     let cluster = Cluster::start_with(3, 0, Server::options().linked()).await;
-    let locks =
-        connect_fail_fast(&format!("redis-cluster://{}", cluster.nodes[0].announced())).await;
+    let locks = builder(format!("redis-cluster://{}", cluster.nodes[0].announced()));
+    let locks = locks.command_timeout(TIMEOUT).build().await.unwrap();
     let keys = [cluster.key_at(0).await, cluster.key_at(2).await];
     let wire = Wire::watch(&cluster.nodes[0], &keys[0]).await;
 

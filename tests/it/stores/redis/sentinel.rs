@@ -58,6 +58,7 @@ async fn errors_include_the_primarys_address_and_the_service_name() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn dead_and_frozen_sentinels_are_skipped() {
     let guarded = Guarded::start(0).await;
     guarded.sentinels[0].freeze();
@@ -71,6 +72,7 @@ async fn dead_and_frozen_sentinels_are_skipped() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_connected_manager_keeps_working_after_all_sentinels_die() {
     let guarded = Guarded::start(0).await;
     let manager = connect(&guarded.url()).await;
@@ -101,6 +103,7 @@ async fn a_connected_manager_keeps_working_after_all_sentinels_die() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
     let guarded = Guarded::start(0).await;
     let other = Server::start().await;
@@ -128,6 +131,7 @@ async fn a_sentinel_that_reports_the_wrong_primary_is_outvoted() {
 /// The stale sentinel still reports the old primary. The old primary has come back, and for a few
 /// seconds it still believes that it is the primary.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_stale_sentinel_is_ignored() {
     let guarded = with_stubborn_primary().await;
     let old = behind(guarded.primary(), 0).await;

@@ -76,6 +76,7 @@ async fn a_multi_key_lock_holds_all_of_its_keys_across_shards(
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn locks_on_different_shards_are_all_renewed(#[values("resp2", "resp3")] protocol: &str) {
     let proxy = Sharded::start(protocol).await;
     let locks = connect(&proxy.url).await;
@@ -171,6 +172,7 @@ async fn an_upstream_failure_leaves_no_lock(#[values(Plain, Mode::Read)] mode: M
 /// The proxy answers the lock request itself, so any command for this key that reaches the server
 /// must be the release.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn an_unrecognized_error_is_permanent_and_triggers_a_release() {
     let server = Server::start().await;
     let link = Proxy::start(&server).await;

@@ -89,6 +89,7 @@ async fn suspending_and_resuming_a_lock_keeps_its_waiter_flag() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn suspending_and_resuming_a_lock_wait_for_replica_confirmation() {
     let servers = followed(1, Server::options()).await;
     let (primary, replica) = (&servers[0], &servers[1]);

@@ -4,6 +4,7 @@ use super::*;
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn calls_survive_an_outage(#[values("BUSY", "LOADING", "MISCONF", "READONLY")] code: &str) {
     events::capture_logs();
     let server = Server::start().await;

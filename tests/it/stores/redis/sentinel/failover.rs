@@ -7,6 +7,7 @@ const LEASE: Duration = Duration::from_secs(36);
 
 #[rstest]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn leases_results_and_waiters_survive_a_failover(
     #[values(Fall::Killed, Fall::Frozen, Fall::Commanded)] fall: Fall,
 ) {
@@ -32,6 +33,7 @@ async fn leases_results_and_waiters_survive_a_failover(
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_failover_is_noticed_despite_a_frozen_sentinel() {
     events::capture_logs();
     let guarded = Guarded::start(1).await;
@@ -66,6 +68,7 @@ pub(crate) async fn lock_on_input(arguments: &[&str]) {
 #[case::thawed_primary(Fall::Frozen, false)]
 #[case::paused_client(Fall::Commanded, true)]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn no_lock_is_written_to_the_old_primary(#[case] fall: Fall, #[case] is_paused: bool) {
     let guarded = with_stubborn_primary().await;
     let child = Child::spawn("sentinel: lock on input", &[&guarded.url()]).await;

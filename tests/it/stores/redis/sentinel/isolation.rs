@@ -8,6 +8,7 @@ use super::*;
 #[case::dead_replica_and_its_sentinel(true, 1)]
 #[case::dead_sentinels(false, 3)]
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lock_survives_losing_either_the_replica_or_a_majority_of_sentinels(
     #[case] is_replica_dead: bool,
     #[case] dead_sentinels: usize,
@@ -38,6 +39,7 @@ async fn a_lock_survives_losing_either_the_replica_or_a_majority_of_sentinels(
 
 /// The primary is treated as isolated because both its replica and most sentinels are down.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn with_replica_acks_a_lock_is_lost_if_the_primary_is_isolated() {
     let guarded = Guarded::start(1).await;
     let manager = builder(guarded.url())
