@@ -5,7 +5,7 @@ use crate::workloads::kind::Workload;
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [--write]
 
-  --quick            a first look, in about two minutes; a full run takes more than an hour
+  --quick            a first look, in about two minutes; a full run can take an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
                      contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
                      for recipes.md: recipes; for jobs.md: jobs; for records.md: records; for marks.md: bytes;

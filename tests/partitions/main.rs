@@ -1,7 +1,8 @@
 //! Tests how a service behaves during network partitions. Three instances of the service and their
 //! store run in network namespaces, and the tests drop their packets.
 //!
-//! CI runs the tests in `failovers`. `cargo xtask full partitions` also runs the ignored ones.
+//! The long suite runs the tests in `failovers`. `cargo xtask full partitions` also runs the
+//! ignored ones.
 
 #![cfg(target_os = "linux")]
 #![allow(

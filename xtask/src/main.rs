@@ -69,7 +69,7 @@ Usage: cargo xtask <command>
             makes faults at random on every store, for a minute, and checks what happened; `--minutes`, `--seed`, `--topology`,
             `--plant`; `--help` says more
   compare   measures distlock against hand-written code and other locks, and writes its reports to
-            target/benchmarks: more than an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
+            target/benchmarks, which can take an hour; `--quick`: two minutes, without writing; `--only <workload>`: a part; `--help` says more
   compare --only weight
             what distlock and rslock add to the build and the binary of a small service: about ten minutes
   compare --only size

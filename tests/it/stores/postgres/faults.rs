@@ -12,7 +12,7 @@ use rstest::rstest;
 
 use super::{fencing_token, locks};
 use crate::calls::{Call, FOREVER, SHORT_TTL, hold, lock_and_release};
-use crate::fixture::{builder, connect_fail_fast};
+use crate::fixture::{builder, connect, connect_fail_fast};
 
 /// The connection breaks during the acquisition, during a renewal, and during the release.
 #[rstest]
@@ -187,14 +187,13 @@ async fn a_reply_lost_between_the_server_and_a_pooler_does_not_leave_the_key_loc
 
 /// This is the example in `tests/README.md`.
 #[tokio::test]
-#[ignore = "races a clock"]
 async fn a_lost_reply_leaves_no_lock() {
     let server = Postgres::start().await;
     // Use a pooler, so that statements aren't prepared and the proxy can recognize each request by
     // the name of its SQL function.
     let pooler = Pooler::start(&server).await;
     let proxy = Proxy::start_before(pooler.address(), harness::server::free_port()).await;
-    let locks = connect_fail_fast(&server.url_at(&proxy.address())).await;
+    let locks = connect(&server.url_at(&proxy.address())).await;
 
     // The server gets the request. The proxy drops the reply, and closes the connection.
     proxy.arm("distlock_acquire", 0, Trip::LoseReply(Duration::ZERO));
