@@ -5,7 +5,7 @@ use std::future::pending;
 use std::time::UNIX_EPOCH;
 
 use distlock::LockManager;
-use harness::eventually::{eventually, soon};
+use harness::eventually::{SOON, eventually, soon};
 use harness::process::{Child, emit};
 use harness::server::Server;
 
@@ -29,7 +29,8 @@ async fn send_invoice(api: String, id: u64) -> Result<Reply, Error> {
 /// Runs one instance of the service until its process is killed.
 #[tokio::main]
 pub(crate) async fn serve(store: &str, api: String) {
-    let locks = LockManager::connect(store).await.unwrap();
+    let locks = LockManager::builder().url(store).connect_timeout(SOON);
+    let locks = locks.command_timeout(SOON).build().await.unwrap();
     let job = locks.spawn_job(ping(api.clone()));
 
     let url = format!("{api}leader");

@@ -8,6 +8,8 @@
 //! `limits` finds the limits that each function sets itself. A function that uses another function
 //! then inherits its limits, so a test can't get one through a fixture or a child process.
 
+mod allowed;
+mod durations;
 mod items;
 mod limits;
 
@@ -15,6 +17,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use self::allowed::ALLOWED;
 use self::items::{Item, Items};
 use crate::command::{ROOT, output_of};
 use crate::run::Run;
@@ -36,86 +39,30 @@ const LISTS: &[&str] = &["tests", "scenarios"];
 
 const HARNESS: &str = "tests/harness";
 
-/// The functions whose short limits can't make a test fail, with the reason. Each
-/// is named by its file and its name.
-const HARMLESS: &[(&str, &str)] = &[
-    (
-        "tests/behavior/suite/late/stage.rs connect",
-        "another timeout is only another fault, and each case is staged with events",
-    ),
-    ("tests/behavior/suite/late/stage/steps.rs wrap", "as above"),
-    (
-        "tests/behavior/suite/store.rs invalid_options_are_rejected_without_a_request",
-        REJECTED,
-    ),
-    (
-        "distlock-cli/tests/cli/input.rs an_invalid_environment_variable_is_reported_unless_a_flag_overrides_it",
-        "it uses the memory store",
-    ),
-    (
-        "distlock-cli/tests/cli/options.rs the_command_is_not_run_after_a_usage_error",
-        REJECTED,
-    ),
-    (
-        "distlock-cli/tests/cli/run.rs each_failure_returns_the_expected_exit_code",
-        REJECTED,
-    ),
-    (
-        "distlock-cli/tests/setups/rows/flags.rs FLAGS",
-        "its `max_hold` has to expire",
-    ),
-    (
-        "tests/it/calls.rs holding",
-        "`limits` checks the ttl that its caller passes",
-    ),
-    ("tests/it/calls.rs holding_with_outcome", "as above"),
-    (
-        "tests/it/stores/batches.rs answer",
-        "every ttl in its requests is longer than the test",
-    ),
-    (
-        "tests/it/fixture.rs for_a_timeout",
-        "its only call can never succeed",
-    ),
-    (
-        "tests/it/stores/redis/store.rs hasty",
-        "its request is never answered",
-    ),
-    (
-        "tests/it/stores/redis/rollbacks.rs a_call_changes_its_token_after_a_later_slot_fails",
-        "the call retries after every timeout",
-    ),
-    (
-        "tests/it/stores/redis/rollbacks.rs a_call_changes_its_token_after_too_few_replicas_confirm",
-        "the call retries after every timeout",
-    ),
-    (
-        "tests/it/stores/postgres/late.rs a_batch_does_not_confirm_the_mark_of_another_call",
-        "the lease has to expire, and the test checks that its race took place",
-    ),
-    (
-        "tests/it/stores/coordination/shutdown.rs waits_for_the_sweep",
-        "it asserts only a lower bound, in ten rounds",
-    ),
-];
-
-const REJECTED: &str = "the short limit is invalid input";
-
 const ADVICE: &str = "\
-A slow machine could fail these tests. Rewrite each one so that it waits for events, for example with
-`Trip::Hold` or `cx.expire`, or give it virtual time with `start_paused = true`. If it needs the real
-clock, move it to the long suite: add `#[ignore = \"races a clock\"]`, or `Clock` in a `tests![..]` list.";
+A slow machine could fail these tests, because they depend on a timer or on a limit of less than 30 s.
+Do one of the following:
+- Wait for events instead, for example with `Trip::Hold` or `cx.expire`, or use `GATE_TTL`.
+- If the test uses no server or child process, give it virtual time with `start_paused = true`.
+- Move it to the long suite. In tests/behavior, add `Clock` to its entry in `tests![..]`. Elsewhere,
+  add `#[ignore = \"races a clock\"]`.
+- If the limit can't make the test fail, say why in xtask/src/deadlines/allowed.rs.";
+
+/// The harness types that start a server or a child process, neither of which has virtual time.
+const PROCESSES: &[&str] = &[
+    "Server", "Postgres", "Database", "Mysql", "Cluster", "Child", "Command",
+];
 
 pub(crate) fn check(run: &Run) {
     run.step(
         "no test in the gate races a clock",
         "cargo xtask deadlines",
         || {
-            let mut unused: Vec<_> = HARMLESS.iter().map(|(name, _)| *name).collect();
+            let mut unused: Vec<_> = ALLOWED.iter().map(|(name, _)| *name).collect();
             let mut problems = Vec::new();
             for folder in PROGRAMS {
                 let items = read(folder)?;
-                unused.retain(|name| !has_limit(name, &items));
+                unused.retain(|name| !items.all.iter().any(|item| full_name(item) == *name));
                 problems.extend(unmarked_tests(&items));
             }
 
@@ -124,8 +71,7 @@ pub(crate) fn check(run: &Run) {
             }
             match unused.first() {
                 Some(name) => Err(format!(
-                    "`{name}` sets no short limit, so remove it from {}",
-                    file!()
+                    "`{name}` doesn't exist, so remove it from `ALLOWED`"
                 )),
                 None => Ok(()),
             }
@@ -155,47 +101,53 @@ fn read(folder: &str) -> Result<Items, String> {
 
 /// Returns a message for each test in the gate that races a clock.
 fn unmarked_tests(items: &Items) -> Vec<String> {
-    let causes = causes(items);
-    let racing = causes
+    // The harness only applies the limits and faults that a test asks for.
+    let is_allowed = |item: &Item| {
+        item.file.starts_with(HARNESS) || ALLOWED.iter().any(|(name, _)| *name == full_name(item))
+    };
+    let suspects: Vec<_> = uses(items)
+        .filter(|(_, item, _)| !is_allowed(item))
+        .collect();
+
+    let limited = inherit(&suspects, items, |item| limits::first(item, items));
+    let real = inherit(&suspects, items, |item| {
+        let starts = |pair: &&[String]| matches!(pair, [name, next] if PROCESSES.contains(&&**name) && next == ":");
+        item.tokens.windows(2).find(starts).map(<[String]>::concat)
+    });
+
+    let is_real_time = |index, test| real.contains_key(index) || !has_virtual_time(test);
+    suspects
         .iter()
-        .filter_map(|(&index, cause)| Some((items.all.get(index)?, cause)));
-    racing
-        .filter(|(item, _)| is_in_gate(item, items) && !has_virtual_time(item))
-        .map(|(test, cause)| format!("{}: {cause}", full_name(test)))
+        .filter(|(index, test, _)| is_in_gate(test, items) && is_real_time(index, test))
+        .filter_map(|(index, test, _)| {
+            Some(format!("{}: {}", full_name(test), limited.get(index)?))
+        })
         .collect()
 }
 
-/// Returns the index of each item that sets or inherits a short limit, and where the limit is from.
-fn causes(items: &Items) -> BTreeMap<usize, String> {
-    // The harness only applies the limits and faults that a test asks for.
-    let is_harmless = |item: &Item| {
-        item.file.starts_with(HARNESS) || HARMLESS.iter().any(|(name, _)| *name == full_name(item))
-    };
-    let suspects = || {
-        items
-            .all
-            .iter()
-            .enumerate()
-            .filter(|(_, item)| !is_harmless(item))
-    };
+/// An item's index, the item, and the indexes of the items that it uses.
+type Uses<'a> = (usize, &'a Item, Vec<usize>);
 
-    let mut causes: BTreeMap<_, _> = suspects()
-        .filter_map(|(index, item)| Some((index, format!("`{}`", limits::first(item, items)?))))
-        .collect();
+fn uses(items: &Items) -> impl Iterator<Item = Uses<'_>> {
+    items.all.iter().enumerate().map(|(index, item)| {
+        let used = (0..item.tokens.len()).flat_map(|position| items.named_at(item, position));
+        (index, item, used.collect())
+    })
+}
 
-    let used_by = |item: &Item| -> Vec<usize> {
-        let positions = 0..item.tokens.len();
-        positions
-            .flat_map(|position| items.named_at(item, position))
-            .collect()
-    };
-    let uses: Vec<_> = suspects()
-        .map(|(index, item)| (index, used_by(item)))
-        .collect();
+/// Returns the index of each suspect in which `find` finds something, or which uses such a suspect.
+/// The value says what was found, and where.
+fn inherit(
+    suspects: &[Uses<'_>],
+    items: &Items,
+    find: impl Fn(&Item) -> Option<String>,
+) -> BTreeMap<usize, String> {
+    let own = |(index, item, _): &Uses<'_>| Some((*index, format!("`{}`", find(item)?)));
+    let mut causes: BTreeMap<_, _> = suspects.iter().filter_map(own).collect();
 
     loop {
         let known = causes.len();
-        for (index, used) in &uses {
+        for (index, _, used) in suspects {
             let inherited = used.iter().find_map(|used| {
                 Some(format!(
                     "{} in `{}`",
@@ -239,11 +191,6 @@ fn has_virtual_time(test: &Item) -> bool {
     test.attributes
         .iter()
         .any(|it| it.contains("start_paused=true"))
-}
-
-fn has_limit(name: &str, items: &Items) -> bool {
-    let mut named = items.all.iter().filter(|item| full_name(item) == name);
-    named.any(|item| limits::first(item, items).is_some())
 }
 
 fn full_name(item: &Item) -> String {

@@ -301,12 +301,13 @@ fn late_requests(run: &Run) {
         return;
     }
 
+    let arguments = "--test behavior -- --include-ignored --test-threads 4 ::late::";
     for store in STORES {
         let variables = format!("LATE_CASES=all BEHAVIOR_STORE={store}");
         test_selection(
             run,
             &format!("late requests on {store}"),
-            &format!("{variables} {ALL_FEATURES} --test behavior -- --test-threads 4 ::late::"),
+            &format!("{variables} {ALL_FEATURES} {arguments}"),
         );
     }
 }

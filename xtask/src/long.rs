@@ -16,7 +16,7 @@ use crate::tiers::{self, ALL_FEATURES, Behavior};
 const REST: &str = "rest";
 
 /// The parts in the order in which they run. Each has the words that identify its store in the
-/// names of `tests/behavior` and `tests/it`.
+/// names of the behavior tests, the API tests and the table of safe setups.
 const PARTS: &[(&str, &[&str])] = &[
     ("file", &["file"]),
     ("postgres", &["postgres", "pgbouncer"]),
@@ -35,8 +35,9 @@ const PARTS: &[(&str, &[&str])] = &[
 
 /// Runs all parts, and checks that no test of the long suite was left out.
 pub(crate) fn all(run: &Run, behavior: Behavior) {
+    let earlier = run.tested().len();
     test(run, &names(), behavior);
-    skips::check_long_suite(run);
+    skips::check_long_suite(run, &run.tested().split_off(earlier));
 }
 
 pub(crate) fn some(run: &Run, parts: &[&str]) -> Result<(), String> {
@@ -64,7 +65,7 @@ fn test(run: &Run, parts: &[&str], behavior: Behavior) {
 
     let has_server = tiers::servers_for(STORES);
     for part in parts {
-        let is_split = |program: &&Program| ["behavior", "it"].contains(&&*program.name);
+        let is_split = |program: &&Program| ["behavior", "it", "setups"].contains(&&*program.name);
         let programs = programs.iter().filter(|it| is_split(it) || *part == REST);
         let programs = programs.map(|program| program.in_tier(&format!("long {part}")));
 

@@ -47,7 +47,7 @@ pub(crate) fn test(run: &Run) {
     });
 
     for (subject, filters) in SUBJECTS {
-        let line = format!("{CARGO_TEST} --no-fail-fast -- {filters}");
+        let line = format!("{CARGO_TEST} --no-fail-fast -- --include-ignored {filters}");
         let name = format!("newest: {subject}");
         test_selection_in(run, &name, REPEAT, command_in(&copy, &line));
     }

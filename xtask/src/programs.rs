@@ -29,6 +29,9 @@ pub(crate) struct Program {
     /// The target's root file, relative to the repository's root.
     source: String,
     tier: String,
+    /// Whether the gate and the long suite both have this build, so that each can leave tests to
+    /// the other.
+    is_in_both_suites: bool,
     package_folder: PathBuf,
     executable: PathBuf,
     variables: Vec<(String, String)>,
@@ -132,6 +135,7 @@ impl Program {
             is_unit: !matches!(kind, "test" | "example"),
             source: relative(Path::new(text("/target/src_path")?)),
             tier: tier.to_owned(),
+            is_in_both_suites: cargo_test.ends_with(ALL_FEATURES),
             package_folder: Path::new(text("/manifest_path")?).parent()?.to_owned(),
             executable: text("/executable")?.into(),
             variables: variables
@@ -196,14 +200,11 @@ impl Program {
             ..Tested::default()
         };
 
-        // Only a test in this build can be left to the other suite, because the long suite doesn't
-        // have any other build.
-        let is_in_both_suites = self.repeat.contains(ALL_FEATURES);
         for name in self.list(&[])? {
             let suite = suites::of(&self.source, &name, ignored.contains(&name));
             if suites.contains(&suite) && is_wanted(&name) {
                 wanted.push(name);
-            } else if !suites.contains(&suite) && suite != Suite::Full && is_in_both_suites {
+            } else if !suites.contains(&suite) && suite != Suite::Full && self.is_in_both_suites {
                 others.deferred.push(name);
             } else {
                 others.left_out.push(name);

@@ -9,7 +9,7 @@ use crate::needs::{self, STORES};
 use crate::promises::extract;
 use crate::run::Run;
 
-const TABLE: &str = "cargo test --workspace --all-features --test setups";
+const TABLE: &str = "cargo test --workspace --all-features --test setups -- --include-ignored";
 
 /// Records the CLI's behavior at each of these commits, and then compares the current CLI with all
 /// recordings.
@@ -40,7 +40,7 @@ fn abbreviated(commit: &str) -> Result<String, String> {
 fn record(commit: &str) -> Result<(), String> {
     let binary = build(commit)?;
     succeed(
-        command(&format!("{TABLE} -- --skip recordings::"))
+        command(&format!("{TABLE} --skip recordings::"))
             .env("SETUPS_BINARY", binary)
             .env("SETUPS_RECORD", commit),
     )

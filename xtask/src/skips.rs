@@ -135,10 +135,11 @@ pub(crate) fn check_gate(run: &Run) {
     });
 }
 
-/// Checks that the long suite ran every test that the gate leaves to it.
-pub(crate) fn check_long_suite(run: &Run) {
+/// Checks that the long suite ran every test that the gate leaves to it. `tested` has the results
+/// of the long suite alone.
+pub(crate) fn check_long_suite(run: &Run, tested: &[Tested]) {
     run.step("no silent skip in the long suite", &run.invocation, || {
-        let mut skipped = left_out_everywhere(&run.tested());
+        let mut skipped = left_out_everywhere(tested);
         skipped.retain(|name| !EXCEPTIONS.iter().any(|it| name.starts_with(it.path)));
         none_of(
             skipped.into_iter().collect(),

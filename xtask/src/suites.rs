@@ -1,6 +1,6 @@
 //! Assigns each test to one suite.
 //!
-//! The *gate* is `.ci/run`, which every change must pass. A slow machine must never fail it. The
+//! The *gate* is `.ci/run`, which every change must pass. A slow machine shouldn't fail it. The
 //! *long suite* is `cargo xtask long`. It has the tests that race a clock, and the tests that spend
 //! most of their time on starting servers.
 //!
@@ -42,7 +42,8 @@ const LONG_MODULES: &[&str] = &[
 ///
 /// A test is marked for the long suite by being ignored, so that `cargo test` skips it too.
 pub(crate) fn of(source: &str, test: &str, is_ignored: bool) -> Suite {
-    if is_ignored && skips::is_exception(source, test) {
+    // On other systems, a test may also be ignored because it needs Linux.
+    if is_ignored && (skips::is_exception(source, test) || !cfg!(target_os = "linux")) {
         return Suite::Full;
     }
 

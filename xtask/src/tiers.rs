@@ -23,8 +23,8 @@ pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 /// The targets that the gate and the long suite build with all features.
 pub(crate) const ALL_TARGETS: &str = "--bins --examples --tests";
 
-/// The quick tier builds only the programs that it runs.
-const QUICK_TARGETS: &str = "--lib --test behavior --test it --test recipes";
+/// The integration test programs that the quick tier runs in addition to the unit tests.
+const QUICK_PROGRAMS: &[&str] = &["behavior", "it", "recipes"];
 
 const LEFT_OUT: &str = "\
 This was the quick tier, and its whole output is in target/logs. It left out:
@@ -56,7 +56,7 @@ pub(crate) fn check(run: &Run) {
     run.command("Clippy", &incremental(lints::CLIPPY));
 
     let cargo_test = incremental(DEFAULT_FEATURES);
-    if let Some(programs) = programs::build(run, "check", &cargo_test, QUICK_TARGETS) {
+    if let Some(programs) = programs::build(run, "check", &cargo_test, "--tests") {
         test_quick(run, programs, |test| !test.starts_with("redis::"));
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
     }
 
     deadlines::check(run);
-    let programs = programs::build(run, "quick", DEFAULT_FEATURES, QUICK_TARGETS)?;
+    let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--tests")?;
     test_quick(run, programs, |_| true);
 
     let mut left_out = vec![LEFT_OUT.to_owned()];
@@ -94,7 +94,8 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
     Some(left_out.join("\n\n"))
 }
 
-fn test_quick(run: &Run, programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
+fn test_quick(run: &Run, mut programs: Vec<Program>, is_wanted: fn(&str) -> bool) {
+    programs.retain(|program| program.is_unit || QUICK_PROGRAMS.contains(&&*program.name));
     in_phases(programs, |program| {
         lists::check(run, program);
         program.test(run, &[Gate], |test| is_wanted(test) && !is_slow(test));

@@ -183,7 +183,8 @@ async fn status_reports_each_kind_of_problem_and_exits_with_1() {
     tokio::spawn(locks.lock("hangs").schedule(each_second(), never_ends));
     let gone = LockManager::builder()
         .url(server.url())
-        .connect_timeout(SOON);
+        .connect_timeout(SOON)
+        .command_timeout(SOON);
     let gone = gone.build().await.unwrap();
     let stopped = tokio::spawn(
         gone.lock("stopped")

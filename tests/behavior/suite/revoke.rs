@@ -182,8 +182,8 @@ macro_rules! wrapper {
 }
 
 async fn revoke_through(store: impl Store) -> Result<Vec<Holder>, LockError> {
-    let locks = LockManager::builder().store(store).build().await?;
-    locks.revoke("k").await
+    let locks = LockManager::builder().store(store).command_timeout(LONG);
+    locks.build().await?.revoke("k").await
 }
 
 async fn revoke_fails_if_every_holder_is_gone_before_it_can_be_revoked(cx: &Context) {

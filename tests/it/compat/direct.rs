@@ -2,11 +2,11 @@
 
 use std::sync::Mutex;
 
+use distlock::Mode;
 use distlock::backend::{
     Acquired, Attempt, Backend, CLAIM, Entry, FORGET, Fencing, Kind, Listener, MemoryBackend,
     PATIENCE, Released, Turn,
 };
-use distlock::{LockManager, Mode};
 use futures_util::FutureExt;
 use harness::server::Server;
 
@@ -129,8 +129,7 @@ async fn release_notifies_the_first_waiter() {
 #[tokio::test]
 async fn a_lock_acquired_through_a_manager_can_be_released_directly_through_its_backend() {
     let server = Server::start().await;
-    let locks = LockManager::builder()
-        .url(server.url())
+    let locks = crate::fixture::builder(server.url())
         .owner("anna")
         .build()
         .await

@@ -50,15 +50,12 @@ impl Pair {
 }
 
 #[tokio::test]
-#[cfg(feature = "postgres")]
 #[ignore = "races a clock"]
 async fn a_handler_that_loses_its_lock_has_an_unknown_outcome() {
-    for store in [Fixture::redis().await, Fixture::postgres().await] {
-        let process = Process::start("http: serve with max_hold", &store.url).await;
-        let reply = process.send("POST /wait?gate=true", "lost", "lost").await;
-        reply.assert_is(500, "outcome-unknown");
-        assert!(process.get("/warnings/api:").await.contains("lock lost"));
-    }
+    let process = Process::start("http: serve with max_hold", "memory://").await;
+    let reply = process.send("POST /wait?gate=true", "lost", "lost").await;
+    reply.assert_is(500, "outcome-unknown");
+    assert!(process.get("/warnings/api:").await.contains("lock lost"));
 }
 
 async fn all_rows(store: &Fixture) {

@@ -107,7 +107,13 @@ impl Items {
         if item.file == user.file || is_inside(&user.file, &item.file) {
             return true;
         }
-        if item.name.starts_with('"') {
+
+        // A test can start a role, or call a method, without importing anything.
+        let is_unique = self
+            .by_name
+            .get(&item.name)
+            .is_some_and(|all| all.len() == 1);
+        if item.name.starts_with('"') || item.owner.is_some() && item.is_public && is_unique {
             return true;
         }
 

@@ -42,6 +42,17 @@ fn a_test_is_rejected_if_it_sets_or_inherits_a_short_limit() -> Result<(), Strin
         ("assert!(begin.elapsed() > SHORT)", false),
         ("timeout(SHORT, call()).await.unwrap()", true),
         ("timeout(SHORT, call()).await.unwrap_err()", false),
+        ("let took = begin.elapsed(); assert!(took < SHORT)", true),
+        ("assert!(begin.elapsed().as_millis() < 500)", true),
+        ("assert!(Instant::now() < deadline)", true),
+        ("select! { () = sleep(SHORT) => panic!() }", true),
+        ("lock.wait(SHORT).acquire().await.unwrap()", true),
+        ("lock.wait(SHORT).acquire().await.unwrap_err()", false),
+        (r#"command.env("DISTLOCK_TIMEOUT", "200ms")"#, true),
+        (r#"json!({ "command_timeout": "1s" })"#, true),
+        (r#"format!("--ttl {ttl}")"#, true),
+        ("LockManager::connect(url).await.unwrap()", true),
+        (r#"LockManager::connect("memory://").await.unwrap()"#, false),
         ("impatient()", true),
         ("let impatient = || (); impatient()", false),
         ("cx.hasty()", true),
@@ -68,5 +79,13 @@ fn a_short_limit_is_allowed_on_virtual_time_and_in_the_long_suite() -> Result<()
         let test = format!("{declaration} async fn new() {{ impatient() }}");
         assert_eq!(is_rejected(&test)?, expected, "{declaration}");
     }
+    Ok(())
+}
+
+#[test]
+fn virtual_time_does_not_apply_to_a_server() -> Result<(), String> {
+    let test =
+        "#[tokio::test(start_paused = true)] async fn new() { Server::start(); impatient() }";
+    assert!(is_rejected(test)?);
     Ok(())
 }

@@ -54,7 +54,6 @@ const SLOW_SIMULATIONS: &[&str] = &[
 const SLOW_BEHAVIOR: &[&str] = &[
     "file::renewal::",
     "memory::renewal::",
-    "redis::bystanders::",
     "redis::late::",
     "redis::renewal::",
 ];
@@ -76,7 +75,7 @@ pub(super) fn is_slow(test: &str) -> bool {
 
 /// Checks that every list entry for `program` still matches at least one test.
 pub(super) fn check(run: &Run, program: &Program) {
-    let entries = match &*program.name {
+    let mut entries = match &*program.name {
         "distlock_runtime" => [SLOW_SIMULATIONS, DEPEND_ON_FEATURES].concat(),
         "behavior" => SLOW_BEHAVIOR.to_vec(),
         "it" => SLOW_API.to_vec(),
@@ -85,7 +84,12 @@ pub(super) fn check(run: &Run, program: &Program) {
 
     let name = format!("listed tests exist: {}", program.name);
     run.step(&name, &run.invocation, || {
-        let stale = stale_entries(entries, &program.list(&[])?);
+        // The behavior suite has no tests on Redis if the server is missing.
+        let tests = program.list(&[])?;
+        let has_redis = tests.iter().any(|test| test.starts_with("redis::"));
+        entries.retain(|entry| has_redis || !entry.starts_with("redis::"));
+
+        let stale = stale_entries(entries, &tests);
         if stale.is_empty() {
             return Ok(());
         }

@@ -459,7 +459,7 @@ async fn a_shutdown_closes_the_session_unless_the_store_is_still_in_use() {
     assert!(is_open().await);
     release(guard).await;
     locks.shutdown(LONG).await;
-    eventually("the end of the session", async || !is_open().await).await;
+    assert!(!is_open().await);
 }
 
 #[tokio::test]

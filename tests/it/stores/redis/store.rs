@@ -239,6 +239,7 @@ async fn waiting_for_a_lock_emits_an_event_for_each_attempt_busy_reply_and_error
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_lock_left_on_a_redlock_server_after_a_lost_reply_does_not_block_the_next_attempt() {
     let servers = join_all((0..3).map(|_| Server::start())).await;
     let links = join_all(servers.iter().map(Proxy::start)).await;
@@ -373,6 +374,7 @@ async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
 /// While a runtime is idle, its connection neither reads replies nor enforces timeouts. A release
 /// must not wait forever for a request on such a connection.
 #[tokio::test]
+#[ignore = "races a clock"]
 async fn a_release_does_not_hang_behind_a_request_on_an_idle_runtime() {
     let server = Server::start().await;
     let manager = connect(&server.url()).await;
