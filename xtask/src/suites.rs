@@ -17,8 +17,10 @@ pub(crate) enum Suite {
     Full,
 }
 
-/// The folders and files of the test programs that run real services under faults.
+/// The folders and files of the test programs that race a clock throughout, most of them because
+/// they run real services under faults.
 const LONG_PROGRAMS: &[&str] = &[
+    "examples/own_store.rs",
     "tests/partitions/",
     "tests/portable/",
     "tests/recipes/faults/",

@@ -69,6 +69,6 @@ pub(super) const ALLOWED: &[(&str, &str)] = &[
     ),
     (
         "tests/it/stores/redis/store.rs a_release_does_not_wait_for_a_silent_connection",
-        NEVER_ANSWERED,
+        "the requests that must succeed have their own long timeout, or are retried",
     ),
 ];

@@ -165,7 +165,7 @@ async fn release_confirms_that_the_lock_is_free_after_an_acquisition_was_cancell
 
 #[tokio::test]
 async fn a_release_does_not_wait_for_a_silent_connection() {
-    let (_server, link, manager) = proxied().await;
+    let (_server, link, manager) = proxied_fail_fast().await;
     let store = manager.store();
     link.arm("{k}", 0, Trip::Silence);
     assert!(store.acquire(&[hasty()]).await.unwrap_err().is_unanswered());
@@ -187,7 +187,7 @@ async fn a_release_does_not_wait_for_a_silent_connection() {
 #[tokio::test]
 #[ignore = "races a clock"]
 async fn release_does_not_report_the_lock_as_lost_after_a_connection_hangs() {
-    let (server, link, manager) = proxied().await;
+    let (server, link, manager) = proxied_fail_fast().await;
     let (store, other) = (manager.store(), connect(&server.url()).await);
     // Send one release first, so that the server has loaded the release script.
     assert!(!released(&other.store(), &[waiting(OURS)]).await[0].held);
@@ -346,7 +346,7 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
 #[tokio::test]
 #[ignore = "races a clock"]
 async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
-    let (server, link, manager) = proxied().await;
+    let (server, link, manager) = proxied_fail_fast().await;
     let (store, mut retry) = (manager.store(), lock("k", OURS));
     granted(&*store, retry).await;
     retry.asked_before = true;
