@@ -113,12 +113,17 @@ async fn resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call
 }
 
 async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
-    let live = Call::of(|work| charge(cx.locks.lock("k"), work)).await;
+    let caller = cx.manager().await;
+    let live = Call::of(|work| charge(caller.lock("k"), work)).await;
     assert!(cx.other.forget("k").await.unwrap_err().is_busy());
     assert!(cx.other.resolve("k", &5).await.unwrap_err().is_busy());
     let patient = cx.builder().wait(10 * LONG).build().await.unwrap();
     assert!(patient.forget("k").await.unwrap_err().is_busy());
     live.finish().await.unwrap();
+
+    // If the reply to the save was lost, the caller saves its result again, which would undo
+    // `forget`. The shutdown waits for that.
+    caller.shutdown(LONG).await;
     assert!(cx.other.forget("k").await.unwrap());
     assert_eq!(
         charge(cx.locks.lock("k"), returns(2)).await.unwrap(),
