@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::escape::printable;
 use crate::failure::{BUSY, note};
-use crate::quoting::unmarked;
+use crate::quoting::{quoted, unmarked};
 
 /// The longest time for which distlock saves a result.
 pub(crate) const MAX_KEEP: Duration = Duration::from_secs(365 * 86_400);
@@ -40,6 +40,7 @@ const EXIT_CODES_OF_RUN: &str =
 
 Examples:
   distlock run backup --wait 10m -- ./backup.sh
+  distlock run \"report:$(date -u -I)\" --idempotent 48h -- ./report.sh
   distlock run order:42 --idempotent 24h --at-most-once -- ./notify.sh 42
 
 Exit codes:
@@ -308,7 +309,8 @@ pub(crate) struct Run {
     #[arg(long, conflicts_with = "permits")]
     pub(crate) read: bool,
     /// How long to skip the command after a successful run, such as 24h. A number without a unit
-    /// means seconds
+    /// means seconds. The time counts from the end of the run, so for daily work, put the date in
+    /// the key, or every other day is skipped
     #[arg(
         long,
         value_name = "TIME",
@@ -535,19 +537,46 @@ fn any_key() -> impl TypedValueParser<Value = String> {
     })
 }
 
-/// Parses a key, and rejects stray characters such as surrounding quotes. A key that is wrapped in
-/// marker bytes (see `quoting.rs`) isn't checked.
+/// Parses a key with [`key`]. A key that is wrapped in marker bytes (see `quoting.rs`) isn't
+/// checked.
 fn checked_key() -> impl TypedValueParser<Value = String> {
     OsStringValueParser::new().try_map(|argument: OsString| match argument.to_str() {
-        Some(text) => name(text),
+        Some(text) => key(text),
         None => unmarked(&argument),
     })
 }
 
-/// Parses a key or a prefix, and rejects stray characters such as a carriage return or surrounding
-/// quotes. They would become part of the key, so the command would take the wrong lock and could
-/// run at the same time as the intended lock's holder.
+/// Parses a key, and only warns about surrounding quotes or whitespace, because existing scripts
+/// share such keys.
+fn key(text: &str) -> Result<String, &'static str> {
+    let key = without_stray_characters(text)?;
+    if unquoted(text) != text {
+        note(&format!(
+            "warning: the key {} has whitespace or quotes around it, so it doesn't share a lock \
+             with the key {}",
+            quoted(text),
+            quoted(unquoted(text))
+        ));
+    }
+    Ok(key)
+}
+
+/// Parses a prefix or a token, and rejects surrounding quotes or whitespace.
 fn name(text: &str) -> Result<String, &'static str> {
+    let name = without_stray_characters(text)?;
+    if unquoted(text) != text {
+        return Err(
+            "the value has whitespace or quotes around it, which would become part of the lock's \
+             key; remove them",
+        );
+    }
+    Ok(name)
+}
+
+/// Rejects invisible characters that a value picks up in a file. They would become part of the key,
+/// so the command would take the wrong lock and could run at the same time as the intended lock's
+/// holder.
+fn without_stray_characters(text: &str) -> Result<String, &'static str> {
     if text.is_empty() {
         Err("the value is empty; if it comes from a shell variable, check that the variable is set")
     } else if text.contains('\r') {
@@ -559,11 +588,6 @@ fn name(text: &str) -> Result<String, &'static str> {
         Err(
             "the value contains a byte order mark (BOM); save the file that it comes from as UTF-8 \
              without a BOM",
-        )
-    } else if unquoted(text) != text {
-        Err(
-            "the value has whitespace or quotes around it, which would become part of the lock's \
-             key; remove them",
         )
     } else {
         Ok(text.to_owned())

@@ -106,7 +106,11 @@ async fn a_key_or_prefix_with_stray_characters_is_rejected() {
         ("job ", "whitespace"),
         ("\"job\"", "quotes"),
     ] {
-        for line in ["run", "run k --store-prefix"] {
+        let is_valid_key = matches!(cause, "whitespace" | "quotes");
+        for line in ["run k --store-prefix", "run"]
+            .into_iter()
+            .take(2 - usize::from(is_valid_key))
+        {
             let Ended {
                 code,
                 stdout,
@@ -120,6 +124,33 @@ async fn a_key_or_prefix_with_stray_characters_is_rejected() {
             assert!(!stderr.contains('\r'), "{stderr:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_key_with_whitespace_or_quotes_around_it_is_used_as_given_with_a_warning() {
+    for key in ["nightly ", "\"nightly\"", "'nightly'"] {
+        let command = [key, "printenv", "DISTLOCK_KEY"];
+        let ended = output(distlock(MEMORY, "run").args(command)).await;
+        assert_eq!((ended.code, ended.stdout), (Some(0), format!("{key}\n")));
+        assert!(
+            ended.stderr.contains("whitespace or quotes"),
+            "{}",
+            ended.stderr
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_prefix_in_the_url_may_contain_an_at_sign() {
+    let server = Server::start().await;
+    let url = format!("{}?prefix=team@eu:", server.url());
+    output(&mut distlock(&url, "run k --idempotent 1h true")).await;
+
+    let keys = server.keys().await;
+    assert!(
+        !keys.is_empty() && keys.iter().all(|key| key.starts_with("team@eu:")),
+        "{keys:?}"
+    );
 }
 
 #[tokio::test]

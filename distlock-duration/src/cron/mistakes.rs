@@ -62,6 +62,10 @@ fn backward_range(index: usize, field: &str) -> Option<String> {
 /// that isn't supported.
 pub(super) fn other_format(words: &[&str]) -> Option<String> {
     let advice = match words {
+        [first, ..] if first.starts_with("CRON(") => {
+            "this is Amazon's format, whose sixth field is a year; remove the year field and the \
+             surrounding `cron()`, and write weekdays by name"
+        }
         [first, ..] if first.contains('=') => {
             "remove the variable assignment, and use `tz` if you need a time zone"
         }

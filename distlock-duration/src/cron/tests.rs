@@ -234,6 +234,8 @@ fn the_forms_suggested_for_a_bare_l_are_accepted() {
 fn errors_in_expressions_with_extra_fields_name_the_cause() {
     for (text, cause) in [
         ("0 2 * * ? *", "remove the year field"),
+        ("cron(0 9 * * ? *)", "sixth field is a year"),
+        ("cron(0/15 * ? * MON-FRI 2027)", "sixth field is a year"),
         ("0 18 ? * MON-FRI *", "remove the year field"),
         ("0 10 1 * ? 2027-2030", "remove the year field"),
         ("0 2 * * * 2027", "remove the year field"),

@@ -193,3 +193,20 @@ async fn a_job_run_is_recorded_as_successful_if_it_returns_right_after_losing_it
     let outcomes: Vec<_> = status.history.iter().map(|run| run.outcome).collect();
     assert!(outcomes.contains(&Succeeded), "{outcomes:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_job_with_on_lost_finish_can_save_a_checkpoint_when_it_reaches_max_hold() {
+    follow_tokio_clock(SystemTime::now());
+    let store = TestStore::new();
+    let (locks, checkpoints) = (manager(&store).await, &Cell::new(0));
+
+    let request = locks.lock("job").max_hold(LONG).on_lost(OnLost::Finish);
+    let job = request.schedule(Schedule::every(100 * LONG), |run| async move {
+        run.lease.lost().await;
+        checkpoints.set(checkpoints.get() + 1);
+        Ok::<_, LockError>(())
+    });
+
+    let status = store.fire("job", job).await.unwrap();
+    assert_eq!((checkpoints.get(), status.last_error), (1, None));
+}

@@ -174,10 +174,10 @@ pub(crate) fn take_parameters<const N: usize>(
         let has_parameter = value
             .split_once([';', ',', ' '])
             .is_some_and(|(_, rest)| rest.contains('='));
-        let is_odd = value.contains(['?', '@', '#']) || has_parameter;
+        let is_odd = value.contains(['?', '#']) || has_parameter;
         if is_odd || slot.replace(decoded(value)?).is_some() {
             let fix = "specify it only once, separate parameters with `&`, and percent-encode \
-                any `?`, `@`, `#` or `=` in its value";
+                any `?`, `#` or `=` in its value";
             return Err(invalid(
                 "url",
                 format!("the URL parameter `{name}` is ambiguous; {fix}"),

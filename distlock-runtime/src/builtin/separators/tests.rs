@@ -289,10 +289,13 @@ fn the_reported_prefix_is_the_one_that_the_store_uses() {
         ("redis://h", None, Some("lock:")),
         ("redis://h", Some("a:"), Some("a:")),
         ("redis://h?prefix=a%20b:", None, Some("a b:")),
+        ("redis://h?prefix=team@eu:", None, Some("team@eu:")),
+        ("redis://u:zq@h?prefix=team@eu:", None, Some("team@eu:")),
         ("redis://h?keys=bare&prefix=", None, Some("")),
         ("redis://u:zq?prefix=zq@h", None, Some("lock:")),
         ("redis-sentinel://h?prefix=a:#s", None, Some("a:")),
         ("etcd://h", None, Some("lock:")),
+        ("etcd://h:2379?prefix=team@eu:", None, Some("team@eu:")),
         ("zookeeper://h", Some("lock:"), None),
         ("memory://?prefix=a:", None, None),
         #[cfg(feature = "mysql")]
