@@ -111,7 +111,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         spec: of,
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
-        is_stacked: !spec.lower.is_empty(),
+        attributes: 1 + spec.lower.len(),
         may_detach: on_drop.is_some(),
         // Only the innermost call knows whether the function has started.
         is_quiet_on_drop: handles_drop || index < spec.lower.len(),
@@ -144,8 +144,8 @@ struct Layer<'a> {
     index: usize,
     /// The variables that need a `LeaseSource` from this attribute's call.
     leases: &'a [Ident],
-    /// Whether the function has more than one lock attribute.
-    is_stacked: bool,
+    /// The number of lock attributes on the function.
+    attributes: usize,
     /// Whether the call may continue in its own task after it is dropped.
     may_detach: bool,
     /// See [`call::Usage::is_quiet_on_drop`].
@@ -314,7 +314,8 @@ fn locked(
     let Layer { spec, leases, .. } = layer;
     let usage = call::Usage {
         needs_lease: !leases.is_empty(),
-        is_stacked: layer.is_stacked,
+        is_stacked: layer.attributes > 1,
+        is_upper: layer.index + 1 < layer.attributes,
         is_quiet_on_drop: layer.is_quiet_on_drop,
     };
     let call = call::bind(function, seen, spec, usage);

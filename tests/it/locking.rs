@@ -9,6 +9,7 @@ mod on_drop;
 mod reentrancy;
 mod lock_order;
 mod runtimes;
+mod shutdown;
 mod spawn_blocking;
 mod tickets;
 pub(crate) mod process_exit;

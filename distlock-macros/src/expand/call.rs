@@ -19,11 +19,14 @@ use crate::syntax::types;
 
 /// How the generated code uses the call that [`bind`] builds.
 #[derive(Clone, Copy)]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub(crate) struct Usage {
     /// Whether a `LeaseSource` is taken from the call, which must then be mutable.
     pub(crate) needs_lease: bool,
     /// Whether the function has several lock attributes.
     pub(crate) is_stacked: bool,
+    /// Whether another lock attribute is below this one.
+    pub(crate) is_upper: bool,
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
     pub(crate) is_quiet_on_drop: bool,
 }
@@ -79,6 +82,7 @@ pub(crate) fn bind(
         None
     };
 
+    let upper = usage.is_upper.then(|| quote_mixed!(.upper()));
     let quiet =
         (usage.is_quiet_on_drop && !spec.is_idempotent()).then(|| quote_mixed!(.quiet_on_drop()));
 
@@ -93,6 +97,7 @@ pub(crate) fn bind(
         #result_name
         #fingerprint
         #stacked
+        #upper
         #quiet
         #transaction
     };

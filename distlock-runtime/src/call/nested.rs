@@ -291,9 +291,16 @@ fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), Lock
     }
 
     if request.settings.min_hold.is_some() {
+        // With permits, moving `min_hold` would let all nested calls share the caller's one permit.
+        let fix = match request.settings.mode {
+            LockMode::Permits(_) => {
+                "so that each call counts against the limit, remove the calling function's lock, \
+                 or give that lock another key"
+            }
+            _ => "move `min_hold` to the calling function",
+        };
         let reason = format!(
-            "the calling function already holds `{key}` and controls when it is released; move \
-             `min_hold` to the calling function"
+            "the calling function already holds `{key}` and controls when it is released; {fix}"
         );
         return Err(invalid("min_hold", reason));
     }

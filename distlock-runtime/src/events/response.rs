@@ -84,10 +84,7 @@ fn describe(error: &LockError) -> (&'static str, &'static str) {
             "An ID in the request is empty, too long or not allowed.",
         ),
         (404, _) => ("unknown-job", "There is no such job."),
-        (409, _) => (
-            "in-progress",
-            "A conflicting request is still running. Try again.",
-        ),
+        (409, _) => ("in-progress", "The resource is in use. Try again."),
         (422, _) => (
             "key-reused",
             "This ID or Idempotency-Key was already used for a different request.",

@@ -16,7 +16,8 @@ impl LockManager {
     /// are released.
     ///
     /// All other calls, whether new or already waiting, fail with [`LockError::ShuttingDown`] as
-    /// soon as the shutdown starts.
+    /// soon as the shutdown starts. This includes a function with several lock attributes that is
+    /// still waiting for a lower attribute's lock, because none of its work has started.
     ///
     /// In a server, drain the requests that you have already accepted first, because they may still
     /// need locks. See `docs/recipes/graceful-shutdown.md` for an example.

@@ -158,6 +158,15 @@ impl Call {
         }
     }
 
+    /// Records that another lock attribute is below this one.
+    #[must_use]
+    pub fn upper(self) -> Call {
+        Call {
+            options: self.options.upper(),
+            ..self
+        }
+    }
+
     /// Turns off the warning that advises `on_drop` when a plain call is dropped.
     #[must_use]
     pub fn quiet_on_drop(self) -> Call {

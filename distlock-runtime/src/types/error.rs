@@ -230,8 +230,8 @@ pub enum LockError {
         /// Whether the job's replicas [poll for triggers](crate::LockManagerBuilder::trigger_poll).
         polls: bool,
     },
-    /// The ticket passed to [`resume`](crate::LockRequest::resume) doesn't belong to a suspended
-    /// lock. The function didn't run.
+    /// The ticket passed to [`resume`](crate::LockRequest::resume) or `LockManager::extend` doesn't
+    /// belong to a suspended lock. The function didn't run.
     ///
     /// The ticket may have been used already, may have expired or been revoked, or may be for
     /// another key. The store keeps no record of old tickets, so it can't tell these cases apart.
@@ -268,6 +268,8 @@ pub enum LostReason {
 pub struct BusyHints {
     pub(crate) holder: HolderHint,
     pub(crate) wait: Option<WaitHint>,
+    /// Whether the call has reached a limit, so that there is no reason to suspect a deadlock.
+    pub(crate) is_at_limit: bool,
 }
 
 /// The advice that an error gives about how to wait for a busy lock.

@@ -23,6 +23,9 @@ pub(super) fn busy(
     let hints = BusyHints {
         holder: holder_hint(engine, refusal, settings.ttl),
         wait: wait_hint(request, waited),
+        is_at_limit: settings.min_hold.is_some()
+            || (matches!(settings.mode, LockMode::Permits(_))
+                && !frames::is_working(engine.number)),
     };
 
     LockError::Busy {

@@ -10,7 +10,6 @@ use tokio::task;
 use crate::base::sync::Mutex;
 use crate::call::nested::frames;
 use crate::call::run::finishers;
-use crate::lease::Lease;
 
 /// The number of live guards that each task or thread has acquired.
 ///
@@ -22,12 +21,12 @@ pub(in crate::call) struct Guards(Mutex<HashMap<Caller, usize>>);
 impl Guards {
     /// Returns whether the caller is a holder, which means that it is one of these:
     ///
-    /// - A function that is running under one of the locks of `engine`.
+    /// - A function that has started, and is running under one of the locks of `engine`.
     /// - A closure passed to `Lease::spawn_blocking`.
     /// - A `finish_on_drop` future that has started.
     /// - A task that has a guard.
     pub(in crate::call) fn is_holder(&self, engine: u64) -> bool {
-        frames::find(engine, Lease::is_held).is_some()
+        frames::is_working(engine)
             || finishers::around_caller(|all| all.iter().any(|it| it.delays_shutdown(engine)))
             || self.0.lock().contains_key(&Caller::current())
     }

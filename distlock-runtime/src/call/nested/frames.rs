@@ -31,6 +31,8 @@ thread_local! {
 struct Frame {
     lease: Lease,
     task: Option<task::Id>,
+    /// Whether the frame polls a lower attribute's call, and not the function itself.
+    is_upper: bool,
 }
 
 impl Frame {
@@ -45,10 +47,16 @@ impl Frame {
 pub(in crate::call) struct Polling(());
 
 impl Polling {
+    /// Adds the frame of a call that polls its own body.
     pub(in crate::call) fn begin(lease: &Lease) -> Polling {
+        Polling::push(lease, lease.settings().is_upper)
+    }
+
+    fn push(lease: &Lease, is_upper: bool) -> Polling {
         let frame = Frame {
             lease: lease.clone(),
             task: task::try_id(),
+            is_upper,
         };
         // This only fails while the thread is exiting, in which case no call is treated as nested.
         let _ = FRAMES.try_with(|frames| frames.borrow_mut().push(frame));
@@ -116,7 +124,8 @@ impl HeldLocks {
 
     /// Lets calls in `work` reenter the locks.
     pub(crate) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _polling: Vec<_> = self.0.iter().map(Polling::begin).collect();
+        let lend = |lease| Polling::push(lease, false);
+        let _polling: Vec<_> = self.0.iter().map(lend).collect();
         work()
     }
 }
@@ -130,6 +139,16 @@ pub(in crate::call) fn any() -> bool {
 pub(in crate::call) fn in_background() -> bool {
     let is_background = |frame: &Frame| frame.lease.settings().origin != Origin::Application;
     read(|frames| frames.iter().any(is_background))
+}
+
+/// Returns whether the calling task is inside a function that has started, and holds a lock of
+/// `engine`. A function hasn't started while one of its lower attributes is acquiring its lock.
+pub(in crate::call) fn is_working(engine: u64) -> bool {
+    read(|frames| {
+        let started = frames.iter().rev().skip_while(|frame| frame.is_upper);
+        let mut leases = started.filter_map(Frame::own_lease);
+        leases.any(|lease| lease.request().engine == engine && lease.is_held())
+    })
 }
 
 /// Returns the leases of the calling task, from the outermost to the innermost.
@@ -146,7 +165,7 @@ fn read<T: Default>(look: impl FnOnce(&[Frame]) -> T) -> T {
 
 /// Returns the innermost lease of the calling task that belongs to `engine` and passes `is_wanted`.
 pub(in crate::call) fn find(engine: u64, is_wanted: impl Fn(&Lease) -> bool) -> Option<Lease> {
-    let matches = |Frame { lease, task }: &&Frame| {
+    let matches = |Frame { lease, task, .. }: &&Frame| {
         lease.request().engine == engine && *task == task::try_id() && is_wanted(lease)
     };
     read(|frames| {

@@ -123,15 +123,12 @@ fn busy_error_suggests_the_wait_option_unless_the_caller_chose_not_to_wait() {
 }
 
 #[test]
-fn busy_error_includes_a_crash_hint_if_an_earlier_holder_has_the_same_name() {
+fn busy_error_does_not_blame_this_process_if_an_earlier_holder_has_the_same_name() {
     scenario(async |predecessor, store| {
         let _guard = predecessor.lock("k").acquire().await.unwrap();
         tokio::time::sleep(ms(5_000)).await;
 
         let error = manager(&store).await.lock("k").acquire().await.unwrap_err();
-        assert!(
-            error.to_string().contains("if its holder has crashed"),
-            "{error}"
-        );
+        assert!(!error.to_string().contains("the same name"), "{error}");
     });
 }

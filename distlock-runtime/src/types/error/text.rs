@@ -72,7 +72,7 @@ impl fmt::Display for LockError {
                 ..
             } => {
                 locks::busy(f, key, holder, hints.holder, *remaining)?;
-                locks::gave_up(f, *attempts, *waited, held, hints.wait)
+                locks::gave_up(f, *attempts, *waited, held, *hints)
             }
             LockError::Lost {
                 key,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::units::{brief, times};
 use crate::base::text::OneLine;
 use crate::store::HolderKind;
-use crate::types::error::{HolderHint, LostReason, WaitHint};
+use crate::types::error::{BusyHints, HolderHint, LostReason, WaitHint};
 
 /// Writes the first part of the message for a busy lock, which says who holds it.
 pub(super) fn busy(
@@ -39,7 +39,7 @@ fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
                     "held by {name}, but has been revoked and will be free within {remaining}"
                 ),
                 HolderHint::None => {
-                    format!("held by {name}, and expires in {remaining} if its holder has crashed")
+                    format!("held by {name}, and expires in {remaining} unless it is renewed")
                 }
             }
         }
@@ -52,7 +52,7 @@ pub(super) fn gave_up(
     attempts: u32,
     waited: Duration,
     held: &[String],
-    hint: Option<WaitHint>,
+    hints: BusyHints,
 ) -> fmt::Result {
     write!(
         f,
@@ -60,9 +60,11 @@ pub(super) fn gave_up(
         times(attempts),
         brief(waited)
     )?;
-    warn_of_deadlock(f, held)?;
+    if !hints.is_at_limit {
+        warn_of_deadlock(f, held)?;
+    }
 
-    f.write_str(match hint {
+    f.write_str(match hints.wait {
         Some(WaitHint::SetWait) => "; to queue for the lock, set `wait`",
         Some(WaitHint::ReplaceRetry) => "; to queue for the lock, replace `retry` with `wait`",
         Some(WaitHint::RemoveRetry) => "; `retry` ran out before `wait` did, so remove `retry`",
