@@ -4,7 +4,7 @@
 use std::error::Error as _;
 
 use tokio_postgres::Error;
-use tokio_postgres::error::{DbError, SqlState};
+use tokio_postgres::error::{DbError, Severity, SqlState};
 
 use crate::builtin::net::certificates;
 use crate::builtin::net::ports::blame_port;
@@ -163,6 +163,8 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
     };
 
     match *code {
+        // The server may crash while it commits, for example because its disk is full.
+        _ if reply.parsed_severity() == Some(Severity::Panic) => StoreError::unanswered(text),
         // The server is closing our connection, possibly after running the request.
         SqlState::ADMIN_SHUTDOWN | SqlState::CRASH_SHUTDOWN | SqlState::IDLE_SESSION_TIMEOUT => {
             StoreError::interrupted(text)
