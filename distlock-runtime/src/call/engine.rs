@@ -44,7 +44,7 @@ use crate::types::options::{Defaults, Options};
 use crate::{LockError, events};
 
 /// The pause before retrying a failed request, in cases where the call's own backoff doesn't apply.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The shared state behind a `LockManager` and its clones.
 pub(crate) struct Engine {
@@ -415,7 +415,7 @@ impl Engine {
     }
 
     /// Waits up to `time` for `event`. Returns `false` if the wait times out.
-    pub(super) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
+    pub(crate) async fn wait_for(&self, time: Duration, event: impl Future<Output = ()>) -> bool {
         match self.watchdog.timeout(time, event) {
             Ok(event) => event.await.is_ok(),
             // If the watchdog isn't running, no lock was ever acquired, so there is nothing to wait

@@ -42,6 +42,8 @@ mod values;
 
 pub(crate) use self::acquire::{acquire_guard, transfer};
 pub(crate) use self::engine::Engine;
+#[cfg(feature = "idempotent")]
+pub(crate) use self::engine::RETRY_PAUSE;
 pub(crate) use self::nested::frames::HeldLocks;
 #[cfg(feature = "test-util")]
 pub(crate) use self::nested::frames::held;

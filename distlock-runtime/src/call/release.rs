@@ -50,7 +50,7 @@ pub(super) fn report(
         return Ok(());
     }
 
-    lease.was_gone(lost_key);
+    lease.was_lost(LostReason::Gone, lost_key);
     Err(NotReleased::Lost(LostReason::Gone))
 }
 

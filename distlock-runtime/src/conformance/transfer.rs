@@ -12,6 +12,7 @@ pub(super) fn rules(store: &Tested) -> Vec<Rule> {
         store,
         a_transfer_replaces_the_token,
         a_transfer_replaces_the_expiry,
+        a_transfer_to_the_same_token_extends_the_lock,
         only_one_of_many_transfers_succeeds,
         only_a_held_lock_is_transferred,
     )
@@ -84,6 +85,25 @@ async fn a_transfer_replaces_the_expiry(store: Tested) {
     sleep(SHORT).await;
     shorter.free().await;
     store.released(extended).await;
+}
+
+async fn a_transfer_to_the_same_token_extends_the_lock(store: Tested) {
+    let lock = store.lock("anna");
+    let extended = Lock {
+        owner: "ben",
+        ..lock
+    };
+    store.granted(short(lock)).await;
+    if !store.transferred(lock, extended).await {
+        return;
+    }
+
+    sleep(SHORT).await;
+    store.held().await;
+    store.released(extended).await;
+
+    let why = "the lock was released, and an extension must not bring it back";
+    store.not_transferred(lock, extended, why).await;
 }
 
 async fn only_one_of_many_transfers_succeeds(store: Tested) {

@@ -440,9 +440,9 @@ impl Lease {
         }
     }
 
-    /// Marks an ended lease as lost, because the release found that the lock was already gone.
-    pub(crate) fn was_gone(&self, key: usize) {
-        self.lose_if(|phase| phase == Phase::Ended, LostReason::Gone, key);
+    /// Marks an ended lease as lost, because its last request found that it didn't hold the lock.
+    pub(crate) fn was_lost(&self, reason: LostReason, key: usize) {
+        self.lose_if(|phase| phase == Phase::Ended, reason, key);
     }
 
     /// Returns whether the call has ended the lease, and no loss is known.

@@ -7,6 +7,8 @@
 mod connect;
 mod lock;
 mod shutdown;
+#[cfg(feature = "idempotent")]
+mod extend;
 mod health;
 mod store;
 mod operator;

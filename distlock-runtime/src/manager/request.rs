@@ -134,8 +134,12 @@ impl LockRequest {
     /// free one.
     ///
     /// Follow this method with [`run`](Self::run) or [`acquire`](Self::acquire). The lock is then
-    /// renewed and released as usual. To extend a suspension, resume the lock and suspend it again,
-    /// which returns a new ticket.
+    /// renewed and released as usual. To make a suspension last longer, use
+    /// [`extend`](crate::LockManager::extend) instead, which doesn't use up the ticket.
+    ///
+    /// The resumed lock has a fencing token only if this request sets
+    /// [`fencing_token`](Self::fencing_token). That token is a new one, and is higher than the token
+    /// that the lock had before it was suspended.
     ///
     /// **A ticket works only once**, even if the work fails or is cancelled. The exception is a
     /// store that loses its latest writes, for example in a failover to a lagging replica. A ticket

@@ -22,6 +22,9 @@ impl LockManager {
     /// A [suspended](crate::LockGuard::suspend) lock is released immediately, and its ticket stops
     /// working.
     ///
+    /// This method doesn't reset a rate limit. A lock or permit whose function has finished stays
+    /// held until its [`min_hold`](crate::LockRequest::min_hold) is up.
+    ///
     /// If a function finishes before its next renewal, the call succeeds and its result is saved.
     /// However, the call may pass the revoked lock directly to a waiter in the same process. In
     /// that case, the waiter's function is stopped instead.

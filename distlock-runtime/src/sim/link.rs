@@ -334,6 +334,16 @@ impl Store for Link {
         from: &'a str,
         lock: Lock<'a>,
     ) -> Boxed<'a, Result<bool, StoreError>> {
+        // An extension creates nothing, so its token may have been released by another process.
+        if from == lock.token {
+            let owned = OwnedLock::new(&lock);
+            let request = move |server: &Server| {
+                let lock = owned.get();
+                server.step(|store| now(store.transfer(lock.token, lock)))
+            };
+            return Box::pin(async move { self.ask(lock.timeout, request).await? });
+        }
+
         let (from, flaw) = (from.to_owned(), self.flaw);
         let request = move |server: &Server, locks: Vec<Lock<'_>>| {
             if flaw == Some(Flaw::TransfersFreeLocks) {

@@ -112,7 +112,8 @@ async fn call(world: World, locks: LockManager) {
     note_outcome(&world, call).await;
 }
 
-/// Suspends a lock, and then races the other processes to resume the most recently issued ticket.
+/// Suspends a lock, and then races the other processes to extend and resume the most recently
+/// issued ticket.
 async fn suspend_and_resume(world: World, locks: LockManager) {
     let pause = || tokio::time::sleep(Duration::from_millis(fastrand::u64(..2_000)));
     let request = |key: &str| {
@@ -137,6 +138,11 @@ async fn suspend_and_resume(world: World, locks: LockManager) {
         let Some((key, ticket)) = world.ticket.lock().unwrap().clone() else {
             continue;
         };
+        if fastrand::bool() {
+            let duration = Duration::from_millis(fastrand::u64(100..4_000));
+            note_outcome(&world, Box::pin(locks.extend(key, &ticket, duration))).await;
+        }
+
         let body = async {
             world.judge().resumed(&ticket);
             work(world.clone(), None).await

@@ -175,7 +175,8 @@ use crate::base::erased::boxed;
 ///
 /// distlock may drop any future that a store returns, at any time. The outcome of the request is
 /// then unknown. After dropping an [`acquire`](Self::acquire), [`wait`](Self::wait) or
-/// [`transfer`](Self::transfer) future, distlock calls [`release`](Self::release).
+/// [`transfer`](Self::transfer) future, distlock calls [`release`](Self::release), unless the
+/// transfer only extends a suspended lock.
 ///
 /// Don't block the thread inside a future. If you move work to `spawn_blocking` or a spawned task,
 /// that work continues after the future is dropped, and may set the lock later. `release` must
@@ -359,8 +360,11 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// may follow a lost reply. Returns `false` if the lock is free, revoked or held by any other
     /// token. This method never creates a lock.
     ///
+    /// If the new token already holds the lock, keep the old expiry if it is later than the new one.
+    /// Otherwise, a delayed request could cut a lease short.
+    ///
     /// distlock uses this method to suspend and resume locks, so `from` may have been stored by
-    /// another process. The default implementation returns an error.
+    /// another process. To extend a suspended lock, it passes the same token twice. The default implementation returns an error.
     fn transfer<'a>(
         &'a self,
         from: &'a str,

@@ -49,6 +49,8 @@ scenarios![
     revoking,
     revoking_before_the_next_holder_suspends(Tickets),
     suspending(Tickets),
+    extending(Tickets),
+    extending_before_the_lock_is_resumed(Tickets),
     resuming(Tickets),
     saving_a_result_that_is_then_forgotten(Results),
     waiting_and_then_leaving_a_blocking_closure(Results),
@@ -172,6 +174,27 @@ async fn suspending(s: &Stage<'_>) {
     if let Some(ticket) = s.attempt(suspend).await {
         s.hold(s.rival(s.a).resume(ticket)).await.unwrap();
     }
+}
+
+/// Neither the subject's suspension nor its extension may undo the rival's longer extension.
+async fn extending(s: &Stage<'_>) {
+    let suspend = async { s.subject.lock(s.a).acquire().await?.suspend(TTL).await };
+    let Some(ticket) = s.attempt(suspend).await else {
+        return;
+    };
+    s.attempt(s.subject.extend(s.a, &ticket, 2 * TTL)).await;
+    s.cx.other.extend(s.a, &ticket, 10 * TTL).await.unwrap();
+    s.deliver().await;
+
+    let holder = s.cx.other.status(s.a).await.unwrap().holders.remove(0);
+    assert!(holder.remaining > Some(9 * TTL), "{holder:?}");
+    s.hold(s.rival(s.a).resume(ticket)).await.unwrap();
+}
+
+async fn extending_before_the_lock_is_resumed(s: &Stage<'_>) {
+    let ticket = hold(s.rival(s.a)).await.suspend(TTL).await.unwrap();
+    s.attempt(s.subject.extend(s.a, &ticket, 2 * TTL)).await;
+    s.hold(s.rival(s.a).resume(ticket)).await.unwrap();
 }
 
 async fn resuming(s: &Stage<'_>) {

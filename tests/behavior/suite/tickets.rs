@@ -14,6 +14,10 @@ tests![
     suspending_a_lost_lock_fails(Tickets),
     revoke_frees_a_suspended_lock(Tickets),
     a_lock_can_be_resumed_and_then_suspended_again_for_longer(Tickets),
+    an_extension_keeps_the_ticket_and_never_shortens_the_suspension(Tickets),
+    an_extension_does_not_bring_back_a_suspension_that_is_over(Tickets),
+    a_cancelled_or_unanswered_extension_keeps_the_ticket(Tickets),
+    an_extension_never_makes_a_concurrent_resume_or_revoke_fail(Tickets),
     a_resumed_lock_is_renewed(Tickets, Clock),
     the_fencing_token_increases_when_a_lock_is_resumed(Tickets, Fencing),
     waiters_stay_queued_while_a_lock_is_suspended_and_resumed(Tickets, Queue),
@@ -38,6 +42,10 @@ fn redeem(request: LockRequest, ticket: impl AsRef<str>) -> Work<'static> {
     request.resume(ticket).run(returns(7)).boxed()
 }
 
+async fn extend(locks: &LockManager, ticket: &str, duration: Duration) -> Result<(), LockError> {
+    locks.extend("k", ticket, duration).boxed().await
+}
+
 /// Asserts that resuming `k` with `ticket` is rejected, and returns the error's HTTP status. The
 /// request has a very long `wait`, so the test hangs unless the rejection is immediate.
 async fn refusal(cx: &Context, ticket: impl AsRef<str>) -> u16 {
@@ -60,6 +68,7 @@ async fn tickets_either_work_or_are_rejected_as_unsupported(cx: &Context) {
     for (error, method) in [
         (suspended.unwrap_err(), "suspend"),
         (resumed.unwrap_err(), "resume"),
+        (extend(&cx.other, UNKNOWN, TTL).await.unwrap_err(), "extend"),
     ] {
         assert!(
             matches!(error, LockError::InvalidOption { option, .. } if option == method)
@@ -150,7 +159,17 @@ async fn suspending_a_lost_lock_fails(cx: &Context) {
 
     let revoked = hold(cx.locks.lock("k")).await;
     cx.other.revoke("k").await.unwrap();
-    lost(revoked.suspend(TTL).boxed().await);
+    let error = revoked.suspend(TTL).boxed().await.unwrap_err();
+    assert!(
+        matches!(
+            error,
+            LockError::Lost {
+                reason: LostReason::Revoked,
+                ..
+            }
+        ),
+        "{error}"
+    );
 }
 
 async fn revoke_frees_a_suspended_lock(cx: &Context) {
@@ -179,6 +198,91 @@ async fn a_lock_can_be_resumed_and_then_suspended_again_for_longer(cx: &Context)
     assert_eq!(holder.owner, "other");
     assert_eq!(refusal(cx, first).await, 410);
     redeem(cx.locks.lock("k"), second).await.unwrap();
+}
+
+async fn an_extension_keeps_the_ticket_and_never_shortens_the_suspension(cx: &Context) {
+    let ticket = suspend(cx.locks.lock("k")).await.to_string();
+    let clicks = [
+        (&cx.other, 10),
+        (&cx.locks, 2),
+        (&cx.locks, 10),
+        (&cx.other, 3),
+    ];
+    for outcome in join_all(clicks.map(|(locks, times)| extend(locks, &ticket, times * TTL))).await
+    {
+        outcome.unwrap();
+    }
+    extend(&cx.other, &ticket, TTL).await.unwrap();
+
+    let too_long = extend(&cx.other, &ticket, Duration::MAX).await.unwrap_err();
+    assert!(too_long.to_string().contains("24h"), "{too_long}");
+
+    let holder = cx.locks.status("k").await.unwrap().holders.remove(0);
+    assert!(
+        holder.is_suspended() && holder.remaining > Some(9 * TTL),
+        "{holder:?}"
+    );
+    redeem(cx.locks.lock("k"), ticket).await.unwrap();
+}
+
+async fn an_extension_does_not_bring_back_a_suspension_that_is_over(cx: &Context) {
+    let status = async |ticket: &str| {
+        let error = extend(&cx.other, ticket, 10 * TTL).await.unwrap_err();
+        error.http_status()
+    };
+    assert_eq!((status("junk").await, status(UNKNOWN).await), (400, 410));
+
+    let resumed = suspend(cx.locks.lock("k")).await;
+    let guard = hold(cx.locks.lock("k").resume(&resumed)).await;
+    assert_eq!(status(resumed.as_ref()).await, 410);
+    guard.release().await.unwrap();
+    assert_eq!(status(resumed.as_ref()).await, 410);
+
+    let revoked = suspend(cx.locks.lock("k")).await;
+    cx.other.revoke("k").await.unwrap();
+    assert_eq!(status(revoked.as_ref()).await, 410);
+
+    let guard = hold(cx.locks.lock("k")).await;
+    let expired = guard.suspend(Duration::from_millis(100)).boxed().await;
+    cx.until_holders("k", 0).await;
+    assert_eq!(status(expired.unwrap().as_ref()).await, 410);
+    assert_eq!(cx.holders("k").await, 0);
+}
+
+async fn a_cancelled_or_unanswered_extension_keeps_the_ticket(cx: &Context) {
+    let (locks, spy) = cx.spied().await;
+    let ticket = suspend(cx.other.lock("k")).await.to_string();
+
+    spy.inject(Fault::DropNextAnswer);
+    extend(&locks, &ticket, 2 * TTL).await.unwrap();
+    assert_eq!(spy.requests(), ["transfer"; 2]);
+
+    spy.inject(Fault::HoldAnswersTo("transfer"));
+    let is_extended =
+        async || cx.other.status("k").await.unwrap().holders[0].remaining > Some(9 * TTL);
+    poll_until(
+        extend(&locks, &ticket, 10 * TTL),
+        until("the extension", is_extended),
+    )
+    .await;
+
+    // A shutdown waits for any release that the cancellation has caused.
+    locks.shutdown(LONG).await;
+    redeem(cx.other.lock("k"), ticket).await.unwrap();
+}
+
+async fn an_extension_never_makes_a_concurrent_resume_or_revoke_fail(cx: &Context) {
+    for _ in 0..10 {
+        let ticket = suspend(cx.locks.lock("k")).await.to_string();
+        let resuming = redeem(cx.other.lock("k"), &ticket);
+        tokio::join!(extend(&cx.locks, &ticket, TTL), resuming)
+            .1
+            .unwrap();
+
+        let ticket = suspend(cx.locks.lock("k")).await.to_string();
+        let (_, revoked) = tokio::join!(extend(&cx.locks, &ticket, TTL), cx.other.revoke("k"));
+        assert_eq!((revoked.unwrap().len(), cx.holders("k").await), (1, 0));
+    }
 }
 
 async fn a_resumed_lock_is_renewed(cx: &Context) {

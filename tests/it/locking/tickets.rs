@@ -169,3 +169,19 @@ async fn a_ticket_round_trips_through_a_json_string() {
     let received: Ticket = serde_json::from_str(&json).unwrap();
     acquire_and_release(store.locks.lock("k").resume(received)).await;
 }
+
+#[test]
+fn a_lock_can_be_suspended_and_extended_without_a_runtime() {
+    let locks = LockManager::in_memory();
+    let guard = locks.lock("k").acquire_blocking().unwrap();
+    let ticket = guard.suspend(FOREVER).unwrap();
+    locks.extend_blocking("k", &ticket, FOREVER).unwrap();
+
+    let busy = locks.lock("k").acquire_blocking().unwrap_err();
+    assert!(
+        busy.is_busy() && !busy.to_string().contains("crashed"),
+        "{busy}"
+    );
+    let resumed = locks.lock("k").resume(ticket).acquire_blocking();
+    resumed.unwrap().release().unwrap();
+}

@@ -355,8 +355,13 @@ impl Record {
             return false;
         }
 
+        // A repeated transfer, such as an extension, never shortens the lease.
+        let left = |holder: &Caller| holder.until.saturating_since(now.time);
+        let ttl = lock
+            .ttl
+            .max(self.holder(lock).map(left).unwrap_or_default());
         self.holders.clear();
-        upsert(&mut self.holders, CallerRole::Holds, lock, lock.ttl, now);
+        upsert(&mut self.holders, CallerRole::Holds, lock, ttl, now);
 
         // A backend writes a new fencing token durably, so a crash can't bring the old holder back.
         issue_token(std::slice::from_mut(self), now);

@@ -5,7 +5,7 @@
 //!
 //! A ticket works only once, because resuming removes the ticket's token from the store. The only
 //! request that stores this token is the suspension, which needs the guard's old token to hold the
-//! lock.
+//! lock. An extension needs the ticket's token itself to hold the lock, so it can't bring it back.
 
 use crate::LockError;
 use crate::call::engine::Engine;
@@ -39,8 +39,23 @@ pub(crate) fn check(
     Err(invalid(method, reason))
 }
 
+/// Checks how long a lock is to stay suspended.
+#[cfg(feature = "idempotent")]
+pub(crate) fn check_duration(
+    method: &'static str,
+    duration: std::time::Duration,
+) -> Result<(), LockError> {
+    use crate::types::options::Options;
+
+    if (Options::MIN_TTL..=Options::MAX_TTL).contains(&duration) {
+        return Ok(());
+    }
+    let reason = format!("the duration must be between 100ms and 24h, but it is {duration:?}");
+    Err(invalid(method, reason))
+}
+
 /// Returns the error for a store that doesn't implement `Store::transfer`.
-pub(in crate::call) fn unsupported(method: &'static str, engine: &Engine) -> LockError {
+pub(crate) fn unsupported(method: &'static str, engine: &Engine) -> LockError {
     let reason = format!(
         "this store ({:?}) can't pass a lock to another process; use Redis with Lua scripts (but \
          not Redlock), PostgreSQL, MySQL or files, or implement `Store::transfer` in your own store",
@@ -50,7 +65,7 @@ pub(in crate::call) fn unsupported(method: &'static str, engine: &Engine) -> Loc
 }
 
 /// Transfers the only lock in `locks` from the token `from`. Returns whether that token held it.
-pub(in crate::call) async fn send(
+pub(crate) async fn send(
     store: &dyn Store,
     from: &str,
     locks: &[Lock<'_>],

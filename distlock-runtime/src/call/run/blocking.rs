@@ -224,6 +224,20 @@ impl BlockingGuard {
         self.release_now()
     }
 
+    /// Keeps the lock held for `duration` without this process, and returns a ticket that resumes it.
+    ///
+    /// This is the blocking version of [`LockGuard::suspend`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as `LockGuard::suspend`.
+    #[cfg(feature = "idempotent")]
+    pub fn suspend(mut self, duration: Duration) -> Result<crate::Ticket, LockError> {
+        let released = || self.lease.lost_error(crate::LostReason::Released);
+        let guard = self.guard.take().ok_or_else(released)?;
+        guard.engine().clone().block_on(guard.suspend(duration))?
+    }
+
     fn release_now(&mut self) -> Result<(), LockError> {
         self.guard.take().map_or(Ok(()), |guard| {
             guard.engine().clone().block_on(guard.release())?

@@ -59,6 +59,40 @@ fn a_ticket_resumes_its_lock_only_once() {
 }
 
 #[test]
+fn an_extension_counts_from_now_and_never_shortens_the_suspension() {
+    scenario(async |locks, store| {
+        let ticket = suspend(&locks, ms(5_000)).await;
+        sleep(ms(4_000)).await;
+        for duration in [HOLD, ms(100)] {
+            locks.extend("k", &ticket, duration).await.unwrap();
+            assert_eq!(time_left(&store).await, Some(HOLD));
+        }
+
+        sleep(HOLD + ms(2)).await;
+        assert!(is_spent(&locks.extend("k", &ticket, HOLD).await));
+        assert_eq!(time_left(&store).await, None);
+    });
+}
+
+#[test]
+fn a_cancelled_or_failed_extension_leaves_the_ticket_valid() {
+    scenario(async |locks, store| {
+        let ticket = suspend(&locks, HOLD).await;
+        sleep(ms(1_000)).await;
+        for has_arrived in [false, true] {
+            drop_midway(&store, has_arrived, locks.extend("k", &ticket, HOLD)).await;
+        }
+        for fault in [TestStore::fail, TestStore::drop_replies] {
+            fault(&store, 3);
+            let error = locks.extend("k", &ticket, HOLD).await.unwrap_err();
+            assert!(error.to_string().contains("extend lock `k`"), "{error}");
+            sleep(ms(10_000)).await;
+        }
+        resume(&locks, &ticket).await.unwrap();
+    });
+}
+
+#[test]
 fn a_resumed_lock_uses_the_normal_ttl_and_is_renewed() {
     scenario(async |locks, store| {
         let ticket = suspend(&locks, HOLD).await;
@@ -232,7 +266,7 @@ fn suspend_and_resume_survive_a_fault_in_any_request() {
     }
 }
 
-/// Suspends a lock, and lets two callers race to resume it. Returns the number of requests.
+/// Suspends and extends a lock, and lets two callers race to resume it. Returns the number of requests.
 fn pass_on_a_lock(fault: Option<(usize, Fault)>) -> usize {
     let script = async {
         let server = Server::new(Process::new(9, 0.0));
@@ -257,6 +291,7 @@ fn pass_on_a_lock(fault: Option<(usize, Fault)>) -> usize {
 
         let guard = issuer.lock("k").retry(3).acquire().await.unwrap();
         let ticket = guard.suspend(HOLD).await.unwrap();
+        other.extend("k", &ticket, HOLD).await.unwrap();
         let book = |locks: &LockManager| {
             let request = locks.lock("k").fencing_token(true).resume(&ticket);
             Box::pin(request.run(work(ms(10))))

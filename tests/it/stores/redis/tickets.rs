@@ -139,3 +139,26 @@ async fn after_a_failover_an_unused_ticket_still_works_and_a_used_ticket_is_stil
         "{again:?}"
     );
 }
+
+#[tokio::test]
+async fn replicas_confirm_concurrent_extensions_without_shortening_the_lock() {
+    let servers = followed(1, Server::options()).await;
+    let connect = |owner| {
+        builder(servers[0].url())
+            .replica_acks(1)
+            .owner(owner)
+            .build()
+    };
+    let (first, second) = (connect("a").await.unwrap(), connect("b").await.unwrap());
+
+    let ticket = suspend(first.lock("k")).await;
+    let longer = first.extend("k", &ticket, 2 * FOREVER);
+    tokio::try_join!(longer, second.extend("k", &ticket, FOREVER / 10)).unwrap();
+    second.extend("k", &ticket, FOREVER / 10).await.unwrap();
+
+    let left = servers[1].pttl(&redis_key("k")).await;
+    assert!(
+        u128::try_from(left).unwrap() > FOREVER.as_millis(),
+        "{left}"
+    );
+}

@@ -1,5 +1,6 @@
 -- Gives the exclusive lock of key $1 from token $2 to token $3, with owner $4 and a lease of $5
--- milliseconds. Token $3 may hold the lock already, if this is a retry.
+-- milliseconds. Token $3 may hold the lock already, if this is a retry or an extension. Its lease
+-- is then never shortened.
 --
 -- Returns no row if neither token holds the lock. Otherwise, returns `true`, or `false` if the
 -- key's row changed while we waited for it. The statement must then be repeated, because its
@@ -16,8 +17,9 @@ WITH seen AS (
             WHERE c.key = $1 AND c.token = $3 AND c.state = 'left')
 ), changed AS (
     UPDATE public.distlock_locks l
-    SET token = $3, owner = $4, expires = clock_timestamp() + $5 * interval '1 ms',
-        fence = public.distlock_fence(l.fence)
+    SET token = $3, owner = $4, fence = public.distlock_fence(l.fence),
+        expires = greatest(clock_timestamp() + $5 * interval '1 ms',
+            CASE WHEN l.token = $3 THEN l.expires END)
     WHERE l.key = $1 AND l.xmin = (TABLE seen) AND l.token IN ($2, $3)
         AND CASE WHEN $6 AND EXISTS (TABLE seen)
             THEN EXISTS (SELECT FROM public.distlock_locks k WHERE k.key = $1 FOR UPDATE)

@@ -18,9 +18,7 @@ use crate::builtin::redis::protocol::address::elements;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::errors::{is_ask, is_cross_slot, is_wrong_type};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
-use crate::builtin::redis::protocol::scripts::{
-    ACQUIRE, Eval, SHARE, TRANSFER, WAIT, millis, transfer,
-};
+use crate::builtin::redis::protocol::scripts::{ACQUIRE, Eval, SHARE, TRANSFER, WAIT, millis};
 use crate::builtin::redis::protocol::value::{
     OTHER_PROGRAM, is_bare_lock, is_revoked, is_value_of, owner,
 };
@@ -125,8 +123,8 @@ impl Connection {
             return Err(error.because(Cause::NotImplemented));
         }
 
-        let command = |eval| transfer(eval, from, lock, self.identity());
-        let reply = self.call(&TRANSFER, &command, lock.timeout).await;
+        let command = |eval| TRANSFER.command(eval, lock, self.identity()).arg(from);
+        let reply = self.call(&TRANSFER.source, &command, lock.timeout).await;
         Ok(match self.int_reply(reply)? {
             GRANTED => AcquireReply::Granted(Grant::default()),
             _ => AcquireReply::Refused {

@@ -119,6 +119,14 @@ pub(crate) static KEEP: Script = Script {
     has_result: |_| true,
     arguments: |command, _, _| command,
 };
+/// Repeats a transfer, so that replicas have a write to acknowledge. To transfer the lock for the
+/// first time, append the old token.
+pub(crate) static TRANSFER: Script = Script {
+    source: Source::new(include_str!("scripts/transfer.lua")),
+    helpers: &[],
+    has_result: |_| false,
+    arguments: |command, lock, _| command.number(millis(lock.ttl)),
+};
 /// Reads the holders and waiters of a lock, and the ttl of its result.
 pub(crate) static STATUS: Script = Script {
     source: Source::new(include_str!("scripts/status.lua")),
@@ -140,7 +148,6 @@ pub(crate) static REPLACE: Source = Source::new(include_str!("scripts/replace.lu
 pub(crate) static FORGET: Source = Source::new(include_str!("scripts/forget.lua"));
 pub(crate) static ON_RESULT: Source = Source::new(include_str!("scripts/on_result.lua"));
 pub(crate) static RAISE: Source = Source::new(include_str!("scripts/raise.lua"));
-pub(crate) static TRANSFER: Source = Source::new(include_str!("scripts/transfer.lua"));
 
 /// Returns the script that renews a lock of this mode.
 pub(crate) fn renewal(lock: &Lock<'_>) -> &'static Script {
@@ -448,12 +455,6 @@ pub(crate) fn heartbeat(
     })
 }
 
-/// Adds the key and arguments of `TRANSFER`, which gives the lock of the token `from` to `lock`.
-pub(crate) fn transfer(eval: Command, from: &str, lock: &Lock<'_>, identity: &Identity) -> Command {
-    let command = eval.key_count(1).name(&identity.name_of(lock), "");
-    command.value(lock).number(millis(lock.ttl)).arg(from)
-}
-
 /// Adds the keys and arguments of `RAISE`, which raises the locks' last fencing tokens to `token`.
 pub(crate) fn raise(
     eval: Command,
@@ -540,11 +541,13 @@ mod tests {
             &REVOKE,
         ]
         .map(|script| &script.source);
-        for source in
-            scripts
-                .into_iter()
-                .chain([&ACQUIRE_ALL, &RENEW_ALL, &HEARTBEAT, &RAISE, &TRANSFER])
-        {
+        for source in scripts.into_iter().chain([
+            &ACQUIRE_ALL,
+            &RENEW_ALL,
+            &HEARTBEAT,
+            &RAISE,
+            &TRANSFER.source,
+        ]) {
             assert!(
                 !source.whole().0.contains("-- include"),
                 "{}",

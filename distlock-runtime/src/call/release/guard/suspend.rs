@@ -12,9 +12,9 @@ use crate::call::acquire::claim::Claim;
 use crate::call::acquire::transfer::{self, MIN_RETRIES};
 use crate::call::engine::RETRY_PAUSE;
 use crate::request::Acquisition;
-use crate::store::{Cause, StoreError};
+use crate::store::{Cause, Store, StoreError, last_answer};
 use crate::types::error::invalid;
-use crate::types::options::{Options, Settings};
+use crate::types::options::Settings;
 use crate::types::ticket::Ticket;
 use crate::{LockError, LostReason};
 
@@ -24,7 +24,8 @@ impl LockGuard {
     ///
     /// Nothing renews a suspended lock, and a crash or shutdown of this process doesn't affect it.
     /// Other callers find it busy until it is resumed and released, is revoked, or expires.
-    /// `duration` must be between 100 ms and 24 h.
+    /// `duration` must be between 100 ms and 24 h. You can [extend](crate::LockManager::extend) it
+    /// later.
     ///
     /// The lock must be exclusive, with one key and no `min_hold`. Redis, PostgreSQL, MySQL, files
     /// and memory support this method. Redlock, etcd, ZooKeeper and Kubernetes don't.
@@ -84,8 +85,9 @@ impl LockGuard {
                 Ok(ticket)
             }
             Ok(false) => {
-                self.lease.was_gone(0);
-                Err(self.lease.lost_error(LostReason::Gone))
+                let reason = self.why_refused(remaining).await;
+                self.lease.was_lost(reason, 0);
+                Err(self.lease.lost_error(reason))
             }
             Err(error) if error.is(Cause::NoTransfers) => {
                 claim.is_unsettled = false;
@@ -107,15 +109,23 @@ impl LockGuard {
     fn seal_for_suspension(&self, duration: Duration) -> Result<(), LockError> {
         let request = self.lease.request();
         transfer::check("suspend", request.keys.len(), &request.settings)?;
+        transfer::check_duration("suspend", duration)?;
 
-        let reason = if !(Options::MIN_TTL..=Options::MAX_TTL).contains(&duration) {
-            format!("the duration must be between 100ms and 24h, but it is {duration:?}")
-        } else if !self.lease.seal() {
-            "a `spawn_blocking` closure is still using the lock; await it first".to_owned()
-        } else {
+        if self.lease.seal() {
             return Ok(());
-        };
+        }
+        let reason = "a `spawn_blocking` closure is still using the lock; await it first";
         Err(invalid("suspend", reason))
+    }
+
+    /// Finds out why the store has refused the transfer. Only a renewal reports a revocation.
+    async fn why_refused(&self, remaining: Duration) -> LostReason {
+        let acquisition = self.lease.acquisition();
+        let locks = acquisition.locks(self.release_timeout(remaining));
+        match last_answer(&locks, &*self.call.engine.store, Store::renew).await {
+            Err(error) if error.is_revoked() => LostReason::Revoked,
+            _ => LostReason::Gone,
+        }
     }
 
     /// Returns a ticket, and the claim that releases the ticket's token when it is dropped.

@@ -4,7 +4,7 @@
 -- KEYS[1]  the lock
 -- ARGV[1]  the new value: token and owner
 -- ARGV[2]  the new ttl in milliseconds
--- ARGV[3]  the token that must hold the lock
+-- ARGV[3]  the token that must hold the lock, unless the new token already does. Optional
 --
 -- Returns 1 if the lock now has the new value, or 0 if it is free, revoked or held by a third token.
 
@@ -29,5 +29,11 @@ end
 if string.sub(found, -1) ~= '/' and string.sub(value, -1) == '/' then
   value = value .. '+'
 end
-redis.call('SET', KEYS[1], value, 'PX', ARGV[2])
+
+-- A repeated transfer, such as an extension, never shortens the lease.
+local ttl = tonumber(ARGV[2])
+if token_of(found) == token_of(value) then
+  ttl = math.max(ttl, redis.call('PTTL', KEYS[1]))
+end
+redis.call('SET', KEYS[1], value, 'PX', ttl)
 return 1

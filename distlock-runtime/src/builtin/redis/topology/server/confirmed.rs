@@ -11,7 +11,7 @@ use crate::builtin::redis::operations::acquire::AcquireKind;
 use crate::builtin::redis::operations::eval::too_few;
 use crate::builtin::redis::operations::replicas::{AckRoute, Replicas};
 use crate::builtin::redis::protocol::outcomes::RenewReply;
-use crate::builtin::redis::protocol::scripts::{KEEP, RELEASE, renewal};
+use crate::builtin::redis::protocol::scripts::{KEEP, RELEASE, TRANSFER, renewal};
 use crate::builtin::redis::transport::connection::{Connection, left, time_to_connect};
 use crate::builtin::wait::waiters::AcquireReply;
 use crate::store::{Boxed, Lock, StoreError};
@@ -56,15 +56,20 @@ impl Server {
             let AcquireReply::Granted(_) = reply else {
                 return Ok(reply);
             };
+
+            // A renewal can't confirm a transfer. It could shorten a suspended lock, and would fail
+            // if another process had just extended that lock under its own name.
+            if let AcquireKind::Transfer(_) = kind {
+                // Keep an unconfirmed lock, so that a retry can still confirm it.
+                let confirmed = replicas.confirm(|_| &TRANSFER, &route, locks).await;
+                return confirmed
+                    .map(|()| reply)
+                    .map_err(StoreError::after_unanswered);
+            }
+
             let Err(unconfirmed) = replicas.confirm(renewal, &route, locks).await else {
                 return Ok(reply);
             };
-
-            if let AcquireKind::Transfer(_) = kind {
-                // Keep the lock, so that a retry can still confirm it. If the caller gives up, it
-                // releases the lock.
-                return Err(unconfirmed.after_unanswered());
-            }
 
             if kind != AcquireKind::Wait && locks.iter().all(|lock| lock.waits) {
                 // Don't release the locks here. The caller acquired each of them earlier by waiting
