@@ -11,7 +11,7 @@ use crate::arguments::{Store, prefix_setting, unquoted};
 use crate::failure::{Failure, USAGE, note};
 use crate::output::Output;
 use crate::quoting::quoted;
-use crate::target::Target;
+use crate::target::{Target, URL_PLACEHOLDER};
 
 impl Store {
     /// Connects to the store. With `migrate`, creates its tables first, so that connecting doesn't
@@ -31,18 +31,20 @@ impl Store {
         Ok(Target {
             locks,
             prefix: LockManager::prefix_in_use(&self.url()?, setting.as_deref()),
-            options: self.options(),
-            has_url_option: self.url.is_some(),
+            options: self.options(setting, &self.url()?),
             output,
         })
     }
 
-    /// Returns the options that another command needs to reach the same keys, except for `--url`.
-    /// Each one starts with a space.
-    fn options(&self) -> String {
+    /// Returns the options that another command needs to reach the same keys. Each one starts with a
+    /// space. The prefix and the URL are included even if they came from variables, because those
+    /// may have been set for this command alone.
+    fn options(&self, prefix: Option<String>, url: &str) -> String {
+        let url = Some(url).filter(|url| has_no_secret(url));
         let path = |file: &Option<PathBuf>| file.as_ref().map(|it| it.display().to_string());
         let given = [
-            ("store-prefix", self.prefix.clone()),
+            ("url", Some(url.unwrap_or(URL_PLACEHOLDER).to_owned())),
+            ("store-prefix", prefix),
             ("replica-acks", self.replica_acks.map(|it| it.to_string())),
             ("cacert", path(&self.cacert)),
             ("cert", path(&self.cert)),
@@ -124,6 +126,21 @@ impl Store {
     }
 }
 
+/// Returns whether a URL is certain not to contain a password.
+fn has_no_secret(url: &str) -> bool {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+
+    // Only SQL databases have users without passwords. Elsewhere, a lone word is a password.
+    let is_sql = scheme.starts_with("postgres") || scheme == "mysql";
+    let is_user = |(credentials, _): (&str, &str)| is_sql && !credentials.contains(':');
+    let is_public = |text: &str| text.is_empty() || text.starts_with("prefix=");
+
+    location.rsplit_once('@').is_none_or(is_user)
+        && query.split('&').all(is_public)
+        && !query.contains('@')
+}
+
 /// Reads an environment variable, and strips surrounding quotes and whitespace. An empty value is
 /// treated as unset.
 fn variable(name: &str) -> Option<String> {
@@ -131,4 +148,25 @@ fn variable(name: &str) -> Option<String> {
         .ok()
         .map(|text| unquoted(&text).to_owned())
         .filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_no_secret;
+
+    #[test]
+    fn only_a_url_without_a_password_may_be_printed() {
+        for url in ["redis://h:1/2?prefix=a:", "postgres://u@h/db", "file:///a"] {
+            assert!(has_no_secret(url), "{url}");
+        }
+        for url in [
+            "redis://:zq@h",
+            "redis://zq@h",
+            "redis://u:zq?prefix=zq@h",
+            "mysql://u:zq@zq@h/db",
+            "postgres://u@h/db?prefix=a&password=zq",
+        ] {
+            assert!(!has_no_secret(url), "{url}");
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 mod forget;
 pub(crate) mod json;
+mod record;
 mod restore;
 mod revoke;
 mod text;

@@ -99,6 +99,8 @@ struct Invocation<'a> {
     /// Whether SIGINT arrived after the command exited. If so, `distlock` releases the lock and
     /// then terminates itself with SIGINT.
     is_interrupted: Cell<bool>,
+    /// Whether the environment shows that an outer `distlock` has locked the same key.
+    is_nested: Cell<bool>,
 }
 
 /// Runs the subcommand, and returns its exit code. May terminate the process with a signal instead.
@@ -121,6 +123,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
         log: InterruptionLog::for_run(&run),
         signal: Cell::new(None),
         is_interrupted: Cell::new(false),
+        is_nested: Cell::new(std::env::var("DISTLOCK_KEY").is_ok_and(|outer| outer == run.key)),
     };
     let outcome = tokio::select! {
         biased;
@@ -289,6 +292,7 @@ impl Invocation<'_> {
                 Ok(self.skipped(&text, 0))
             }
             (None, Err(busy)) if busy.is_busy() => {
+                self.warn_if_nested();
                 Ok(self.skipped(&busy.into_text(), run.conflict_exit_code))
             }
             (_, outcome) => outcome.map(|_| 0),
@@ -431,15 +435,32 @@ impl Invocation<'_> {
         code
     }
 
+    /// Warns once, even with `--quiet`, if an outer `distlock` may be holding the lock for the script
+    /// that started this one.
+    fn warn_if_nested(&self) {
+        let key = &self.run.key;
+        if self.is_nested.take() {
+            note(&format!(
+                "warning: this command was started under the lock `{}`, so it may be competing \
+                 with its own caller; `distlock run` isn't reentrant, so remove the inner \
+                 `distlock run`, or give it another key",
+                quoted(key)
+            ));
+        }
+    }
+
     /// Prints the lock's holder if the wait is long and standard error is a terminal. Never
     /// returns.
     async fn announce_wait(&self) -> Infallible {
         let Invocation {
             locks, run, phase, ..
         } = self;
-        if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
-            tokio::time::sleep(ANNOUNCE_AFTER).await;
+        tokio::time::sleep(ANNOUNCE_AFTER).await;
+        if phase.get() == Phase::Waiting && run.wait.is_some() {
+            self.warn_if_nested();
+        }
 
+        if io::stderr().is_terminal() && !run.quiet && run.wait.is_some() {
             let mut held_by = String::new();
             if phase.get() == Phase::Waiting
                 && let Ok(status) = locks.status(&run.key).await

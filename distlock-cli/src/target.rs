@@ -10,15 +10,16 @@ use crate::failure::{Outcome, note};
 use crate::output::Output;
 use crate::quoting::quoted;
 
+pub(crate) const URL_PLACEHOLDER: &str = "YOUR_URL";
+
 /// A lock manager, along with the information that the output needs to identify its store.
 pub(crate) struct Target {
     pub(crate) locks: LockManager,
     /// The prefix of the store's keys, if it has one.
     pub(crate) prefix: Option<String>,
-    /// The store options from the command line, for use in a command that we suggest. They never
-    /// include `--url`, which may contain a password.
+    /// The options that make another command reach the same keys, whatever its environment is. A
+    /// URL that may contain a password is replaced by [`URL_PLACEHOLDER`].
     pub(crate) options: String,
-    pub(crate) has_url_option: bool,
     pub(crate) output: Output,
 }
 

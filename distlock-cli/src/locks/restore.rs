@@ -9,11 +9,11 @@ use distlock::store::{Lock, SavedResult};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::text;
+use super::{record, text};
 use crate::arguments::{MAX_KEEP, Restore};
 use crate::failure::{Failure, NEGATIVE, Outcome, USAGE, note};
 use crate::quoting::{printing, quoted};
-use crate::target::Target;
+use crate::target::{Target, URL_PLACEHOLDER};
 
 /// The suffix of the key under which the record of an in-doubt attempt is saved.
 const MARK_SUFFIX: &str = "%distlock.mark";
@@ -41,11 +41,15 @@ impl Backup {
         let store = target.locks.store();
         let key = record_key(key, in_doubt);
         let lock = Lock::new(&key, "", Duration::ZERO);
-        Some(Backup {
+        let backup = Backup {
             saved: store.status(lock).await.ok()?.result?,
             record: store.result(lock).await.ok()??,
             in_doubt,
-        })
+        };
+
+        // Don't offer a command that `restore` would reject.
+        let is_usable = record::to_restore(&backup.record, in_doubt).is_ok();
+        is_usable.then_some(backup)
     }
 
     /// Prints what was deleted, and the command that restores it.
@@ -62,20 +66,18 @@ impl Backup {
         } else {
             (text::result(Some(self.saved)), "")
         };
-        note(&format!(
-            "deleted {deleted} from {target}; to undo this, run:"
-        ));
-
-        // The URL may contain a password. Without a placeholder, the command would fall back to
-        // `DISTLOCK_URL`, which may name another store.
-        let url = if target.has_url_option {
-            " --url YOUR_URL"
+        let first = if target.options.contains(URL_PLACEHOLDER) {
+            &format!("replace {URL_PLACEHOLDER} with the URL that you just used, and ")
         } else {
             ""
         };
+        note(&format!(
+            "deleted {deleted} from {target}; to undo this, {first}run:"
+        ));
+
         let _ = writeln!(
             io::stderr(),
-            "{} | distlock restore {}{flag} --for {seconds}s{}{url}",
+            "{} | distlock restore {}{flag} --for {seconds}s{}",
             printing(&self.record),
             quoted(key),
             target.options
@@ -86,11 +88,11 @@ impl Backup {
 /// Saves the record on standard input again, unless the key has been used since `forget`.
 pub(crate) async fn restore(target: &Target, what: &Restore) -> Outcome {
     let key = &what.key;
-    let record = io::read_to_string(io::stdin())?;
-    if record.trim().is_empty() {
-        let text = "standard input is empty; run the whole command that `distlock forget` printed";
-        return Err(Failure::with(USAGE, text));
-    }
+    let input = io::read_to_string(io::stdin())?;
+    let record = record::to_restore(&input, what.in_doubt).map_err(|problem| {
+        let fix = "run the whole command that `distlock forget` printed";
+        Failure::with(USAGE, format!("standard input {problem}; {fix}"))
+    })?;
 
     let locks = &target.locks;
     let restored = if what.in_doubt {
@@ -103,7 +105,7 @@ pub(crate) async fn restore(target: &Target, what: &Restore) -> Outcome {
     };
 
     let said = if restored {
-        "was restored".to_owned()
+        format!("was restored in {target}")
     } else {
         format!("has been used again in {target}; nothing was restored")
     };

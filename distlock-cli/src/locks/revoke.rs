@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use distlock::Holder;
+use distlock::store::LockMode;
 use serde_json::{Value, json};
 
 use super::json::holder;
@@ -61,5 +62,14 @@ fn report(target: &Target, what: &Revoke, revoked: &[Holder]) -> String {
              free once the holders release it or their leases expire"
         }
     };
-    format!("`{key}` was revoked. {next}.\n\n{}", text::holders(revoked))
+
+    let is_permit = |holder: &Holder| matches!(holder.mode, LockMode::Permits(_));
+    let limit = if revoked.iter().any(is_permit) {
+        " This doesn't reset a rate limit, because a permit stays taken until its `min_hold` is \
+         up. To reset a limit, change its key."
+    } else {
+        ""
+    };
+    let holders = text::holders(revoked);
+    format!("`{key}` was revoked. {next}.{limit}\n\n{holders}")
 }

@@ -21,7 +21,7 @@ pub(super) const SUSPICIOUS_AGE: Duration = Duration::from_secs(30);
 pub(super) struct Holds {
     /// The value of `--held-over`.
     pub(super) limit: Option<Duration>,
-    /// All locks, oldest first.
+    /// All locks, oldest first, and then the suspended locks.
     pub(super) longest: Ranking<LONGEST_HOLDS>,
     /// The locks that have waiters, starting with the one that has the most.
     pub(super) contended: Ranking<BUSIEST_LOCKS>,
@@ -82,9 +82,11 @@ impl<const N: usize> Ranking<N> {
     }
 }
 
-/// Sorts a lock last if its holder didn't store the acquisition time.
-fn oldest_first(lock: &LockStatus) -> (bool, Option<SystemTime>) {
-    (held_since(lock).is_none(), held_since(lock))
+/// Sorts a lock late if its holder didn't store the acquisition time. Suspended locks come last,
+/// because they would crowd out a holder that is stuck.
+fn oldest_first(lock: &LockStatus) -> (bool, bool, Option<SystemTime>) {
+    let since = held_since(lock);
+    (is_suspended(lock), since.is_none(), since)
 }
 
 /// Returns when the oldest holder of a lock acquired it.

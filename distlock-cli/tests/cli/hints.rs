@@ -84,3 +84,17 @@ async fn using_the_internal_status_key_of_a_job_prints_a_hint_with_the_job_name(
     assert!(ended.stderr.contains("`distlock forget pay`"));
     notes(&server, "forget pay", 0).await;
 }
+
+#[tokio::test]
+async fn a_run_inside_a_run_with_the_same_key_says_so_even_if_it_is_quiet() {
+    let server = Server::start().await;
+    for (inner, warnings) in [("k --quiet -E 0", 1), ("k --wait 2s", 1), ("other", 0)] {
+        let line = format!("run k -- {BINARY} run {inner} true");
+        let stderr = output(&mut distlock(&server.url(), &line)).await.stderr;
+        assert_eq!(
+            stderr.matches("isn't reentrant").count(),
+            warnings,
+            "{stderr}"
+        );
+    }
+}

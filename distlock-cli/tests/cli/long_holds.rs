@@ -232,3 +232,17 @@ async fn long_waits_can_be_diagnosed_with_status_and_an_event_listener() {
         assert_eq!(soon("a report", reports.recv()).await.unwrap(), "hot");
     }
 }
+
+#[tokio::test]
+async fn older_suspended_locks_do_not_hide_a_holder() {
+    let server = Server::start().await;
+    let locks = connect(&server).await;
+    for seat in 0..6 {
+        let guard = locks.lock(format!("seat:{seat}")).acquire().await.unwrap();
+        guard.suspend(HOUR).await.unwrap();
+    }
+    let _stuck = locks.lock("stuck").acquire().await.unwrap();
+
+    let stdout = run(&server, "status").await.stdout;
+    assert_eq!(keys_under(&stdout, "LONGEST HOLDS")[0], "stuck", "{stdout}");
+}

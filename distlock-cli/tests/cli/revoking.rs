@@ -38,6 +38,7 @@ async fn revoking_by_token_waits_for_that_holder_and_leaves_the_others_alone() {
     let mut child = distlock(&server.url(), &line).spawn().unwrap();
     let said = next_line(&mut child).await;
     assert!(said.contains("Only the holder below"), "{said}");
+    assert!(said.contains("doesn't reset a rate limit"), "{said}");
     assert_eq!(revoked_tokens(&locks, "k").await, [token]);
 
     // Check that `revoke` is still waiting. Run `show` first, so that a `revoke` that wrongly

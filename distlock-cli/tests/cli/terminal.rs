@@ -218,6 +218,53 @@ async fn forget_prints_a_command_that_puts_the_key_back_in_doubt() {
 }
 
 #[tokio::test]
+async fn the_restoring_command_keeps_the_variables_that_were_set_for_forget() {
+    let (server, other) = (Server::start().await, Server::start().await);
+    let mut terminal = Terminal::open("", &server.url()).await;
+
+    for variable in [
+        "DISTLOCK_STORE_PREFIX=billing:",
+        &format!("DISTLOCK_URL={}", other.url()),
+    ] {
+        let pay = format!("{variable} distlock run k --idempotent 1h echo charged");
+        assert!(terminal.enter(&pay).await.contains("charged"));
+        let screen = terminal
+            .enter(&format!("{variable} distlock forget k"))
+            .await;
+
+        let restored = terminal.enter(restoring_command(&screen)).await;
+        assert!(restored.contains("was restored in Redis at"), "{restored}");
+        assert!(!terminal.enter(&pay).await.contains("charged"));
+    }
+}
+
+#[tokio::test]
+async fn the_restoring_command_has_a_placeholder_for_a_url_with_a_password() {
+    let server = Server::start().await;
+    let url = server.url().replace("://", "://default:zq@");
+    let mut terminal = Terminal::open("", &url).await;
+    terminal.enter("distlock run k --idempotent 1h true").await;
+
+    let screen = terminal.enter("distlock forget k").await;
+    assert!(
+        !screen.contains("zq") && screen.contains("replace YOUR_URL"),
+        "{screen}"
+    );
+    let command = restoring_command(&screen).replace("YOUR_URL", &url);
+    assert!(terminal.enter(&command).await.contains("was restored"));
+}
+
+#[tokio::test]
+async fn restore_saves_nothing_if_its_input_is_not_a_record() {
+    let server = Server::start().await;
+    let mut terminal = Terminal::open("", &server.url()).await;
+
+    let line = "echo hello | distlock restore a --for 1h; echo status $?";
+    assert!(terminal.enter(line).await.contains("status 2"));
+    assert_eq!(server.dbsize().await, 0);
+}
+
+#[tokio::test]
 async fn restoring_a_forgotten_result_never_overwrites_a_newer_one() {
     let server = Server::start().await;
     let mut terminal = Terminal::open("", &server.url()).await;

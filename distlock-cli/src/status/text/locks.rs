@@ -15,7 +15,6 @@ pub(super) fn locks(holds: &Holds) -> String {
         return count + "\n";
     }
 
-    // Suspended locks can be older than the locks over the limit, and would crowd them out.
     let (title, oldest, advice) = if holds.over_limit.count == 0 {
         ("LONGEST HOLDS", &holds.longest.top, suspicion(holds))
     } else {
