@@ -92,7 +92,7 @@ async fn all_waiting_calls_return_as_soon_as_the_cache_is_refilled() {
     assert!(stampede(price).await < Duration::from_millis(1_500));
 }
 
-/// The alternative that the manual suggests for a value that can't be saved as a result.
+/// The alternative without `idempotent`.
 #[distributed_lock(key = "price:<product>", wait = "5s", max_hold = "1m", on_drop = finish)]
 async fn read_again(product: u64) -> anyhow::Result<u64> {
     if let Some(cents) = cache::get(product).await? {
@@ -114,6 +114,16 @@ async fn a_concurrent_cache_refill_does_not_undo_a_price_change() {
     let change = async { change_price(7, 200).await.unwrap() };
     assert_eq!(price_after(change).await, 200);
     assert_eq!([effects("WARN"), effects("ERROR")].concat(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_right_after_a_refill_does_not_serve_the_old_price() {
+    let (_, locks) = start().await;
+    assert_eq!(locks.scope(price(7)).await.unwrap(), 100);
+
+    STORED.set(200);
+    CACHED.set(None);
+    assert_eq!(locks.scope(price(7)).await.unwrap(), 200);
 }
 
 #[tokio::test(start_paused = true)]

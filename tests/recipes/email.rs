@@ -8,28 +8,32 @@ use tokio::task::JoinSet;
 
 use crate::fixture::*;
 
+sample!("consume-a-queue-1");
 sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
-sample!("send-an-email-once-3");
 
 /// The number of sign-ups in a burst. It is high enough that some calls reach their `wait` timeout
 /// before the rate limit lets them through.
 const SIGN_UPS: u64 = 400;
 const REFUSED: u64 = 1_000;
 const UNANSWERED: u64 = 1_001;
+const UNREACHABLE: u64 = 1_002;
+
+/// The provider takes three seconds for each email to this user or a later one.
+const SLOW: u64 = 2_000;
 
 mod provider {
     use std::cell::RefCell;
 
     use tokio::time::Instant;
 
-    use super::{MailError, REFUSED, UNANSWERED, record};
+    use super::{HandlerError, REFUSED, SLOW, UNANSWERED, UNREACHABLE, record, seconds};
 
     thread_local! {
         static RECENT: RefCell<Vec<Instant>> = const { RefCell::new(Vec::new()) };
     }
 
-    pub(super) async fn send(user: u64, subject: &str) -> Result<(), MailError> {
+    pub(super) async fn send(user: u64, subject: &str) -> Result<(), HandlerError> {
         RECENT.with_borrow_mut(|recent| {
             recent.retain(|sent| sent.elapsed().as_secs() < 1);
             recent.push(Instant::now());
@@ -38,38 +42,32 @@ mod provider {
 
         record(format!("email {user}: {subject}"));
         match user {
-            REFUSED => Err(MailError::Refused),
-            UNANSWERED => Err(MailError::NoAnswer),
+            REFUSED => Err(HandlerError::Rejected("no such address".to_owned())),
+            UNANSWERED => Err(anyhow::anyhow!("timeout").into()),
+            UNREACHABLE => Err(HandlerError::Unavailable("connection refused".to_owned())),
+            SLOW.. => {
+                seconds(3).await;
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
 }
 
-struct Message {
-    user: u64,
-}
-
-impl Message {
-    async fn ack(self) {
-        record(format!("queue {}: ack", self.user));
-    }
-
-    async fn retry_later(self) {
-        record(format!("queue {}: retry", self.user));
-    }
-
-    async fn dead_letter(self) {
-        record(format!("queue {}: dead letter", self.user));
+/// Handles one delivery, and returns what the consumer would do with the message.
+async fn answer(user: u64) -> &'static str {
+    match send_voucher(user).await {
+        Ok(()) => "ack",
+        Err(error) if error.retry_after().is_some() => "retry",
+        Err(_) => "dead letter",
     }
 }
 
 /// Delivers a message up to three times, and returns the consumer's responses.
-async fn deliver(user: u64) -> Vec<String> {
-    let prefix = format!("queue {user}: ");
+async fn deliver(user: u64) -> Vec<&'static str> {
     let mut answers = Vec::new();
-    while answers.len() < 3 && answers.last().is_none_or(|answer| answer == "retry") {
-        consume(Message { user }).await;
-        answers.push(effects(&prefix).pop().unwrap().replace(&prefix, ""));
+    while answers.len() < 3 && answers.last().is_none_or(|last| *last == "retry") {
+        answers.push(answer(user).await);
     }
     answers
 }
@@ -153,7 +151,13 @@ async fn retry_after(interrupt: impl AsyncFnOnce(&TestStore, &LockManager)) {
 async fn failing_to_get_a_permit_does_not_leave_the_key_in_doubt() {
     retry_after(async |_, locks| {
         let refused = locks.scope(send_voucher(7)).await;
-        assert!(matches!(refused, Err(MailError::Lock(error)) if error.is_busy()));
+        let Err(HandlerError::Lock(error)) = refused else {
+            panic!("{refused:?}");
+        };
+        assert!(
+            error.is_busy() && !error.to_string().contains("deadlock"),
+            "{error}"
+        );
     })
     .await;
 }
@@ -176,10 +180,10 @@ async fn a_shutdown_while_waiting_for_a_permit_does_not_leave_the_key_in_doubt()
     retry_after(async |_, locks| {
         let shutdown = async {
             seconds(5).await;
-            locks.shutdown(std::time::Duration::from_secs(20)).await;
+            locks.shutdown(Duration::from_secs(20)).await;
         };
-        tokio::join!(locks.scope(consume(Message { user: 7 })), shutdown);
-        assert_eq!(effects("queue"), ["queue 7: retry"]);
+        let (answer, ()) = tokio::join!(locks.scope(answer(7)), shutdown);
+        assert_eq!(answer, "retry");
     })
     .await;
 }
@@ -195,7 +199,25 @@ async fn an_in_doubt_message_goes_to_the_dead_letter_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rejected_email_is_retried() {
+async fn a_definite_error_does_not_leave_the_key_in_doubt() {
     let (_, locks) = start().await;
-    assert_eq!(locks.scope(deliver(REFUSED)).await, ["retry"; 3]);
+    assert_eq!(locks.scope(deliver(REFUSED)).await, ["dead letter"]);
+    assert_eq!(locks.scope(deliver(UNREACHABLE)).await, ["retry"; 3]);
+    assert!(locks.doubts("").await.unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_with_a_backlog_starts_no_more_emails_and_interrupts_none() {
+    let (store, locks) = start().await;
+    let calls = (SLOW..SLOW + 80).map(|user| locks.scope(send_voucher(user)));
+    let calls: JoinSet<_> = calls.collect();
+    seconds(1).await;
+    locks.shutdown(Duration::from_secs(10)).await;
+
+    let outcomes = calls.join_all().await;
+    let is_rejected = |it: &&_| matches!(it, Err(HandlerError::Lock(LockError::ShuttingDown)));
+    assert_eq!(outcomes.iter().filter(is_rejected).count(), 70);
+    assert_eq!(outcomes.iter().flatten().count(), 10);
+    assert_eq!(effects("email").len(), 10);
+    assert!(replica(&store).await.doubts("").await.unwrap().is_empty());
 }

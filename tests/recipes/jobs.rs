@@ -18,10 +18,43 @@ mod cron {
     }
 }
 
-mod at_startup {
+mod daily {
     use crate::fixture::*;
 
     sample!("cron-jobs-3");
+
+    mod database {
+        pub(super) async fn subscribers() -> anyhow::Result<[u64; 2]> {
+            Ok([1, 2])
+        }
+    }
+
+    mod provider {
+        pub(super) async fn send_digest(user: u64, day: u64) -> anyhow::Result<()> {
+            super::record(format!("digest {user} on day {day}"));
+            super::seconds(5).await;
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_user_receives_a_digest_every_day() {
+        let (_, locks) = start().await;
+        locks.spawn_job(send_digests());
+
+        // Start counting at the first run, so that the time of day doesn't matter.
+        while effects("digest").is_empty() {
+            seconds(600).await;
+        }
+        seconds(2 * 86_400 + 600).await;
+        assert_eq!(effects("digest 2").len(), 3);
+    }
+}
+
+mod at_startup {
+    use crate::fixture::*;
+
+    sample!("cron-jobs-4");
 
     #[tokio::test(start_paused = true)]
     async fn the_warm_up_result_is_saved() {

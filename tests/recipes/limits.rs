@@ -95,7 +95,71 @@ mod rate {
     async fn a_second_reminder_right_after_the_first_is_rejected() {
         let (_, locks) = start().await;
         locks.scope(remind(7)).await.unwrap();
-        assert!(locks.scope(remind(7)).await.unwrap_err().is_busy());
+        seconds(600).await;
+
+        let Err(LockError::Busy { remaining, .. }) = locks.scope(remind(7)).await else {
+            panic!("the second reminder wasn't rejected");
+        };
+        assert!(
+            (3_000..=3_002).contains(&remaining.as_secs()),
+            "{remaining:?}"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_limit_without_permits_and_the_same_limit_with_one_permit_exclude_each_other() {
+        #[distributed_lock(key = "reminder:<user>", min_hold = "1h")]
+        async fn without_permits(user: u64) -> Result<(), LockError> {
+            Ok(())
+        }
+
+        let (store, new) = start().await;
+        let old = replica(&store).await;
+        old.scope(without_permits(1)).await.unwrap();
+        new.scope(remind(2)).await.unwrap();
+
+        seconds(3_599).await;
+        assert!(new.scope(remind(1)).await.unwrap_err().is_busy());
+        assert!(old.scope(without_permits(2)).await.unwrap_err().is_busy());
+
+        seconds(3).await;
+        new.scope(remind(1)).await.unwrap();
+        old.scope(without_permits(2)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_counter_in_the_key_resets_a_limit_but_a_revocation_does_not() {
+        #[distributed_lock(key = "quota:<resets>", permits = 1, min_hold = "1h", wait = "0s")]
+        async fn call(resets: u32) -> Result<(), LockError> {
+            Ok(())
+        }
+
+        let (_, locks) = start().await;
+        locks.scope(call(0)).await.unwrap();
+        assert_eq!(locks.revoke("quota:0").await.unwrap().len(), 1);
+
+        seconds(3_500).await;
+        assert!(locks.scope(call(0)).await.unwrap_err().is_busy());
+        locks.scope(call(1)).await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn following_the_advice_for_a_nested_limit_keeps_the_limit() {
+        let (_, locks) = start().await;
+        let hour = std::time::Duration::from_secs(3_600);
+        let quota = |key| locks.lock(key).permits(3).min_hold(hour);
+        let call = |key| quota(key).run(async { Ok::<_, LockError>(()) });
+
+        let error = quota("same").run(call("same")).await.unwrap_err();
+        assert!(error.to_string().contains("another key"), "{error}");
+
+        let four_calls = async {
+            for _ in 0..3 {
+                call("inner").await.unwrap();
+            }
+            call("inner").await
+        };
+        assert!(quota("outer").run(four_calls).await.unwrap_err().is_busy());
     }
 }
 

@@ -18,6 +18,7 @@ const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-type
 /// feature next to it.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
+    ("async_nats::", "async-nats"),
     ("axum::", "axum"),
     ("Router", "axum"),
     ("Extension", "axum"),

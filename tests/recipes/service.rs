@@ -23,8 +23,9 @@ mod tests {
 
     /// Pays with an empty card token, so that the arguments match those of a request from `send`,
     /// which has an empty body.
-    async fn pay_order(order: u64) -> Result<String, PayError> {
-        pay(format!("order:{order}"), 1200, String::new()).await
+    async fn receipt_of(order: u64) -> Result<String, PayError> {
+        let payment = pay_order(Customer { id: 1 }, order, String::new());
+        Ok(payment.await?.receipt)
     }
 
     #[tokio::test(start_paused = true)]
@@ -33,10 +34,10 @@ mod tests {
         let mut order = 100;
         distlock::test_util::crash_at_each_await(async |store| {
             order += 1;
-            store.crash(|_| pay_order(order)).await;
+            store.crash(|_| receipt_of(order)).await;
 
             let locks = LockManager::builder().store(store).build().await.unwrap();
-            let receipt = locks.scope(pay_order(order)).await.unwrap();
+            let receipt = locks.scope(receipt_of(order)).await.unwrap();
             assert_eq!(effects(&format!("charge order:{order} ")), [receipt]);
         })
         .await;
@@ -45,7 +46,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_first_retry_of_a_payment_succeeds_after_a_crash() {
         let (store, locks) = start().await;
-        let payment = locks.scope(pay_order(42));
+        let payment = locks.scope(receipt_of(42));
         crash_at(until("charge"), &store, "order:42", payment).await;
 
         let response = send(&locks, Request::post("/orders/42/pay")).await;
@@ -57,7 +58,7 @@ mod tests {
     async fn concurrent_payments_for_one_order_send_only_one_request_to_the_provider() {
         let (store, locks) = start().await;
         let other = replica(&store).await;
-        let receipts = tokio::try_join!(locks.scope(pay_order(42)), other.scope(pay_order(42)));
+        let receipts = tokio::try_join!(locks.scope(receipt_of(42)), other.scope(receipt_of(42)));
 
         let (first, second) = receipts.unwrap();
         assert_eq!(first, second);
@@ -78,11 +79,30 @@ mod tests {
     async fn an_order_can_be_paid_with_another_card_after_a_decline() {
         let (_, locks) = start().await;
         let declined = locks.scope(pay("order:42".into(), 1200, "declined".into()));
-        let response = declined.await.into_response();
+        let response = declined.await.unwrap_err().into_response();
         assert_eq!(response.status(), StatusCode::PAYMENT_REQUIRED);
 
         let response = send(&locks, Request::post("/orders/42/pay")).await;
         assert_eq!(response.status(), StatusCode::OK);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn checkout_sees_a_cancellation_or_a_discount_that_it_had_to_wait_for() {
+        let (_, locks) = start().await;
+        for (order, change, expected) in [(7, "cancelled", 404), (8, "discounted", 200)] {
+            let guard = locks.lock(format!("order:{order}")).acquire().await;
+            let change = async {
+                seconds(1).await;
+                record(format!("{change} {order}"));
+                guard.unwrap().release().await.unwrap();
+            };
+            let request = send(&locks, Request::post(format!("/orders/{order}/pay")));
+            assert_eq!(tokio::join!(request, change).0.status(), expected);
+        }
+
+        assert_eq!(effects("charge").len(), 1);
+        let paid = pay_order(Customer { id: 1 }, 8, String::new());
+        assert_eq!(locks.scope(paid).await.unwrap().cents, 900);
     }
 
     #[tokio::test(start_paused = true)]
@@ -121,7 +141,7 @@ mod tests {
         let (store, locks) = start().await;
         let unanswered = pay("order:1".into(), 1200, shop::UNANSWERED.into());
         locks.scope(unanswered).await.unwrap_err();
-        drop_at(until("charge order:42"), store.crash(|_| pay_order(42))).await;
+        drop_at(until("charge order:42"), store.crash(|_| receipt_of(42))).await;
         assert_eq!(shop::open_references().await.unwrap().len(), 2);
 
         let job = finish_payments();
@@ -201,7 +221,7 @@ mod tests {
     async fn stopping_the_leader_does_not_interrupt_a_payment() {
         let (_, locks) = start().await;
         let mut leader = tokio::spawn(locks.lock("outbox").lead(relay_outbox));
-        tokio::spawn(locks.scope(pay_order(42)));
+        tokio::spawn(locks.scope(receipt_of(42)));
         let stop = async {
             tokio::select! {
                 () = until("charge") => {}

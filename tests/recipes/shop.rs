@@ -20,6 +20,15 @@ thread_local! {
     static ATTEMPTS: RefCell<Vec<(String, i64, String)>> = const { RefCell::new(Vec::new()) };
 }
 
+pub(crate) async fn price(customer: Customer, order: u64) -> Result<i64, PayError> {
+    let cents = original::price(customer, order).await?;
+    let is = |change| effects(change).contains(&format!("{change} {order}"));
+    if is("cancelled") {
+        return Err(PayError::UnknownOrder);
+    }
+    Ok(if is("discounted") { 900 } else { cents })
+}
+
 pub(crate) async fn begin_attempt(
     reference: &str,
     cents: i64,

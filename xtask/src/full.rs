@@ -38,6 +38,7 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("drill", drill),
     ("replicas", replicas),
     ("stripe", stripe),
+    ("queue", queue),
     ("rates", rates),
     ("partitions", partitions),
     ("patroni", patroni),
@@ -255,6 +256,14 @@ fn stripe(run: &Run) {
     if needs::provide(run, &["postgres", "stripe"]) {
         let arguments = "--test recipe_faults -- --ignored --test-threads 4 --show-output stripe::";
         run.command("Stripe", &format!("{ALL_FEATURES} {arguments}"));
+    }
+}
+
+/// Runs the manual's queue consumer against NATS under faults, and prints what happened to the messages.
+fn queue(run: &Run) {
+    if needs::provide(run, &["redis", "postgres", "queue"]) {
+        let arguments = "--test recipe_faults -- --ignored --test-threads 7 --show-output queue::";
+        run.command("queue consumer", &format!("{ALL_FEATURES} {arguments}"));
     }
 }
 

@@ -197,6 +197,11 @@ const NEEDS: &[Need] = &[
     ),
     ("stripe-stateful-mock", &["stripe"], Npm("0.0")),
     ("localstripe", &["stripe"], Pip("1.15")),
+    (
+        "nats-server",
+        &["queue"],
+        Debian(|| exists("/usr/sbin/nats-server")),
+    ),
     ("iproute2", &["partitions"], Debian(|| runs("ip", "-V"))),
     (
         "nftables",

@@ -55,6 +55,11 @@ pub(crate) const EXCEPTIONS: &[Exception] = &[
         tier: "full stripe",
     },
     Exception {
+        path: "tests/recipes/faults/main.rs queue::",
+        reason: "it needs a NATS server, and waits for real leases and redeliveries",
+        tier: "full queue",
+    },
+    Exception {
         path: "tests/recipes/faults/main.rs rates::",
         reason: "it measures for minutes, and needs an idle machine",
         tier: "full rates",

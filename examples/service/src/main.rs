@@ -101,25 +101,45 @@ async fn checkout(
     Path(order): Path<u64>,
     card: String,
 ) -> Result<String, PayError> {
-    // Authorize the customer, and never take the price from the request.
-    let cents = shop::price(customer, order).await?;
-
     // Respond even while the store is down. A payment that has started keeps running.
-    let payment = pay(format!("order:{order}"), cents, card);
-    let outcome = timeout(Duration::from_secs(12), payment).await;
-    outcome.unwrap_or(Err(PayError::TryAgain))
+    let outcome = timeout(Duration::from_secs(12), pay_order(customer, order, card)).await;
+    let paid = outcome.unwrap_or(Err(PayError::TryAgain))?;
+    Ok(format!(
+        "charged {} cents to {}: {}",
+        paid.cents, paid.card, paid.receipt
+    ))
+}
+
+#[distlock::distributed_lock(key = "order:<order>", wait = "1m", on_drop = finish)]
+async fn pay_order(customer: Customer, order: u64, card: String) -> Result<Payment, PayError> {
+    // Read the order under its lock, because a cancellation or a discount may have just finished.
+    let cents = shop::price(customer, order).await?;
+    pay(format!("order:{order}"), cents, card).await
+}
+
+/// What was really charged. The card differs from the caller's if an earlier attempt has succeeded.
+#[derive(Debug)]
+struct Payment {
+    receipt: String,
+    cents: i64,
+    card: String,
 }
 
 #[distlock::distributed_lock(key = reference, wait = "1m", on_drop = finish)]
-async fn pay(reference: String, cents: i64, card: String) -> Result<String, PayError> {
+async fn pay(reference: String, cents: i64, card: String) -> Result<Payment, PayError> {
     // This may return an earlier call's attempt, with another amount or card.
     let attempt = shop::begin_attempt(&reference, cents, &card).await?;
     let is_same = attempt.cents == cents && attempt.card == card;
 
     match send(&attempt).await {
-        Ok(_) if attempt.cents != cents => Err(PayError::DifferentAmount),
+        Ok(_) if attempt.cents != cents => Err(PayError::DifferentAmount(attempt.cents)),
+        Ok(receipt) => Ok(Payment {
+            receipt,
+            cents,
+            card: attempt.card,
+        }),
         Err(PayError::Declined) if !is_same => Err(PayError::TryAgain),
-        outcome => outcome,
+        Err(error) => Err(error),
     }
 }
 

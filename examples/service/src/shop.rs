@@ -48,8 +48,8 @@ pub(crate) enum PayError {
     UnknownOrder,
     #[error("the card was declined")]
     Declined,
-    #[error("the order was paid with a different amount")]
-    DifferentAmount,
+    #[error("the order was paid with a different amount, {0} cents")]
+    DifferentAmount(i64),
     #[error("the payment hasn't finished, so try again")]
     TryAgain,
     #[error("the payment is too old to resend, so look it up at the provider")]
@@ -66,7 +66,9 @@ impl IntoResponse for PayError {
             PayError::Lock(error) => error.into_response(),
             PayError::UnknownOrder => StatusCode::NOT_FOUND.into_response(),
             PayError::Declined => StatusCode::PAYMENT_REQUIRED.into_response(),
-            PayError::DifferentAmount => StatusCode::UNPROCESSABLE_ENTITY.into_response(),
+            PayError::DifferentAmount(_) => {
+                (StatusCode::UNPROCESSABLE_ENTITY, self.to_string()).into_response()
+            }
             PayError::TryAgain => {
                 (StatusCode::SERVICE_UNAVAILABLE, [("Retry-After", "10")]).into_response()
             }
@@ -108,7 +110,8 @@ pub(crate) async fn authenticate(mut request: Request) -> Request {
     request
 }
 
-/// Reads the price of a customer's order from the database.
+/// Reads the price of an order from the database. Fails if the order is cancelled, or belongs to
+/// another customer.
 pub(crate) async fn price(customer: Customer, order: u64) -> Result<i64, PayError> {
     sleep(LATENCY).await;
     match (customer.id, order) {

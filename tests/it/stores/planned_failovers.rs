@@ -97,6 +97,30 @@ async fn postgres_failover_is_safe() {
     assert_eq!(orders.count_harm().await, Harm::default());
 }
 
+#[cfg(feature = "postgres")]
+#[ignore = "run by `cargo xtask full failovers`"]
+#[tokio::test]
+async fn postgres_failover_to_the_only_synchronous_standby_is_safe() {
+    let old = harness::postgres::Postgres::start().await;
+    let new = old.standby(true).await;
+    let hosts = format!("{},{}", old.address(), new.address());
+
+    // A standby normally has the same settings as its primary.
+    let set_standbys = async |names| {
+        let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'");
+        new.run(&set).await;
+        new.run("SELECT pg_reload_conf()").await;
+    };
+    set_standbys("*").await;
+    let orders = Orders::start(&old.url_at(&hosts)).await;
+
+    old.shut_down().await;
+    set_standbys("").await;
+    new.run("SELECT pg_promote()").await;
+
+    assert_eq!(orders.count_harm().await, Harm::default());
+}
+
 #[cfg(feature = "mysql")]
 #[ignore = "run by `cargo xtask full failovers`"]
 #[tokio::test]

@@ -77,9 +77,11 @@ pub(crate) async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
     Ok(())
 }
 
+#[allow(dead_code, reason = "a webhook isn't redelivered by a queue")]
 mod event {
     use super::{Call, begin, pool};
 
+    sample!("consume-a-queue-1");
     sample!("deduplicate-webhooks-and-queue-messages-1");
 
     pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 100));

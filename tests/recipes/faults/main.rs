@@ -70,6 +70,7 @@ mod transfers;
 mod stock;
 mod seats;
 mod deposits;
+mod queue;
 mod fees;
 mod fencing;
 mod leader;

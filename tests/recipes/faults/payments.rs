@@ -15,6 +15,8 @@ use crate::scenario::{Call, Scenario};
 
 sample!("charge-a-card-once-1");
 sample!("charge-a-card-once-4");
+sample!("charge-a-card-once-5");
+sample!("charge-a-card-once-6");
 
 mod shop {
     use crate::provider::{self, PayError};
@@ -73,7 +75,9 @@ const fn second_card(first: Call, second: Call) -> Scenario {
 }
 
 async fn checkout(cents: i64, card: &str) -> Result<String, PayError> {
-    pay(ORDER.to_owned(), cents, card.to_owned()).await
+    let payment = pay(ORDER.to_owned(), cents, card.to_owned()).await?;
+    assert_eq!((payment.cents, payment.card.as_str()), (cents, "good"));
+    Ok(payment.receipt)
 }
 
 /// Expires the provider's idempotency keys, and then runs `call`.
@@ -87,7 +91,7 @@ async fn days_later<T>(call: impl Future<Output = T>) -> T {
 /// Fails if the caller receives a receipt for a different amount.
 async fn pay_unless_different(cents: i64) -> anyhow::Result<()> {
     match checkout(cents, "good").await {
-        Err(PayError::DifferentAmount) => {}
+        Err(PayError::DifferentAmount(charged)) => anyhow::ensure!(charged != cents),
         outcome => anyhow::ensure!(outcome?.starts_with(&format!("paid {cents} "))),
     }
     Ok(())
@@ -192,6 +196,45 @@ async fn a_stuck_payment_attempt_stays_open_until_it_is_marked_as_refused() {
 
         shop::mark_refused(&attempt.id).await.unwrap();
         assert_eq!(checkout(1200, "good").await.unwrap(), "paid 1200 #1");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_webhook_closes_an_attempt_whose_saved_answer_is_an_error() {
+    with_tables(SETUP, async {
+        let report = async |attempt: &Attempt, status| {
+            let metadata = serde_json::json!({ "attempt": attempt.id });
+            let charge =
+                serde_json::json!({ "id": "ch_1", "status": status, "metadata": metadata });
+            charge_finished(&charge).await.unwrap();
+        };
+
+        let failed = lose_answer(ORDER, "pending").await;
+        report(&failed, "pending").await;
+        assert_eq!(count("attempts WHERE refused").await, 0);
+        report(&failed, "failed").await;
+
+        let charged = lose_answer(ORDER, "good").await;
+        run("UPDATE keys SET answer = 'server error'")
+            .await
+            .unwrap();
+        checkout(1200, "good").await.unwrap_err();
+        for _ in 0..2 {
+            report(&charged, "succeeded").await;
+            assert_eq!(checkout(1200, "good").await.unwrap(), "ch_1");
+        }
+        assert_eq!(count("charges").await, 1);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_double_click_on_one_refund_form_moves_the_money_once() {
+    with_tables(SETUP, async {
+        let click = |form| refund(42, form, 500, "good".to_owned());
+        tokio::try_join!(click("a"), click("a"), click("b")).unwrap();
+        assert_eq!(count("charges").await, 2);
     })
     .await;
 }

@@ -6,6 +6,7 @@
 use harness::process::{emit, role};
 use tokio::sync::mpsc;
 
+use crate::queue::consumer;
 use crate::replica::Replica;
 use crate::seats::rush::replicas;
 
@@ -28,6 +29,7 @@ async fn child_entry() {
         replicas::ROLE => return replicas::serve(&urls[0], &urls[1], &urls[2]).await,
         #[cfg(feature = "recipe-rates")]
         crate::rates::ROLE => return crate::rates::call_ten_times(&urls[0]).await,
+        consumer::ROLE => return consumer::run(&urls, commands.recv()).await,
         crate::stripe::ROLE => crate::stripe::holder(&urls[2]),
         scenario => crate::find_scenario(scenario).holder,
     };

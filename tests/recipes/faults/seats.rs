@@ -43,7 +43,7 @@ const fn booking(setup: &'static [&'static str]) -> Scenario {
 /// Waits until nobody else is holding the seat, and then buys it unless it has been sold.
 async fn book(buyer: i64) -> anyhow::Result<()> {
     loop {
-        match hold(&locks(), &pool(), SEAT).await {
+        match new_ticket(&locks(), &pool(), SEAT).await {
             Ok(ticket) => return check_out(buyer, ticket.as_ref()).await,
             Err(error) if is_busy(&error) => until_free().await,
             Err(error) if is_sold(&error) => return Ok(()),
@@ -81,21 +81,28 @@ fn is_sold(error: &anyhow::Error) -> bool {
     error.to_string().ends_with(" is sold")
 }
 
-async fn new_ticket() -> String {
-    hold(&locks(), &pool(), SEAT).await.unwrap().to_string()
+async fn reserve() -> String {
+    new_ticket(&locks(), &pool(), SEAT)
+        .await
+        .unwrap()
+        .to_string()
 }
 
 #[tokio::test]
 async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
     with_tables(&[SALES], async {
-        let (locks, database, ticket) = (locks(), pool(), new_ticket().await);
-        assert!(is_busy(&hold(&locks, &database, SEAT).await.unwrap_err()));
+        let (locks, database, ticket) = (locks(), pool(), reserve().await);
+        assert!(is_busy(
+            &new_ticket(&locks, &database, SEAT).await.unwrap_err()
+        ));
 
         let buy = |buyer| confirm(&locks, &database, SEAT, buyer, &ticket);
         buy(1).await.unwrap();
         buy(1).await.unwrap();
         assert!(is_sold(&buy(2).await.unwrap_err()));
-        assert!(is_sold(&hold(&locks, &database, SEAT).await.unwrap_err()));
+        assert!(is_sold(
+            &new_ticket(&locks, &database, SEAT).await.unwrap_err()
+        ));
     })
     .await;
 }
@@ -103,13 +110,13 @@ async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
 #[tokio::test]
 async fn a_cancelled_ticket_does_not_affect_the_next_reservation() {
     with_tables(&[SALES], async {
-        let (locks, database, first) = (locks(), pool(), new_ticket().await);
+        let (locks, database, first) = (locks(), pool(), reserve().await);
         cancel(&locks, SEAT, &first).await.unwrap();
-        let second = new_ticket().await;
+        let second = reserve().await;
 
         cancel(&locks, SEAT, &first).await.unwrap_err();
         let late = confirm(&locks, &database, SEAT, 1, &first).await;
-        assert!(is_spent(&late.unwrap_err()));
+        assert!(is_busy(&late.unwrap_err()));
 
         confirm(&locks, &database, SEAT, 2, &second).await.unwrap();
     })
@@ -117,16 +124,43 @@ async fn a_cancelled_ticket_does_not_affect_the_next_reservation() {
 }
 
 #[tokio::test]
-async fn extending_a_reservation_replaces_its_ticket() {
+async fn a_double_click_on_hold_or_extend_keeps_the_ticket() {
     with_tables(&[SALES], async {
-        let (locks, database, old) = (locks(), pool(), new_ticket().await);
-        let new = extend(&locks, SEAT, &old).await.unwrap().to_string();
+        let (locks, database) = (locks(), pool());
+        let click = |buyer| hold(locks.clone(), pool(), "f1".into(), SEAT.into(), buyer);
+        let (first, second) = tokio::try_join!(click(1), click(1)).unwrap();
+        assert_eq!(first, second);
+        click(2).await.unwrap_err();
 
-        let stale = confirm(&locks, &database, SEAT, 1, &old).await;
-        assert!(is_spent(&stale.unwrap_err()));
-        assert_eq!(count("sales").await, 0);
+        let click = || extend(&locks, SEAT, first.as_ref());
+        tokio::try_join!(click(), click()).unwrap();
 
-        confirm(&locks, &database, SEAT, 1, &new).await.unwrap();
+        let sale = sell(&database, SEAT, 1);
+        locks
+            .lock("seat:12A")
+            .resume(second)
+            .run(sale)
+            .await
+            .unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_buyer_whose_ticket_was_spent_without_a_sale_still_gets_the_seat() {
+    with_tables(&[SALES], async {
+        let (locks, database, ticket) = (locks(), pool(), reserve().await);
+        drop(
+            locks
+                .lock("seat:12A")
+                .resume(&ticket)
+                .acquire()
+                .await
+                .unwrap(),
+        );
+
+        confirm(&locks, &database, SEAT, 1, &ticket).await.unwrap();
+        assert_eq!(count("sales WHERE buyer = 1").await, 1);
     })
     .await;
 }
@@ -134,9 +168,9 @@ async fn extending_a_reservation_replaces_its_ticket() {
 #[tokio::test]
 async fn a_seat_whose_ticket_was_lost_can_be_freed_by_revoking_the_lock() {
     with_tables(&[SALES], async {
-        new_ticket().await;
+        reserve().await;
         locks().revoke("seat:12A").await.unwrap();
-        new_ticket().await;
+        reserve().await;
     })
     .await;
 }

@@ -8,7 +8,8 @@
 //!
 //! Each ticket has its own order number, which is passed to the recipe as the buyer's ID. A
 //! database trigger records that number whenever the recipe tries to sell the seat, even if the
-//! sale is then rejected.
+//! sale is then rejected. The recipe's `confirm` doesn't need a valid ticket for a free seat, so to
+//! check that no ticket works twice, the orders with odd numbers use only their tickets (`redeem`).
 
 pub(crate) mod replicas;
 
@@ -88,7 +89,8 @@ async fn sell_out(store: Store) {
     let starts = sale.column("SELECT buyer FROM starts").await;
     sale.print(rounds, starts.len(), begin);
 
-    let repeated = "SELECT buyer FROM starts GROUP BY buyer HAVING count(*) > 1";
+    let repeated =
+        "SELECT buyer FROM starts WHERE buyer % 2 = 1 GROUP BY buyer HAVING count(*) > 1";
     let repeated = sale.column(repeated).await;
     assert!(repeated.is_empty(), "started twice: orders {repeated:?}");
 
@@ -150,7 +152,11 @@ impl Sale {
             self.confirm(&order, 0).await;
             let starts = format!("SELECT buyer FROM starts WHERE buyer = {}", order.number);
             let starts = self.column(&starts).await;
-            assert!(starts.is_empty(), "an expired ticket has worked");
+            let needs_ticket = !order.number.is_multiple_of(2);
+            assert!(
+                starts.is_empty() || !needs_ticket,
+                "an expired ticket has worked"
+            );
         }
     }
 
@@ -160,7 +166,8 @@ impl Sale {
         let Some(ticket) = self.send(number, &format!("hold {seat}")).await else {
             return;
         };
-        let request = format!("confirm {seat} {number} {ticket}");
+        let verb = ["confirm", "redeem"][number % 2];
+        let request = format!("{verb} {seat} {number} {ticket}");
         let order = Order { number, request };
 
         let count = increment(&self.counts.tickets);

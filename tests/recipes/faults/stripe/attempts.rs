@@ -1,6 +1,7 @@
 //! Tests the payment recipe that saves each attempt. The cases are bad cards, lost replies, and
 //! four faults: a disconnect, a pause, a crash and a failover.
 
+use std::fmt::Debug;
 use std::time::{Duration, Instant};
 
 use harness::eventually::eventually;
@@ -11,15 +12,26 @@ use self::shop::Attempt;
 use super::fake::Fake;
 use super::{ROLE, Shop, client, report};
 use crate::provider::PayError;
+use crate::replica::locks;
 use crate::scenario::Fault;
 
 sample!("charge-a-card-once-1");
+sample!("charge-a-card-once-5");
+sample!("charge-a-card-once-6");
 
 mod shop {
     use super::{PayError, client};
+    use crate::provider::Customer;
     use crate::replica::pool;
 
     sample!("charge-a-card-once-2");
+
+    pub(super) async fn price(_: Customer, order: u64) -> Result<i64, PayError> {
+        let select = sqlx::query_scalar("SELECT cents FROM orders WHERE id = $1");
+        let select = select.bind(i64::try_from(order).unwrap());
+        let cents = select.fetch_optional(&pool()).await.unwrap();
+        cents.ok_or(PayError::UnknownOrder)
+    }
 
     pub(super) async fn charge(attempt: &Attempt) -> Result<String, PayError> {
         let Attempt {
@@ -33,17 +45,31 @@ mod shop {
             return client::create("refunds", format!("amount={cents}&charge={card}"), Some(id))
                 .await;
         }
-        client::create(
-            "charges",
-            client::charge_form(reference, *cents, card),
-            Some(id),
-        )
-        .await
+        let form = client::charge_form(reference, *cents, card);
+        let form = format!("{form}&metadata[attempt]={id}");
+        client::create("charges", form, Some(id)).await
+    }
+}
+
+mod handler {
+    use axum::Extension;
+    use axum::extract::Path;
+    use tokio::time::timeout;
+
+    use super::{Duration, PayError, Payment, pay, shop};
+    use crate::provider::Customer;
+
+    sample!("charge-a-card-once-3");
+
+    pub(super) async fn call(order: u64) -> Result<String, PayError> {
+        let customer = Extension(Customer { id: 1 });
+        checkout(customer, Path(order), "tok_visa".to_owned()).await
     }
 }
 
 pub(super) async fn checkout(card: &str) -> Result<String, PayError> {
-    pay("order:42".to_owned(), 1200, card.to_owned()).await
+    let payment = pay("order:42".to_owned(), 1200, card.to_owned());
+    Ok(payment.await?.receipt)
 }
 
 async fn in_shop(test: impl AsyncFnOnce(&Shop)) {
@@ -51,7 +77,7 @@ async fn in_shop(test: impl AsyncFnOnce(&Shop)) {
 }
 
 /// Makes a call that reaches the provider, but never receives the response.
-async fn lose_reply(shop: &Shop, call: impl Future<Output = Result<String, PayError>>) {
+async fn lose_reply<T: Debug>(shop: &Shop, call: impl Future<Output = Result<T, PayError>>) {
     shop.network
         .arm("POST /v1/", 0, Trip::LoseReply(Duration::ZERO));
     let outcome = call.await;
@@ -126,7 +152,7 @@ async fn a_retry_with_a_different_amount_fails_and_leaves_the_attempt_open() {
 
         let outcome = pay("order:42".to_owned(), 1500, "tok_visa".to_owned()).await;
         assert!(
-            matches!(outcome, Err(PayError::DifferentAmount)),
+            matches!(outcome, Err(PayError::DifferentAmount(1200))),
             "{outcome:?}"
         );
         checkout("tok_visa").await.unwrap();
@@ -164,16 +190,86 @@ async fn a_payment_can_be_retried_after_a_429_but_must_be_resolved_manually_afte
 
 #[tokio::test]
 #[ignore = "needs `cargo xtask full stripe`"]
-async fn retrying_a_refund_after_a_lost_response_does_not_refund_twice() {
+async fn the_webhook_closes_an_attempt_that_no_resend_can_close() {
+    in_shop(async |shop| {
+        lose_reply(shop, checkout("tok_visa")).await;
+        let sql = "UPDATE attempts SET began = began - interval '1 day'";
+        shop.database.run(sql).await;
+        checkout("tok_visa").await.unwrap_err();
+
+        // The fake sends no webhooks, so fetch the charge that a webhook would contain.
+        let begin = Instant::now();
+        let charge = client::paid("charges").await.unwrap().remove(0);
+        charge_finished(&charge).await.unwrap();
+        assert_eq!(checkout("tok_visa").await.unwrap(), charge["id"]);
+        report("No answer, then the webhook", begin.elapsed(), 1).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn a_second_card_after_a_429_reports_that_the_first_card_was_charged() {
+    in_shop(async |_| {
+        let (begin, first) = (Instant::now(), "tok_429|tok_amex");
+        checkout(first).await.unwrap_err();
+
+        let payment = pay("order:42".to_owned(), 1200, "tok_visa".to_owned());
+        let payment = payment.await.unwrap();
+        assert_eq!((payment.cents, payment.card.as_str()), (1200, first));
+
+        let charge = client::paid("charges").await.unwrap().remove(0);
+        assert_eq!(charge["source"]["brand"], "American Express");
+        report("A 429, then another card", begin.elapsed(), 1).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn checkout_charges_the_price_that_it_finds_under_the_lock() {
+    in_shop(async |shop| {
+        let orders =
+            "CREATE TABLE orders AS SELECT 7 AS id, 1200::bigint AS cents UNION SELECT 8, 1200";
+        shop.database.run(orders).await;
+
+        for (order, change) in [
+            (7, "DELETE FROM orders"),
+            (8, "UPDATE orders SET cents = 900"),
+        ] {
+            let key = format!("order:{order}");
+            let guard = locks().lock(&key).acquire().await.unwrap();
+            let change = async {
+                let is_waiting = async || !locks().status(&key).await.unwrap().waiters.is_empty();
+                eventually("the checkout to wait", is_waiting).await;
+                shop.database
+                    .run(&format!("{change} WHERE id = {order}"))
+                    .await;
+                guard.release().await.unwrap();
+            };
+            let (outcome, ()) = tokio::join!(handler::call(order), change);
+            assert_eq!(outcome.is_ok(), order == 8, "{outcome:?}");
+        }
+
+        let charges = client::paid("charges").await.unwrap();
+        let amounts: Vec<_> = charges.iter().map(|charge| &charge["amount"]).collect();
+        assert_eq!(amounts, [900]);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs `cargo xtask full stripe`"]
+async fn neither_a_retry_nor_a_double_click_refunds_twice() {
     in_shop(async |shop| {
         let receipt = checkout("tok_visa").await.unwrap();
-        let refund = |number| pay(format!("refund:42:{number}"), 500, receipt.clone());
+        let click = |form| refund(42, form, 500, receipt.clone());
 
-        lose_reply(shop, refund(1)).await;
-        refund(1).await.unwrap();
+        lose_reply(shop, click("a")).await;
+        click("a").await.unwrap();
         assert_eq!(client::paid("refunds").await.unwrap().len(), 1);
 
-        refund(2).await.unwrap();
+        tokio::try_join!(click("b"), click("b")).unwrap();
         assert_eq!(client::paid("refunds").await.unwrap().len(), 2);
     })
     .await;

@@ -1,5 +1,5 @@
-//! Implements a child process that serves `hold` and `confirm` requests on a Unix socket, and the
-//! client that the test uses to call it.
+//! Implements a child process that serves `hold`, `confirm` and `redeem` requests on a Unix socket,
+//! and the client that the test uses to call it.
 //!
 //! Each connection carries one request and its response, both as space-separated words.
 
@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::replica::{Replica, locks, pool};
-use crate::seats::{confirm, hold, is_busy, is_sold, is_spent};
+use crate::seats::{confirm, is_busy, is_sold, is_spent, new_ticket, sell};
 
 pub(crate) const ROLE: &str = "box office";
 
@@ -113,10 +113,16 @@ async fn respond(mut stream: UnixStream) -> io::Result<()> {
 async fn handle(request: &str) -> anyhow::Result<String> {
     let words: Vec<_> = request.split(' ').collect();
     match words[..] {
-        ["hold", seat] => Ok(hold(&locks(), &pool(), seat).await?.to_string()),
+        ["hold", seat] => Ok(new_ticket(&locks(), &pool(), seat).await?.to_string()),
         ["confirm", seat, buyer, ticket] => {
             confirm(&locks(), &pool(), seat, buyer.parse()?, ticket).await?;
             Ok(String::new())
+        }
+        ["redeem", seat, buyer, ticket] => {
+            let (database, request) = (pool(), locks().lock(format!("seat:{seat}")));
+            let sale = sell(&database, seat, buyer.parse()?);
+            request.resume(ticket).run(sale).await?;
+            anyhow::bail!("{seat} is sold")
         }
         _ => anyhow::bail!("unknown request `{request}`"),
     }
