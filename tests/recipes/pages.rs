@@ -47,7 +47,9 @@ const NEEDS: &[(&str, &str)] = &[
 
 #[test]
 fn each_code_block_is_tested_or_copied_from_the_service() {
-    let tests = [files(".", "rs"), files("faults", "rs")].concat();
+    let tests = [".", "faults", "faults/queue"]
+        .map(|folder| files(folder, "rs"))
+        .concat();
     let tests: String = tests.into_iter().map(|(_, code)| code).collect();
     let service = unindented(&[MAIN, SHOP].concat());
 

@@ -46,7 +46,7 @@ pub enum LockError {
         ///   `web-1/3121, which waits for it`.
         /// - If `wait` ran out before the store reported a holder, the value is `another caller`.
         holder: String,
-        /// The time until the lock expires if its holder has crashed.
+        /// The time until the lock expires, unless it is renewed.
         ///
         /// A holder that is still running can release the lock at any moment, so use
         /// [`LockError::retry_after`] to decide when to retry.

@@ -188,8 +188,8 @@ mod tests {
         };
         assert_eq!(
             error.to_string(),
-            "lock `order:42` is held by web-1/3121, and expires in 21.4s if its holder has \
-             crashed; gave up after 4 attempts in 512ms"
+            "lock `order:42` is held by web-1/3121, and expires in 21.4s unless it is renewed; \
+             gave up after 4 attempts in 512ms"
         );
         assert!(error.is_busy() && error.is_transient() && !error.is_lost());
     }
