@@ -20,7 +20,10 @@ if type(found) == 'table' then
   -- The key is a sorted set if readers or permit holders have acquired the lock in the meantime.
   return string.find(found.err, 'WRONGTYPE') and 0 or found
 end
-if not found or (token_of(found) ~= ARGV[3] and token_of(found) ~= token_of(value)) then
+
+-- Another program's value may have no token, which must not match a missing argument.
+local from = ARGV[3] or token_of(value)
+if not found or (token_of(found) ~= from and token_of(found) ~= token_of(value)) then
   return 0
 end
 
