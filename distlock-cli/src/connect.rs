@@ -28,10 +28,17 @@ impl Store {
             .clone()
             .or_else(|| variable("DISTLOCK_STORE_PREFIX"));
 
+        // Spell out the prefix unless the printed URL has it, because another command's environment
+        // may override even the default.
+        let url = self.url()?;
+        let prefix = LockManager::prefix_in_use(&url, setting.as_deref());
+        let is_in_url = url.contains("prefix=") && has_no_secret(&url);
+        let option = setting.or(prefix.clone().filter(|_| !is_in_url));
+
         Ok(Target {
             locks,
-            prefix: LockManager::prefix_in_use(&self.url()?, setting.as_deref()),
-            options: self.options(setting, &self.url()?),
+            prefix,
+            options: self.options(option, &url),
             output,
         })
     }

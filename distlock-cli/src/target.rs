@@ -17,8 +17,8 @@ pub(crate) struct Target {
     pub(crate) locks: LockManager,
     /// The prefix of the store's keys, if it has one.
     pub(crate) prefix: Option<String>,
-    /// The options that make another command reach the same keys, whatever its environment is. A
-    /// URL that may contain a password is replaced by [`URL_PLACEHOLDER`].
+    /// The options that make another command reach the same keys. A URL that may
+    /// contain a password is replaced by [`URL_PLACEHOLDER`].
     pub(crate) options: String,
     pub(crate) output: Output,
 }

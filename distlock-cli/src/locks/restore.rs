@@ -41,15 +41,11 @@ impl Backup {
         let store = target.locks.store();
         let key = record_key(key, in_doubt);
         let lock = Lock::new(&key, "", Duration::ZERO);
-        let backup = Backup {
+        Some(Backup {
             saved: store.status(lock).await.ok()?.result?,
             record: store.result(lock).await.ok()??,
             in_doubt,
-        };
-
-        // Don't offer a command that `restore` would reject.
-        let is_usable = record::to_restore(&backup.record, in_doubt).is_ok();
-        is_usable.then_some(backup)
+        })
     }
 
     /// Prints what was deleted, and the command that restores it.
@@ -66,6 +62,14 @@ impl Backup {
         } else {
             (text::result(Some(self.saved)), "")
         };
+        if record::to_restore(&self.record, self.in_doubt).is_err() {
+            return note(&format!(
+                "deleted {deleted} from {target}; `distlock restore` can't put it back, because \
+                 it isn't one of distlock's records: {}",
+                quoted(&self.record)
+            ));
+        }
+
         let first = if target.options.contains(URL_PLACEHOLDER) {
             &format!("replace {URL_PLACEHOLDER} with the URL that you just used, and ")
         } else {

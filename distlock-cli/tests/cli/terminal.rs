@@ -242,7 +242,7 @@ async fn the_restoring_command_keeps_the_variables_that_were_set_for_forget() {
 async fn the_restoring_command_has_a_placeholder_for_a_url_with_a_password() {
     let server = Server::start().await;
     let url = server.url().replace("://", "://default:zq@");
-    let mut terminal = Terminal::open("", &url).await;
+    let mut terminal = Terminal::open("", &format!("{url}?prefix=shop:")).await;
     terminal.enter("distlock run k --idempotent 1h true").await;
 
     let screen = terminal.enter("distlock forget k").await;
@@ -251,7 +251,11 @@ async fn the_restoring_command_has_a_placeholder_for_a_url_with_a_password() {
         "{screen}"
     );
     let command = restoring_command(&screen).replace("YOUR_URL", &url);
-    assert!(terminal.enter(&command).await.contains("was restored"));
+    let restored = terminal.enter(&command).await;
+    assert!(
+        restored.contains("was restored") && restored.contains("(prefix `shop:`)"),
+        "{restored}"
+    );
 }
 
 #[tokio::test]

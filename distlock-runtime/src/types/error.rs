@@ -268,8 +268,9 @@ pub enum LostReason {
 pub struct BusyHints {
     pub(crate) holder: HolderHint,
     pub(crate) wait: Option<WaitHint>,
-    /// Whether the call has reached a limit, so that there is no reason to suspect a deadlock.
-    pub(crate) is_at_limit: bool,
+    /// Whether the call has reached a limit or chose not to wait, so that there is no reason to
+    /// suspect a deadlock.
+    pub(crate) is_expected: bool,
 }
 
 /// The advice that an error gives about how to wait for a busy lock.

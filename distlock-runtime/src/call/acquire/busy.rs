@@ -20,12 +20,12 @@ pub(super) fn busy(
     let key = request.keys.at(refusal.index).to_string();
     let busy_for = engine.busy_keys.record(&key, refusal, settings.ttl, waited);
 
+    let is_at_limit = matches!(settings.mode, LockMode::Permits(_))
+        && (settings.min_hold.is_some() || !frames::is_working(engine.number));
     let hints = BusyHints {
         holder: holder_hint(engine, refusal, settings.ttl),
         wait: wait_hint(request, waited),
-        is_at_limit: settings.min_hold.is_some()
-            || (matches!(settings.mode, LockMode::Permits(_))
-                && !frames::is_working(engine.number)),
+        is_expected: is_at_limit || request.context.skips_if_busy,
     };
 
     LockError::Busy {

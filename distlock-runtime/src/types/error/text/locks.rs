@@ -60,7 +60,7 @@ pub(super) fn gave_up(
         times(attempts),
         brief(waited)
     )?;
-    if !hints.is_at_limit {
+    if !hints.is_expected {
         warn_of_deadlock(f, held)?;
     }
 
