@@ -21,16 +21,28 @@ mod cron {
 mod daily {
     use crate::fixture::*;
 
+    sample!("consume-a-queue-1");
     sample!("cron-jobs-3");
 
     mod database {
-        pub(super) async fn subscribers() -> anyhow::Result<[u64; 2]> {
-            Ok([1, 2])
+        pub(super) async fn subscribers() -> anyhow::Result<[u64; 3]> {
+            Ok([1, 2, 3])
         }
     }
 
     mod provider {
-        pub(super) async fn send_digest(user: u64, day: u64) -> anyhow::Result<()> {
+        use super::HandlerError;
+
+        /// Rejects user 3, and is unavailable for the first email to user 2.
+        pub(super) async fn send_digest(user: u64, day: u64) -> Result<(), HandlerError> {
+            if user == 3 {
+                return Err(HandlerError::Rejected("no such address".to_owned()));
+            }
+            if user == 2 && super::effects("outage").is_empty() {
+                super::record("outage");
+                return Err(HandlerError::Unavailable("connection refused".to_owned()));
+            }
+
             super::record(format!("digest {user} on day {day}"));
             super::seconds(5).await;
             Ok(())
@@ -47,7 +59,10 @@ mod daily {
             seconds(600).await;
         }
         seconds(2 * 86_400 + 600).await;
-        assert_eq!(effects("digest 2").len(), 3);
+        assert_eq!(
+            [effects("digest 1").len(), effects("digest 2").len()],
+            [3, 3]
+        );
     }
 }
 

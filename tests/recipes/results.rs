@@ -19,12 +19,18 @@ mod searchable_payments {
         Lock(#[from] LockError),
         #[error("the card was declined")]
         Declined,
+        #[error("the order has changed")]
+        TryAgain,
         #[error("the search failed")]
         Lookup,
     }
 
     mod shop {
         use super::{PayError, UNSEARCHABLE, effects, record, seconds};
+
+        pub(super) async fn check_order(_order: u64, cents: i64) -> Result<(), PayError> {
+            (cents > 0).then_some(()).ok_or(PayError::TryAgain)
+        }
 
         pub(super) async fn charge(order: u64, cents: i64, card: &str) -> Result<String, PayError> {
             if card == "declined" {

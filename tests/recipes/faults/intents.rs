@@ -9,6 +9,8 @@ use crate::scenario::{Call, Scenario};
 sample!("pay-in-the-browser-1");
 
 mod shop {
+    pub(super) use crate::provider::check_order;
+
     pub(super) async fn create_intent(order: i64, cents: i64) -> anyhow::Result<String> {
         let sql =
             "INSERT INTO provider_intents (reference, cents) VALUES ($1, $2) RETURNING id::text";
@@ -49,6 +51,7 @@ async fn new_intent() -> anyhow::Result<String> {
 #[tokio::test]
 async fn a_second_browser_tab_cannot_pay_for_an_order_that_is_already_paid() {
     with_tables(SETUP, async {
+        intent_for(42, 1500).await.unwrap_err();
         let first_tab = intent_for(42, 1200).await.unwrap();
         confirm(&first_tab, "declined").await.unwrap();
         assert_eq!(count("charges").await, 0);

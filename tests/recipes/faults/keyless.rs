@@ -19,6 +19,8 @@ pub(crate) enum PayError {
     Lock(#[from] LockError),
     #[error("the card was declined")]
     Declined,
+    #[error("the order has changed")]
+    TryAgain,
     #[error("the lookup failed")]
     Lookup,
     #[error(transparent)]
@@ -29,6 +31,7 @@ impl From<provider::PayError> for PayError {
     fn from(error: provider::PayError) -> PayError {
         match error {
             provider::PayError::Declined => PayError::Declined,
+            provider::PayError::TryAgain => PayError::TryAgain,
             other => PayError::Other(other),
         }
     }
@@ -36,6 +39,7 @@ impl From<provider::PayError> for PayError {
 
 mod shop {
     use super::{PayError, provider};
+    pub(super) use crate::provider::check_order;
 
     pub(super) async fn charge(order: u64, cents: i64, card: &str) -> Result<String, PayError> {
         Ok(provider::charge(&order.to_string(), cents, card, None).await?)
@@ -54,11 +58,16 @@ mod claim {
     sample!("if-you-cant-query-the-provider-1");
 
     mod shop {
+        pub(super) use crate::provider::check_order;
         use crate::provider::{self, PayError};
 
         pub(super) async fn charge(order: i64, cents: i64, card: &str) -> Result<String, PayError> {
             provider::charge(&order.to_string(), cents, card, None).await
         }
+    }
+
+    pub(super) async fn pay_old_price() -> Result<String, PayError> {
+        pay(42, 1500, "good".to_owned()).await
     }
 
     pub(super) async fn checkout(card: &str) -> Result<String, PayError> {
@@ -176,6 +185,18 @@ async fn an_order_can_be_claimed_and_paid_again_after_a_declined_card() {
     with_tables(CLAIMS, async {
         claim::checkout("declined").await.unwrap_err();
         assert_eq!(claim::checkout("good").await.unwrap(), "paid 1200 #1");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_outdated_price_is_not_charged_and_does_not_block_the_order() {
+    with_tables(CLAIMS, async {
+        pay(7, 1500, "good".to_owned()).await.unwrap_err();
+        claim::pay_old_price().await.unwrap_err();
+
+        assert_eq!(checkout(7, "good").await.unwrap(), "paid 1200 #1");
+        assert_eq!(claim::checkout("good").await.unwrap(), "paid 1200 #2");
     })
     .await;
 }

@@ -1,5 +1,6 @@
 //! The client for the mock provider in `provider.sql`.
 
+use std::future::{Ready, ready};
 use std::io;
 
 use axum::http::StatusCode;
@@ -67,4 +68,9 @@ pub(crate) async fn search(reference: &str, since: f64) -> anyhow::Result<Option
     let (is_down, receipt): (bool, _) = request.fetch_one(&pool()).await?;
     anyhow::ensure!(!is_down, "the search is down");
     Ok(receipt)
+}
+
+/// Checks an order, as the manual describes. Every order is open, and costs 1,200 cents.
+pub(crate) fn check_order(_order: impl Copy, cents: i64) -> Ready<Result<(), PayError>> {
+    ready((cents == 1200).then_some(()).ok_or(PayError::TryAgain))
 }

@@ -33,8 +33,10 @@ faults! {
     kill_during_emails: vouchers;
     kill: deposits;
     store_outage: vouchers, welcomes, deposits;
+    long_store_outage: vouchers, deposits;
     provider_outage: vouchers, welcomes;
     bad_messages: deposits;
+    panic: vouchers;
 }
 
 async fn duplicates(setup: Setup) {
@@ -91,16 +93,25 @@ async fn kill(setup: Setup) {
 }
 
 async fn store_outage(setup: Setup) {
+    stop_store_for(15, setup).await;
+}
+
+/// The outage lasts longer than the `ttl`, so every lock expires.
+async fn long_store_outage(setup: Setup) {
+    stop_store_for(45, setup).await;
+}
+
+async fn stop_store_for(seconds: u64, setup: Setup) {
     let _consumers = [setup.consumer().await, setup.consumer().await];
     setup.publish(0..100).await;
     setup.until_effects(15).await;
 
     setup.store.kill();
-    sleep(Duration::from_secs(15)).await;
+    sleep(Duration::from_secs(seconds)).await;
     setup.store.relaunch().await;
 
-    let tally = setup.tally("the store is down for 15 s", 100).await;
-    assert_eq!(tally, Tally::default());
+    let fault = format!("the store is down for {seconds} s");
+    assert_eq!(setup.tally(&fault, 100).await, Tally::default());
 }
 
 async fn provider_outage(setup: Setup) {
@@ -132,4 +143,15 @@ async fn bad_messages(setup: Setup) {
         ..Tally::default()
     };
     assert_eq!(setup.tally("three bad messages", 10).await, expected);
+}
+
+async fn panic(setup: Setup) {
+    let _consumer = setup.consumer().await;
+    setup.publish((0..10).chain([u64::MAX])).await;
+
+    let expected = Tally {
+        dead: vec![u64::MAX.to_string()],
+        ..Tally::default()
+    };
+    assert_eq!(setup.tally("a handler that panics", 10).await, expected);
 }

@@ -43,7 +43,7 @@ const fn booking(setup: &'static [&'static str]) -> Scenario {
 /// Waits until nobody else is holding the seat, and then buys it unless it has been sold.
 async fn book(buyer: i64) -> anyhow::Result<()> {
     loop {
-        match new_ticket(&locks(), &pool(), SEAT).await {
+        match new_ticket(locks(), pool(), SEAT.into()).await {
             Ok(ticket) => return check_out(buyer, ticket.as_ref()).await,
             Err(error) if is_busy(&error) => until_free().await,
             Err(error) if is_sold(&error) => return Ok(()),
@@ -82,7 +82,7 @@ fn is_sold(error: &anyhow::Error) -> bool {
 }
 
 async fn reserve() -> String {
-    new_ticket(&locks(), &pool(), SEAT)
+    new_ticket(locks(), pool(), SEAT.into())
         .await
         .unwrap()
         .to_string()
@@ -93,7 +93,7 @@ async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
     with_tables(&[SALES], async {
         let (locks, database, ticket) = (locks(), pool(), reserve().await);
         assert!(is_busy(
-            &new_ticket(&locks, &database, SEAT).await.unwrap_err()
+            &hold(&locks, &database, SEAT, 2, "form").await.unwrap_err()
         ));
 
         let buy = |buyer| confirm(&locks, &database, SEAT, buyer, &ticket);
@@ -101,7 +101,7 @@ async fn only_the_original_buyer_can_confirm_a_reservation_a_second_time() {
         buy(1).await.unwrap();
         assert!(is_sold(&buy(2).await.unwrap_err()));
         assert!(is_sold(
-            &new_ticket(&locks, &database, SEAT).await.unwrap_err()
+            &hold(&locks, &database, SEAT, 2, "form").await.unwrap_err()
         ));
     })
     .await;
@@ -127,10 +127,14 @@ async fn a_cancelled_ticket_does_not_affect_the_next_reservation() {
 async fn a_double_click_on_hold_or_extend_keeps_the_ticket() {
     with_tables(&[SALES], async {
         let (locks, database) = (locks(), pool());
-        let click = |buyer| hold(locks.clone(), pool(), "f1".into(), SEAT.into(), buyer);
+        let click = |buyer| hold(&locks, &database, SEAT, buyer, "form");
         let (first, second) = tokio::try_join!(click(1), click(1)).unwrap();
         assert_eq!(first, second);
-        click(2).await.unwrap_err();
+        let taken = click(2).await.unwrap_err();
+        assert!(
+            is_busy(&taken) && !taken.to_string().contains("deadlock"),
+            "{taken}"
+        );
 
         let click = || extend(&locks, SEAT, first.as_ref());
         tokio::try_join!(click(), click()).unwrap();
@@ -142,6 +146,20 @@ async fn a_double_click_on_hold_or_extend_keeps_the_ticket() {
             .run(sale)
             .await
             .unwrap();
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_old_form_does_not_return_the_ticket_of_a_cancelled_hold() {
+    with_tables(&[SALES], async {
+        let (locks, database) = (locks(), pool());
+        let click = |form| hold(&locks, &database, SEAT, 1, form);
+        let ticket = click("old").await.unwrap();
+        cancel(&locks, SEAT, ticket.as_ref()).await.unwrap();
+
+        assert!(is_spent(&click("old").await.unwrap_err()));
+        click("new").await.unwrap();
     })
     .await;
 }

@@ -44,6 +44,8 @@ mod provider {
     use super::{HandlerError, PROVIDER};
 
     pub(super) async fn send(user: u64, _subject: &str) -> Result<(), HandlerError> {
+        assert!(user != u64::MAX, "a bug in the handler");
+
         let connected = TcpStream::connect(PROVIDER.get().unwrap()).await;
         let mut stream = connected.map_err(|error| HandlerError::Unavailable(error.to_string()))?;
 

@@ -10,6 +10,8 @@ use crate::replica::pool;
 sample!("pay-in-the-browser-1");
 
 mod shop {
+    pub(super) use crate::provider::check_order;
+
     use super::{post, text};
 
     #[allow(clippy::unnecessary_wraps, reason = "the recipe expects a `Result`")]

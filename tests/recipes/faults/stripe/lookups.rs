@@ -18,6 +18,7 @@ const OUTAGE: Duration = Duration::from_secs(10);
 const LOOKUPS_PER_SECOND: usize = 25;
 
 mod shop {
+    pub(super) use crate::provider::check_order;
     use std::cell::RefCell;
 
     use super::{Instant, LOOKUPS_PER_SECOND, OUTAGE, PayError, client};

@@ -113,7 +113,7 @@ async fn respond(mut stream: UnixStream) -> io::Result<()> {
 async fn handle(request: &str) -> anyhow::Result<String> {
     let words: Vec<_> = request.split(' ').collect();
     match words[..] {
-        ["hold", seat] => Ok(new_ticket(&locks(), &pool(), seat).await?.to_string()),
+        ["hold", seat] => Ok(new_ticket(locks(), pool(), seat.into()).await?.to_string()),
         ["confirm", seat, buyer, ticket] => {
             confirm(&locks(), &pool(), seat, buyer.parse()?, ticket).await?;
             Ok(String::new())
