@@ -14,6 +14,7 @@ use distlock::store::{Acquired, Lock, LockMode, Renewed, Save, Store};
 use distlock::{LockError, LockManager};
 use fastrand::Rng;
 use futures_util::future::join_all;
+use harness::eventually::eventually;
 use harness::server::Server;
 
 use crate::fixture::{LONG, connect};
@@ -409,6 +410,31 @@ async fn batched_and_single_requests_agree_on_redis() {
         let header = text.lines().next().unwrap();
         assert!(monitor.count(&[header]).await > 0, "never sent: {header}");
     }
+}
+
+/// The random batches mix modes, which usually makes Redis resend their members one by one.
+#[tokio::test]
+async fn a_batch_of_permits_is_refused_on_redis_if_all_permits_are_taken() {
+    let server = Server::start().await;
+    let (store, monitor) = (connect(&server.url()).await.store(), server.monitor().await);
+    let keys: Vec<_> = (0..LANES).map(|lane| lane.to_string()).collect();
+    let ask = async |key: &String, caller: u8| {
+        let token = format!("{caller:08}-0000-4000-8000-000000000000");
+        let mut lock = Lock::new(key, &token, TIMES[0]);
+        (lock.mode, lock.timeout) = (LockMode::Permits(1), LONG);
+        acquire(&*store, &[lock]).await
+    };
+    for key in &keys {
+        assert!(ask(key, 1).await.starts_with("granted"));
+    }
+
+    eventually("a batch", async || {
+        for answer in join_all(keys.iter().map(|key| ask(key, 2))).await {
+            assert!(answer.starts_with("refused"), "{answer}");
+        }
+        monitor.count(&["Many callers may share one lock"]).await > 0
+    })
+    .await;
 }
 
 #[cfg(feature = "postgres")]
