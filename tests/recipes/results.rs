@@ -139,7 +139,7 @@ mod replays {
     }
 }
 
-/// Tests the advice in `basic-locking.md` for a list of keys whose order can change.
+/// Tests the advice in `reservations.md` for a list of keys whose order can change.
 mod list_of_keys {
     use distlock::{LockError, distributed_lock};
 
