@@ -123,7 +123,7 @@ mod replays {
 
     sample!("idempotency-1");
 
-    #[distlock::once(key = "ticket:<id>")]
+    #[distlock::once(key = "draw:<id>")]
     async fn draw(id: u64) -> Result<usize, LockError> {
         record("draw");
         Ok(effects("draw").len())
@@ -132,7 +132,7 @@ mod replays {
     #[tokio::test(start_paused = true)]
     async fn a_caller_can_tell_whether_a_result_was_replayed_and_when_it_expires() {
         let (_, locks) = start().await;
-        for expected in ["ticket 1, replayed: false", "ticket 1, replayed: true"] {
+        for expected in ["number 1, replayed: false", "number 1, replayed: true"] {
             assert_eq!(locks.scope(describe(7)).await.unwrap(), expected);
         }
         assert!(expiry(&locks, 7).await.unwrap() > Some(SystemTime::now()));
