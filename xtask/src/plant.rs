@@ -94,7 +94,8 @@ fn faults() -> Result<Vec<Fault>, String> {
 }
 
 /// Runs a test as the gate does, and checks that it has the expected outcome. A build error, an
-/// ignored test or a missing test matches neither `ok` nor `FAILED`.
+/// ignored test or a missing test matches neither `ok` nor `FAILED`. The exception is a test of the
+/// recursion limit, whose program stops compiling if it exceeds the default limit.
 fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let (target, test) = selection
         .rsplit_once(' ')
@@ -102,7 +103,9 @@ fn expect(copy: &Path, selection: &str, outcome: &str) -> Result<(), String> {
     let variables = "CARGO_INCREMENTAL=1 BEHAVIOR_SAMPLE=true";
     let line = format!("{variables} cargo test {target} -- --exact {test}");
     let (_, output) = captured(&mut copy::command_in(copy, &line))?;
-    if output.contains(&format!("test {test} ... {outcome}")) {
+
+    let overflows = test.contains("recursion_limit") && output.contains("error[E0275]");
+    if output.contains(&format!("test {test} ... {outcome}")) || overflows && outcome == "FAILED" {
         Ok(())
     } else {
         Err(format!("{output}\nexpected `{outcome}` from {test}"))

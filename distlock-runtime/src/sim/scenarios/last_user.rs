@@ -194,6 +194,26 @@ fn a_panic_during_the_hand_over_after_a_save_does_not_release_the_next_callers_l
 }
 
 #[test]
+fn a_panic_during_a_hand_over_does_not_release_the_next_callers_lock() {
+    let _subscriber = PanicsOn("handed over").install();
+    with_slow_store(async |locks, store| {
+        let request = || locks.lock("k").wait(ms(60_000));
+        let first = request().acquire().await.unwrap();
+        let token = first.lease().token().to_owned();
+        let mut next = pin!(request().acquire());
+        assert!(next.as_mut().now_or_never().is_none());
+
+        let released = std::panic::AssertUnwindSafe(first.release()).catch_unwind();
+        assert!(released.await.is_err(), "the subscriber didn't panic");
+        let next = next.await.unwrap();
+        assert_eq!(token, next.lease().token());
+
+        sleep(ms(1_000)).await;
+        assert!(is_held_by(&store, next.lease()).await);
+    });
+}
+
+#[test]
 fn a_save_is_retried_after_the_subscriber_panics() {
     let _subscriber = PanicsOn("could not be saved").install();
     with_slow_store(async |locks, store| {

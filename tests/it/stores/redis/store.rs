@@ -344,16 +344,15 @@ async fn acquire_and_poll_late(is_batched: bool, timeout: Duration) -> Result<()
 /// too late to use. A release that overtakes the retry finds the lock held, but the retry will
 /// still set it again.
 #[tokio::test]
-#[ignore = "races a clock"]
 async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
-    let (server, link, manager) = proxied_fail_fast().await;
+    let (server, link, manager) = proxied().await;
     let (store, mut retry) = (manager.store(), lock("k", OURS));
     granted(&*store, retry).await;
     retry.asked_before = true;
     // Load the script that a retry uses, so that the delayed request can run.
     granted(&*store, retry).await;
 
-    link.arm("{k}", 0, Trip::Late(TIMEOUT));
+    link.arm("{k}", 0, Trip::Hold(Way::Requests));
     tokio::select! {
         () = granted(&*store, retry) => {}
         () = link.tripped(1) => {}
@@ -363,12 +362,14 @@ async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
     let release = move || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
         let runtime = builder.enable_all().build().unwrap();
-        runtime.block_on(released(&*store, &[retry]));
+        runtime.block_on(released(&*store, &[retry]))[0]
     };
-    tokio::task::spawn_blocking(release).await.unwrap();
-
-    link.delivered().await;
+    let release = tokio::task::spawn_blocking(release);
     until_empty(&server).await;
+
+    link.pass();
+    assert!(release.await.unwrap().settled);
+    assert_eq!(server.dbsize().await, 0);
 }
 
 /// While a runtime is idle, its connection neither reads replies nor enforces timeouts. A release
