@@ -980,7 +980,7 @@ WITH seen AS (
         AND c.token = $3
         AND c.state = 'left')
 ), changed AS (
-    UPDATE "public".distlock_locks l SET token = $3, owner = $4, expires = clock_timestamp() + $5 * interval '1 ms', fence = "public".distlock_fence(l.fence)
+    UPDATE "public".distlock_locks l SET token = $3, owner = $4, fence = "public".distlock_fence(l.fence), expires = greatest(clock_timestamp() + $5 * interval '1 ms', CASE WHEN l.token = $3 THEN l.expires END)
     WHERE l.key = $1
     AND l.xmin = (TABLE seen)
     AND l.token IN ($2, $3)
