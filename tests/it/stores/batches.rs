@@ -420,8 +420,8 @@ async fn a_batch_of_permits_is_refused_on_redis_if_all_permits_are_taken() {
     let keys: Vec<_> = (0..LANES).map(|lane| lane.to_string()).collect();
     let ask = async |key: &String, caller: u8| {
         let token = format!("{caller:08}-0000-4000-8000-000000000000");
-        let mut lock = Lock::new(key, &token, TIMES[0]);
-        (lock.mode, lock.timeout) = (LockMode::Permits(1), LONG);
+        let mut lock = Lock::new(key, &token, LONG);
+        (lock.mode, lock.ttl, lock.timeout) = (LockMode::Permits(1), TIMES[0], LONG);
         acquire(&*store, &[lock]).await
     };
     for key in &keys {

@@ -71,4 +71,8 @@ pub(super) const ALLOWED: &[(&str, &str)] = &[
         "tests/it/stores/redis/store.rs a_release_does_not_wait_for_a_silent_connection",
         "the requests that must succeed have their own long timeout, or are retried",
     ),
+    (
+        "tests/it/stores/redis/store.rs a_late_retry_of_a_granted_request_leaves_no_lock",
+        "a planted fault needs it, and it also passes if the retry arrives before the release",
+    ),
 ];

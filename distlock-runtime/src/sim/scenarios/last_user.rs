@@ -203,7 +203,7 @@ fn a_panic_during_a_hand_over_does_not_release_the_next_callers_lock() {
         let mut next = pin!(request().acquire());
         assert!(next.as_mut().now_or_never().is_none());
 
-        let released = std::panic::AssertUnwindSafe(first.release()).catch_unwind();
+        let released = AssertUnwindSafe(first.release()).catch_unwind();
         assert!(released.await.is_err(), "the subscriber didn't panic");
         let next = next.await.unwrap();
         assert_eq!(token, next.lease().token());

@@ -352,7 +352,7 @@ async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
     // Load the script that a retry uses, so that the delayed request can run.
     granted(&*store, retry).await;
 
-    link.arm("{k}", 0, Trip::Hold(Way::Requests));
+    link.arm("{k}", 0, Trip::Late(Duration::from_secs(2)));
     tokio::select! {
         () = granted(&*store, retry) => {}
         () = link.tripped(1) => {}
@@ -364,11 +364,9 @@ async fn a_late_retry_of_a_granted_request_leaves_no_lock() {
         let runtime = builder.enable_all().build().unwrap();
         runtime.block_on(released(&*store, &[retry]))[0]
     };
-    let release = tokio::task::spawn_blocking(release);
-    until_empty(&server).await;
+    assert!(tokio::task::spawn_blocking(release).await.unwrap().settled);
 
-    link.pass();
-    assert!(release.await.unwrap().settled);
+    link.delivered().await;
     assert_eq!(server.dbsize().await, 0);
 }
 
