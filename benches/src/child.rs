@@ -97,6 +97,8 @@ pub(crate) struct Setting {
     pub(crate) tls: bool,
     /// Whether the contender uses PostgreSQL.
     pub(crate) database: bool,
+    /// How much longer each of PostgreSQL's flushes takes than the disk needs.
+    pub(crate) flush_delay: Duration,
     /// The network latency to add in each direction.
     pub(crate) delay: Option<Duration>,
     /// The number of additional processes that run the same contender.
@@ -133,7 +135,10 @@ impl Child {
                 None => server.tls_url.as_ref().unwrap_or(&server.url).clone(),
             });
         }
-        let database = setting.database.then(Database::start).transpose()?;
+        let database = setting
+            .database
+            .then(|| Database::start(setting.flush_delay))
+            .transpose()?;
         urls.extend(database.iter().map(|database| match setting.delay {
             Some(delay) => database.url_with(Effect::Delay(delay)),
             None => database.url(),

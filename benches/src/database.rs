@@ -1,5 +1,7 @@
 //! A PostgreSQL server that is stopped when this program exits.
 
+use std::time::Duration;
+
 use harness::postgres::Postgres;
 use harness::runtime::runtime;
 
@@ -16,9 +18,14 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn start() -> Result<Database, Failure> {
-        // Turn on `fsync`, so that each commit waits for the disk as it does in production.
-        let server = runtime().block_on(Postgres::options().setting("fsync", "on").start());
+    pub(crate) fn start(flush_delay: Duration) -> Result<Database, Failure> {
+        // Turn on `fsync`, so that each commit waits for the disk as it does in production. Without
+        // `commit_siblings`, the server sleeps for `commit_delay` before every commit's flush.
+        let options = Postgres::options()
+            .setting("fsync", "on")
+            .setting("commit_siblings", "0")
+            .setting("commit_delay", &flush_delay.as_micros().to_string());
+        let server = runtime().block_on(options.start());
         let process = number(&server, POSTMASTER)?;
         Ok(Database { server, process })
     }

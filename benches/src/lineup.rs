@@ -58,6 +58,26 @@ const BY_HAND: &[Contender] = &[
         },
     ),
     Contender::new(
+        "hand-written, a mutex and polling every 1 ms",
+        &[Contended, Transfers],
+        |urls| {
+            serve(PollingByHand::with_mutex(
+                &urls[0],
+                Duration::from_millis(1),
+            ));
+        },
+    ),
+    Contender::new(
+        "hand-written, a mutex and polling every 5 ms",
+        &[Contended, Transfers],
+        |urls| {
+            serve(PollingByHand::with_mutex(
+                &urls[0],
+                Duration::from_millis(5),
+            ));
+        },
+    ),
+    Contender::new(
         "hand-written, advisory locks",
         &[PostgresContended, PostgresTransfers],
         |urls| {

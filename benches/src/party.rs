@@ -6,31 +6,27 @@
 //! | line | answer |
 //! |---|---|
 //! | `calls <tasks> <calls>` | total ns for all tasks to make `calls` calls each, and p99 in µs |
-//! | `turns <tasks> <milliseconds> <key> [<prefix of a second key>]` | each waiting time in µs, negated if it ended after the round |
+//! | `turns <tasks> <tasks on other locks> <milliseconds> <keys per call> <hot key>` | each waiting time in µs, negated if it ended after the round |
 //! | `hold <count>` | the number of locks that are now held |
 //! | `cpu` | the CPU time used so far, in seconds |
 //! | `drop` | an empty line, once all locks are released |
 //!
 //! If a command fails, the answer is `can't: <reason>`.
 
+mod contest;
+
 use std::io::{BufRead, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_timer::Delay;
-use futures_util::future::join_all;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tracing::{Instrument, info_span};
 
+use self::contest::Contest;
 use crate::peers::{Calls, Peer, Stay};
 use crate::statistics::{quantile, sorted};
-
-/// How long a task holds the lock, and how long it pauses before acquiring it again.
-const SECTION: Duration = Duration::from_millis(1);
 
 /// Connects, and then answers commands until standard input is closed.
 pub(crate) fn serve<P: Peer>(connect: impl Future<Output = P>) {
@@ -87,14 +83,20 @@ impl<P: Peer> Party<P> {
                     quantile(&sorted(latencies.concat()), 0.99).unwrap_or(f64::NAN)
                 )
             }
-            ["turns", tasks, millis, hot, other @ ..] => {
-                let contest = Arc::new(Contest {
-                    hot: (*hot).to_owned(),
-                    other: other.first().copied().map(str::to_owned),
-                    is_taken: AtomicBool::new(false),
-                    end: Instant::now() + Duration::from_millis(number(millis) as u64),
-                });
-                let waits = self.each(number(tasks), |peer, _| turns(peer, contest.clone()))?;
+            ["turns", tasks, others, millis, keys, hot] => {
+                let length = Duration::from_millis(number(millis) as u64);
+                let contest = Contest::new(hot, number(keys) == 2, length);
+                let contenders = number(tasks);
+                let waits = self.each(contenders + number(others), |peer, task| {
+                    let contest = contest.clone();
+                    async move {
+                        if task < contenders {
+                            return contest.take_turns(peer).await;
+                        }
+                        contest.use_other_locks(peer).await;
+                        Vec::new()
+                    }
+                })?;
                 waits
                     .concat()
                     .iter()
@@ -166,49 +168,6 @@ impl<P: Peer> Party<P> {
         });
         self.holding = Some((end, holders));
         stay.held().to_string()
-    }
-}
-
-/// The state shared by the tasks that compete for a hot key in one round.
-struct Contest {
-    hot: String,
-    /// The prefix of the second key, if there is one. Each acquisition uses a new second key.
-    other: Option<String>,
-    /// Whether a task in this process holds the hot key.
-    is_taken: AtomicBool,
-    end: Instant,
-}
-
-/// Acquires the contended key repeatedly, and returns the waiting time of each acquisition.
-///
-/// The last wait isn't cancelled when the round ends, so that it is measured in full.
-async fn turns<P: Peer>(peer: P, contest: Arc<Contest>) -> Vec<f64> {
-    let mut waits = Vec::new();
-    loop {
-        let asked = Instant::now();
-        let held = match &contest.other {
-            Some(prefix) => {
-                let other = format!("{prefix}:{}", fastrand::u64(..));
-                peer.acquire_pair(&contest.hot, &other).await
-            }
-            None => vec![peer.acquire(&contest.hot).await],
-        };
-        let waited = asked.elapsed().as_secs_f64() * 1e6;
-        let is_in_time = Instant::now() < contest.end;
-        waits.push(if is_in_time { waited } else { -waited });
-
-        // Check mutual exclusion, because a broken lock that allows two holders would otherwise
-        // appear to be the fastest.
-        let was_taken = contest.is_taken.swap(true, Ordering::SeqCst);
-        assert!(!was_taken, "two have the lock");
-        Delay::new(SECTION).await;
-        contest.is_taken.store(false, Ordering::SeqCst);
-        join_all(held.into_iter().map(P::release)).await;
-
-        Delay::new(SECTION).await;
-        if Instant::now() >= contest.end {
-            return waits;
-        }
     }
 }
 
