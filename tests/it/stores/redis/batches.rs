@@ -1,6 +1,7 @@
 //! Tests that concurrent calls are batched into one Redis script. To make the calls land in the
 //! same batch, each test polls them all from one task.
 
+use distlock::store::{Acquired, Lock};
 use futures_util::future::try_join_all;
 
 use super::waiter_flag::until_flagged;
@@ -229,4 +230,24 @@ async fn a_batched_call_needs_only_one_command_if_it_finds_a_saved_result_or_a_h
     for key in ["paid", "held"] {
         assert_eq!(commands_for(&monitor, key).await.len(), 1, "{key}");
     }
+}
+
+/// The request that merges a waiter's keys names locks that the waiter already holds. The batch
+/// script would refuse it, and the full script would then cost another round trip.
+#[tokio::test]
+async fn a_busy_process_does_not_batch_the_merge_of_a_waiters_keys() {
+    let server = Server::start().await;
+    let manager = connect(&server.url()).await;
+    let store = manager.store();
+    let mut locks = ["hot", "other"].map(|key| Lock::new(key, key, FOREVER));
+    store.acquire(&locks).await.unwrap();
+
+    for lock in &mut locks {
+        lock.asked_before = true;
+    }
+    let monitor = server.monitor().await;
+    let (_busy, merged) = tokio::join!(biased; pay(&manager, "order", 1), store.acquire(&locks));
+
+    assert!(matches!(merged, Ok(Acquired::Granted(_))), "{merged:?}");
+    assert_eq!(commands_for(&monitor, "hot").await.len(), 1);
 }

@@ -146,9 +146,11 @@ fn acquire(lock: &Lock<'_>, mark: Option<&MarkChange>, identity: &Identity) -> O
 }
 
 fn acquire_all(first: &Lock<'_>, locks: &[Lock<'_>], identity: &Identity) -> Option<Member> {
-    // The batch script doesn't look for a saved result, or reserve the locks for a retry.
+    // The batch script doesn't look for a saved result, reserve the locks for a retry, or recognize
+    // locks that the caller already holds.
     let has_result = locks.iter().any(|lock| lock.idempotent);
-    if first.mode.is_shared() || first.fenced || has_result || pause(first) > 0 {
+    let is_plain = !first.mode.is_shared() && !first.fenced && !first.asked_before;
+    if !is_plain || has_result || pause(first) > 0 {
         return None;
     }
 
