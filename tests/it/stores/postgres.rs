@@ -3,6 +3,8 @@
 mod batches;
 mod callers_transaction;
 pub(crate) mod connecting;
+mod contention;
+mod fast_paths;
 mod faults;
 mod idle;
 mod late;
@@ -19,6 +21,7 @@ mod shares;
 mod silence;
 mod tickets;
 mod transactions;
+mod unflushed;
 mod upkeep;
 
 use distlock::{FencingToken, LockManager};

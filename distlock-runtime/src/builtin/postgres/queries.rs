@@ -39,7 +39,7 @@ const ACQUIRE_COLUMNS: &str = "key text, token text, owner text, ttl bigint, ide
 const RELEASE_COLUMNS: &str = "key text, token text, result text, keep bigint, unanswered boolean";
 
 /// The number of queries that a connection may prepare.
-pub(crate) const PREPARED: usize = 30;
+pub(crate) const PREPARED: usize = 31;
 
 /// The values for the parameters of a query.
 pub(crate) type Values<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -132,6 +132,10 @@ pub(crate) struct Queries {
     /// Like `ask`, with a fast path for a single reader or permit. Requests for this query and for
     /// `ask` go into the same batches.
     pub(crate) ask_share: Query,
+    /// Like `ask`, with a fast path for joining a queue of exclusive waiters.
+    pub(crate) join: Query,
+    /// Like `ask`, with a fast path for an exclusive waiter whose turn has come.
+    pub(crate) claim: Query,
     /// Reads the time left on a lock's lease. A standby for a leader or a job uses this query to
     /// poll the lock.
     pub(crate) busy_for: Query,
@@ -140,8 +144,6 @@ pub(crate) struct Queries {
     pub(crate) renew_saving: Query,
     /// Releases one exclusive lock without a result.
     pub(crate) release: Query,
-    /// Like `release`, but faster if the lock has no waiters, and slower if it does.
-    pub(crate) release_plain: Query,
     /// Releases one lock, and saves its result. These requests are batched separately from plain
     /// releases, which don't have to wait for a flush to disk.
     pub(crate) release_saving: Query,
@@ -188,7 +190,6 @@ impl Queries {
         let unprepared = |sql, types| Query::new(sql, schema, types);
         let ask = builder.ask();
         let acquire = builder.acquire();
-        let release = builder.release("SELECT <release>", include_str!("sql/batch_release.sql"));
 
         Queries {
             acquire_plain: builder.plain(include_str!("sql/acquire_plain.sql"), &acquire),
@@ -198,14 +199,15 @@ impl Queries {
                 batched: ask.batched.clone(),
                 ..builder.prepared(include_str!("sql/ask_share.sql"), ASK)
             },
+            join: builder.plain(include_str!("sql/join.sql"), &ask),
+            claim: builder.plain(include_str!("sql/claim.sql"), &ask),
             ask,
             renew: builder.prepared(
                 include_str!("sql/renew.sql"),
                 &[TEXTS, TEXTS, NUMBERS, FLAG],
             ),
             renew_saving: builder.renew_saving(),
-            release_plain: builder.plain(include_str!("sql/release_plain.sql"), &release),
-            release,
+            release: builder.release_exclusive(),
             release_saving: builder.release_saving(),
             release_unmarking: builder.release_unmarking(),
             release_share: builder.release(
@@ -304,6 +306,16 @@ impl Builder<'_> {
         }
     }
 
+    fn release_exclusive(&mut self) -> Query {
+        let call = "SELECT <release> WHERE <without_flush>";
+        let call = with_release(call, &ReleaseArguments::PARAMETERS);
+        let sql = include_str!("sql/release_plain.sql");
+        Query {
+            pooler_text: Some(expand_sql(&call, self.schema)),
+            ..self.release(sql, include_str!("sql/batch_release.sql"))
+        }
+    }
+
     fn release_saving(&mut self) -> Query {
         let batch = "SELECT <release>, ordinality FROM (<members>) m";
         self.release("SELECT <release>", batch).saving()
@@ -338,7 +350,7 @@ impl Builder<'_> {
         // when it reads the rows.
         let template = "SELECT held FROM (SELECT l.index, <release> held \
                         FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index) \
-                        ORDER BY l.key) released ORDER BY index";
+                        ORDER BY l.key) released WHERE (SELECT <without_flush>) ORDER BY index";
         let arguments = ReleaseArguments {
             key: "l.key",
             token: "l.token",
@@ -400,11 +412,10 @@ impl Builder<'_> {
 
     /// Builds a variant of `query` that tries plain SQL before falling back to the SQL function.
     fn plain(&mut self, sql: &str, query: &Query) -> Query {
-        let sql = with_release(sql, &ReleaseArguments::PARAMETERS);
         Query {
             pooler_text: Some(query.text.clone()),
             batched: query.batched.clone(),
-            ..self.prepared(&sql, query.types)
+            ..self.prepared(sql, query.types)
         }
     }
 

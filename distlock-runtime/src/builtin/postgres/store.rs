@@ -14,11 +14,13 @@ mod requests;
 use std::fmt;
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join5};
 use futures_util::{FutureExt, TryFutureExt};
 
+use self::queue::Queue;
 use super::PostgresStore;
 use super::background::notifications::subscribe;
 use super::pooling::batch::MAX_BATCH_LEN;
@@ -126,8 +128,14 @@ impl Store for PostgresStore {
 
         Some(boxed(async move {
             let waiter = self.transaction_watch.waiter(&lock);
+            let has_joined = AtomicBool::new(false);
             let ask = || {
-                boxed(self.ask(from_ref(&lock), /* waits */ true)).inspect_ok(|reply| {
+                let queue = if has_joined.swap(true, Ordering::Relaxed) {
+                    Queue::Stay
+                } else {
+                    Queue::Join
+                };
+                boxed(self.ask(from_ref(&lock), queue)).inspect_ok(|reply| {
                     // If the holder's lease has expired but we are still refused, an open
                     // transaction must be holding the lock.
                     if let waiters::AcquireReply::Refused { refusal, .. } = reply

@@ -71,12 +71,6 @@ impl Wakeups {
         }
     }
 
-    /// Returns whether any caller has waited in the last few seconds.
-    #[cfg(feature = "postgres")]
-    pub(crate) fn is_needed(&self) -> bool {
-        self.needed.load(Ordering::Relaxed)
-    }
-
     /// Stops the subscription, without logging a warning, until the next waiter needs it. Returns
     /// `false` if there are still waiters.
     pub(crate) fn pause(&self) -> bool {

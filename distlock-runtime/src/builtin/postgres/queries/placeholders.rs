@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `<select>` | the end of `sql/batch_acquire.sql` | [`fill`] |
 //! | `<release>` | the release of one lock | [`with_release`] |
+//! | `<without_flush>` | a true condition that makes the commit asynchronous | [`with_release`] |
 //! | `<members>` | a query with a row for each request | [`for_batch`], or [`fill`] for one request |
 //! | `<alias>` | the name of that table, and maybe of its columns | [`fill`] |
 //! | `<answer>`, `<result>` | lists of columns | [`with_answer`] |
@@ -44,7 +45,14 @@ impl ReleaseArguments {
     };
 }
 
-/// Expands `<release>` to an expression that releases a lock, whether it is revoked or not.
+/// Lets a release commit without waiting for the disk or a standby, unless it saves a result.
+///
+/// The next grant flushes the log, which includes the release. If a crash or a failover comes
+/// before that, the release may be undone, and the lock is freed when its lease expires.
+const WITHOUT_FLUSH: &str = "set_config('synchronous_commit', 'off', true) IS NOT NULL";
+
+/// Expands `<release>` to an expression that releases a lock, whether it is revoked or not. Also
+/// expands `<without_flush>`.
 pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
     let ReleaseArguments {
         key,
@@ -61,7 +69,11 @@ pub(super) fn with_release(sql: &str, arguments: &ReleaseArguments) -> String {
          THEN true \
          ELSE public.distlock_release({key}, {token} || '.revoked', {result}, {keep}, false) END"
     );
-    fill(sql, "<release>", &release)
+    fill(
+        &fill(sql, "<release>", &release),
+        "<without_flush>",
+        WITHOUT_FLUSH,
+    )
 }
 
 /// Expands the statement for a batch. In the statement, `$1` is a JSON array of the members, and

@@ -162,52 +162,225 @@ AND ordinality = ANY (ARRAY(
     )) AS is_marked
 FROM answers;
 
--- release_plain
--- Parameters: text, text, text, int8, bool. Prepared.
-WITH ended AS (
-    UPDATE "public".distlock_locks SET expires = '-infinity'
-    WHERE key = $1
-    AND token = $2
-    AND expires > clock_timestamp()
-    AND CASE WHEN NOT has_callers THEN NOT $5 END
-    RETURNING set_config('synchronous_commit', 'off', true) IS NOT NULL
+-- join
+-- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
+WITH queue AS (
+    SELECT max(c.place) AS last_place, (array_agg(c.owner
+            ORDER BY c.place))[1] AS first_owner, min(c.expires) AS expires
+    FROM "public".distlock_callers c
+    WHERE c.key = $1[1] HAVING bool_and(c.state = 'waits'
+        AND c.mode = 0
+        AND c.expires > clock_timestamp())
+), locked AS (
+    SELECT l.owner, l.expires
+    FROM "public".distlock_locks l
+    WHERE l.key = $1[1]
+    AND l.token <> $2[1]
+    AND right(l.token, 8) <> '.revoked'
+    AND l.xmin = (SELECT seen.xmin
+        FROM "public".distlock_locks seen
+        WHERE seen.key = $1[1]) FOR NO KEY UPDATE
+), joined AS (
+    INSERT INTO "public".distlock_callers
+    SELECT $1[1], $2[1], $3, 0, 'waits', "public".distlock_fence(last_place), clock_timestamp() + $8 * interval '1 ms'
+    FROM queue, locked
+    ON CONFLICT DO NOTHING
+    RETURNING set_config('synchronous_commit', 'off', true)
 )
-SELECT coalesce((TABLE ended), CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
-    ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END);
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)
+WHERE NOT EXISTS (TABLE joined)
+UNION ALL
+SELECT NULL, NULL, 1, CASE WHEN l.expires > now() THEN l.owner
+ELSE first_owner || ', which waits for it' END, ceil(date_part('epoch', CASE WHEN l.expires > now() THEN l.expires
+        ELSE queue.expires END - now()) * 1000)::bigint, false, NULL, NULL
+FROM joined, queue, locked l;
 
--- release_plain, behind a pooler
-SELECT CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
-ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END;
+-- join, behind a pooler
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8);
 
--- release_plain, for a batch
+-- join, for a batch
 -- Parameters: text, int8. Prepared.
 WITH members AS (
     SELECT *
-    FROM ROWS FROM (json_to_recordset($1::json) AS (key text, token text, result text, keep bigint, unanswered boolean)) WITH ORDINALITY member
+    FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
     ORDER BY 1, ordinality
-), ended AS (
-    UPDATE "public".distlock_locks SET expires = '-infinity'
-    WHERE ctid = ANY (ARRAY(
-            SELECT l.ctid
-            FROM members m, LATERAL (
-                SELECT l.ctid, l.token, l.expires, l.has_callers
-                FROM "public".distlock_locks l
-                WHERE l.key = m.key OFFSET 0 FOR NO KEY UPDATE
-            ) l
-            WHERE CASE WHEN NOT m.unanswered THEN l.token = m.token
-            AND l.expires > clock_timestamp()
-            AND NOT l.has_callers END))
+), shares AS (
+    SELECT m.keys[1] AS key, m.*
+    FROM (
+        SELECT *, row_number() OVER (by_key
+            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+        FROM members
+        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
+    ) m, LATERAL (
+        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
+        FROM "public".distlock_callers c
+        WHERE c.key = m.keys[1]
+    ) holders
+    WHERE m.same_mode
+    AND holders.has_others IS NOT TRUE
+    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+), claimed AS (
+    INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
+    SELECT key, key IN (SELECT key
+        FROM shares), "public".distlock_fence(0)
+    FROM (SELECT DISTINCT unnest(keys) AS key
+        FROM members) asked
+    ORDER BY key
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    WHERE excluded.has_callers
+    AND l.token = ''
+    AND l.ctid = (SELECT seen.ctid
+        FROM "public".distlock_locks seen
+        WHERE seen.key = l.key)
+    RETURNING key
+), granted AS (
+    INSERT INTO "public".distlock_callers
+    SELECT key, tokens[1], owner, mode, 'holds', 0, clock_timestamp() + ttl * interval '1 ms'
+    FROM shares
+    WHERE (key IN (SELECT key
+            FROM claimed)) IS TRUE
+    ON CONFLICT DO NOTHING
     RETURNING key, token
 )
-SELECT CASE WHEN NOT unanswered
-AND (key, token) IN (SELECT *
-    FROM ended) THEN true
-ELSE CASE WHEN "public".distlock_release(key, token, result, keep, unanswered) THEN true
-ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) END END, ordinality
-FROM members
-WHERE (SELECT count(*)
-    FROM ended) >= 0
-AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL;
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = m.keys[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
+FROM (
+    SELECT *, is_plain_share
+    AND (keys[1], tokens[1]) IN (SELECT *
+        FROM granted) AS is_granted
+    FROM members
+    WHERE (SELECT count(*)
+        FROM claimed) + (SELECT count(*)
+        FROM granted) >= 0 OFFSET 0
+) m
+LEFT JOIN LATERAL (
+    SELECT *
+    FROM "public".distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl, m.idempotent, m.waits, m.patience)
+    WHERE NOT m.is_granted OFFSET 0
+) answer (new_fence)
+ON true, LATERAL (SELECT CASE WHEN m.is_granted THEN 0
+    ELSE new_fence END AS fence) f;
+
+-- claim
+-- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
+WITH claimed AS (
+    UPDATE "public".distlock_locks l SET token = $2[1], owner = $3, expires = clock_timestamp() + $5 * interval '1 ms', fence = "public".distlock_fence(l.fence)
+    WHERE l.ctid = (
+        SELECT free.ctid
+        FROM "public".distlock_locks free
+        WHERE free.key = $1[1]
+        AND free.expires <= clock_timestamp()
+        AND (
+            SELECT count(*) > 1
+            AND bool_and(c.state = 'waits'
+                AND c.expires > clock_timestamp())
+            AND min(c.place) = min(c.place) FILTER (WHERE c.token = $2[1])
+            FROM "public".distlock_callers c
+            WHERE c.key = $1[1]) FOR UPDATE SKIP LOCKED)
+    RETURNING l.fence
+), dequeued AS (
+    DELETE FROM "public".distlock_callers
+    WHERE key = $1[1]
+    AND token = $2[1]
+    AND EXISTS (TABLE claimed)
+)
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8)
+WHERE NOT EXISTS (TABLE claimed)
+UNION ALL
+SELECT fence, true, NULL, NULL, NULL, NULL, NULL, NULL
+FROM claimed;
+
+-- claim, behind a pooler
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = $1[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= 8192 THEN result END AS result, octet_length(result) AS result_bytes
+FROM "public".distlock_acquire_or_queue($1, $2, $3, $4, $5, $6, $7, $8);
+
+-- claim, for a batch
+-- Parameters: text, int8. Prepared.
+WITH members AS (
+    SELECT *
+    FROM ROWS FROM (json_to_recordset($1::json) AS (keys text[], tokens text[], owner text, mode integer, ttl bigint, idempotent text[], waits boolean, patience bigint, is_plain_share boolean)) WITH ORDINALITY member
+    ORDER BY 1, ordinality
+), shares AS (
+    SELECT m.keys[1] AS key, m.*
+    FROM (
+        SELECT *, row_number() OVER (by_key
+            ORDER BY ordinality) AS number, min(mode) OVER by_key = max(mode) OVER by_key AS same_mode
+        FROM members
+        WHERE is_plain_share WINDOW by_key AS (PARTITION BY keys)
+    ) m, LATERAL (
+        SELECT count(*), bool_or(c.state <> 'holds' OR c.mode <> m.mode OR c.token = m.tokens[1]) AS has_others
+        FROM "public".distlock_callers c
+        WHERE c.key = m.keys[1]
+    ) holders
+    WHERE m.same_mode
+    AND holders.has_others IS NOT TRUE
+    AND (m.mode = -1 OR holders.count + m.number <= m.mode)
+), claimed AS (
+    INSERT INTO "public".distlock_locks AS l (key, has_callers, fence)
+    SELECT key, key IN (SELECT key
+        FROM shares), "public".distlock_fence(0)
+    FROM (SELECT DISTINCT unnest(keys) AS key
+        FROM members) asked
+    ORDER BY key
+    ON CONFLICT (key) DO UPDATE SET has_callers = true, fence = "public".distlock_fence(l.fence)
+    WHERE excluded.has_callers
+    AND l.token = ''
+    AND l.ctid = (SELECT seen.ctid
+        FROM "public".distlock_locks seen
+        WHERE seen.key = l.key)
+    RETURNING key
+), granted AS (
+    INSERT INTO "public".distlock_callers
+    SELECT key, tokens[1], owner, mode, 'holds', 0, clock_timestamp() + ttl * interval '1 ms'
+    FROM shares
+    WHERE (key IN (SELECT key
+            FROM claimed)) IS TRUE
+    ON CONFLICT DO NOTHING
+    RETURNING key, token
+)
+SELECT fence, contended, refused, CASE WHEN holder IS NOT NULL THEN holder || coalesce((SELECT ', whose lock was revoked'
+        FROM "public".distlock_locks r
+        WHERE r.key = m.keys[refused]
+        AND right(r.token, 8) = '.revoked'
+        AND r.expires > now()), '') END AS holder, remaining, is_first, CASE WHEN octet_length(result) <= $2 THEN result END AS result, octet_length(result) AS result_bytes, m.ordinality, set_config('synchronous_commit', NULL, true)
+FROM (
+    SELECT *, is_plain_share
+    AND (keys[1], tokens[1]) IN (SELECT *
+        FROM granted) AS is_granted
+    FROM members
+    WHERE (SELECT count(*)
+        FROM claimed) + (SELECT count(*)
+        FROM granted) >= 0 OFFSET 0
+) m
+LEFT JOIN LATERAL (
+    SELECT *
+    FROM "public".distlock_acquire_or_queue(m.keys, m.tokens, m.owner, m.mode, m.ttl, m.idempotent, m.waits, m.patience)
+    WHERE NOT m.is_granted OFFSET 0
+) answer (new_fence)
+ON true, LATERAL (SELECT CASE WHEN m.is_granted THEN 0
+    ELSE new_fence END AS fence) f;
 
 -- ask
 -- Parameters: text[], text[], text, int4, int8, text[], bool, int8. Prepared.
@@ -401,8 +574,21 @@ ELSE "public".distlock_renew_saving($1, $2 || '.revoked', $3, $4, $5, false) END
 
 -- release
 -- Parameters: text, text, text, int8, bool. Prepared.
+WITH ended AS (
+    UPDATE "public".distlock_locks SET expires = '-infinity'
+    WHERE key = $1
+    AND token = $2
+    AND CASE WHEN expires > clock_timestamp() THEN NOT $5 END
+    RETURNING CASE WHEN NOT has_callers THEN true WHEN (set_config('plan_cache_mode', 'force_generic_plan', true) || set_config('enable_seqscan', 'off', true)) IS NOT NULL THEN "public".distlock_notify($1, false) IS NOT NULL END
+)
+SELECT coalesce((TABLE ended), CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
+    ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END)
+WHERE set_config('synchronous_commit', 'off', true) IS NOT NULL;
+
+-- release, behind a pooler
 SELECT CASE WHEN "public".distlock_release($1, $2, $3, $4, $5) THEN true
-ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END;
+ELSE "public".distlock_release($1, $2 || '.revoked', $3, $4, false) END
+WHERE set_config('synchronous_commit', 'off', true) IS NOT NULL;
 
 -- release, for a batch
 -- Parameters: text, int8. Prepared.
@@ -432,7 +618,7 @@ ELSE "public".distlock_release(key, token || '.revoked', result, keep, false) EN
 FROM members
 WHERE (SELECT count(*)
     FROM ended) >= 0
-AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL;
+AND (SELECT set_config('synchronous_commit', 'off', true) IS NOT NULL);
 
 -- release_saving
 -- Parameters: text, text, text, int8, bool. Prepared. Saves results.
@@ -559,6 +745,7 @@ FROM (SELECT l.index, CASE WHEN "public".distlock_release(l.key, l.token, NULL, 
     ELSE "public".distlock_release(l.key, l.token || '.revoked', NULL, NULL, false) END held
     FROM unnest($1, $2, $3) WITH ORDINALITY AS l (key, token, unanswered, index)
     ORDER BY l.key) released
+WHERE (SELECT set_config('synchronous_commit', 'off', true) IS NOT NULL)
 ORDER BY index;
 
 -- fence

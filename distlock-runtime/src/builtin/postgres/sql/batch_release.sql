@@ -19,7 +19,5 @@ WITH members AS (<members>), ended AS (
 SELECT CASE WHEN NOT unanswered AND (key, token) IN (SELECT * FROM ended) THEN true
     ELSE <release> END, ordinality
 FROM members
--- The count forces the `UPDATE` to complete before the function runs. An asynchronous commit is
--- safe here: if a crash undoes a release, the lock is still freed when its lease expires.
-WHERE (SELECT count(*) FROM ended) >= 0
-    AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL
+-- The count forces the `UPDATE` to complete before the function runs.
+WHERE (SELECT count(*) FROM ended) >= 0 AND (SELECT <without_flush>)

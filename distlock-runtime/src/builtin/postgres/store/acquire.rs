@@ -19,6 +19,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 
+use super::queue::Queue;
 use super::{PostgresStore, fencing_token, millis};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
@@ -76,7 +77,7 @@ impl PostgresStore {
             }
         }
 
-        self.ask(locks, /* waits */ false).await.map(Acquired::from)
+        self.ask(locks, Queue::Skip).await.map(Acquired::from)
     }
 
     /// Gives the lock that the token `from` holds to `lock`.

@@ -361,10 +361,7 @@ impl PostgresStore {
             Some(_) if mark.is_some() => &self.queries.release_unmarking,
             Some(_) => &self.queries.release_saving,
             None if lock.mode.is_shared() => &self.queries.release_share,
-            // If callers in this process have had to wait recently, this lock probably has waiters
-            // too, so use the query that is faster in that case.
-            None if self.waiters.wakeups.is_needed() => &self.queries.release,
-            None => &self.queries.release_plain,
+            None => &self.queries.release,
         };
         let values = unmarking.as_deref().unwrap_or(plain);
 

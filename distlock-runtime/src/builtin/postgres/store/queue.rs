@@ -17,18 +17,27 @@ use crate::builtin::wait::pace::waiter_timeout;
 use crate::builtin::wait::waiters;
 use crate::store::{Grant, Lock, LockMode, Refusal};
 
+/// What a request does about the queue if the lock is busy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queue {
+    Skip,
+    Join,
+    /// The caller has already joined, so its turn may have come. If not, its entry is refreshed.
+    Stay,
+}
+
 impl PostgresStore {
-    /// Calls `distlock_acquire_or_queue` for all `locks`. If `waits` is set and the lock is busy,
-    /// the caller joins the queue or refreshes its existing entry.
+    /// Calls `distlock_acquire_or_queue` for all `locks`. Only a single lock can join a queue.
     pub(super) async fn ask(
         &self,
         locks: &[Lock<'_>],
-        waits: bool,
+        queue: Queue,
     ) -> Result<waiters::AcquireReply> {
         let Some(lock) = locks.first() else {
             return Ok(waiters::AcquireReply::Granted(Grant::default()));
         };
 
+        let waits = queue != Queue::Skip;
         let (keys, tokens) = keys_and_tokens(locks);
         let idempotent: Vec<_> = locks
             .iter()
@@ -71,12 +80,13 @@ impl PostgresStore {
         // Without notifications, a waiter uses its position in the queue to decide how often to
         // poll. `poll.sql` returns that position.
         let polls = waits && !self.waiters.wakeups.may_come();
-        let query = if polls {
-            &self.queries.poll
-        } else if is_plain_share {
-            &self.queries.ask_share
-        } else {
-            &self.queries.ask
+        let is_plain_exclusive = !lock.mode.is_shared() && !lock.idempotent;
+        let query = match queue {
+            _ if polls => &self.queries.poll,
+            _ if is_plain_share => &self.queries.ask_share,
+            Queue::Join if is_plain_exclusive => &self.queries.join,
+            Queue::Stay if is_plain_exclusive => &self.queries.claim,
+            _ => &self.queries.ask,
         };
 
         let rows = self
@@ -95,7 +105,7 @@ impl PostgresStore {
         }
         if row.get::<i32>("result_bytes")?.is_some() {
             // The result expired before we could download it, so try to acquire the lock again.
-            return Box::pin(self.ask(locks, waits)).await;
+            return Box::pin(self.ask(locks, queue)).await;
         }
 
         self.grant_or_refusal(&row, lock, locks, polls)

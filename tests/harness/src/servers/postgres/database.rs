@@ -62,6 +62,11 @@ impl Database {
         )
     }
 
+    /// Opens another connection to this database.
+    pub async fn session(&self) -> Session {
+        Session::start(self.shared.server.socket(&self.name)).await
+    }
+
     /// Runs a statement, and returns its rows.
     pub async fn query(&self, sql: &str) -> Rows {
         self.session.query(sql).await

@@ -28,6 +28,26 @@ impl Postgres {
         self.signal_all(Signal::CONT);
     }
 
+    /// Pauses the process that writes asynchronous commits to the log. A crash then loses such a
+    /// commit, unless a later commit has flushed it.
+    pub async fn freeze_wal_writer(&self) {
+        // The sleeping writer holds no lock that another process needs.
+        let sleeping = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'WalWriterMain'";
+        loop {
+            let Some(Some(id)) = self.query(sleeping).await.concat().pop() else {
+                continue;
+            };
+            let writer = Pid::from_raw(id.parse().unwrap()).unwrap();
+            kill_process(writer, Signal::STOP).unwrap();
+            until(|| is_stopped(writer));
+
+            if !self.query(sleeping).await.is_empty() {
+                return;
+            }
+            kill_process(writer, Signal::CONT).unwrap();
+        }
+    }
+
     /// Crashes the server by sending SIGKILL to all its processes, and waits until they have
     /// exited.
     pub fn kill(&self) {
