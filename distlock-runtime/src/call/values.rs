@@ -14,6 +14,7 @@ use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::request::{Acquisition, Request, key_only};
 use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
+use crate::types::key::Keys;
 
 /// The minimum backoff between two attempts, except for an immediate retry.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
@@ -230,14 +231,24 @@ impl Engine {
             Purpose::Operator => return Ok(Permit::default()),
         };
 
+        self.admit_briefly(&request.keys, lane, request.settings.command_timeout)
+            .await
+    }
+
+    /// Waits up to `timeout` for permission to send a request. Fails immediately during an outage.
+    pub(crate) async fn admit_briefly(
+        &self,
+        keys: &Keys,
+        lane: Lane,
+        timeout: Duration,
+    ) -> Result<Permit, StoreError> {
         let admission = self.admission();
-        if let Some(permit) = admission.try_admit(&request.keys, lane) {
+        if let Some(permit) = admission.try_admit(keys, lane) {
             return Ok(permit);
         }
 
-        let admitted = boxed(admission.admit(&request.keys, lane));
-        let until = Time::after(request.settings.command_timeout);
-        match self.until(until, admitted).await {
+        let admitted = boxed(admission.admit(keys, lane));
+        match self.until(Time::after(timeout), admitted).await {
             Ok(Some(admitted)) => admitted.map_err(|outage| outage.error.nothing_done()),
             _ => Err(StoreError::transient(
                 "the store is overloaded: earlier requests are still queued",

@@ -6,6 +6,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use super::LockManager;
+use crate::admission::Lane;
 use crate::base::clock::unix_millis;
 use crate::call::{RETRY_PAUSE, transfer};
 use crate::store::{Cause, Lock};
@@ -28,7 +29,8 @@ impl LockManager {
     ///
     /// - [`LockError::InvalidTicket`] if the lock has been resumed or revoked, or has expired.
     /// - [`LockError::InvalidOption`] if `duration` is out of range, or the store has no tickets.
-    /// - [`LockError::Store`] if the store didn't confirm the extension after two retries.
+    /// - [`LockError::Store`] if the store didn't confirm the extension after two retries, or is
+    ///   known to be down or overloaded.
     /// - [`LockError::InvalidKey`] or [`LockError::ShuttingDown`]. See each variant for its causes.
     ///
     /// # Cancel safety
@@ -97,12 +99,22 @@ impl LockManager {
         let _call = engine.clone().enter()?;
         engine.migrated().await?;
 
+        let failed =
+            |attempts, error| engine.store_error(format!("extend lock `{key}`"), attempts, error);
         let (keys, mut attempts) = (Keys::from(key.clone()), 0);
         loop {
             attempts += 1;
+
+            // An extension keeps a held lock, so it must not queue behind new acquisitions.
+            let permit = engine
+                .admit_briefly(&keys, Lane::Save, lock.timeout)
+                .await
+                .map_err(|error| failed(attempts, error))?;
+
             let answer = transfer::send(&*engine.store, lock.token, &[lock]).await;
             let breaker = &engine.admission().breaker;
             breaker.record(&keys, answer.as_ref().err());
+            drop(permit);
 
             match answer {
                 Ok(true) => return Ok(()),
@@ -113,13 +125,7 @@ impl LockManager {
                 Err(error) if error.is_transient() && attempts <= transfer::MIN_RETRIES => {
                     engine.wait_for(RETRY_PAUSE, pending()).await;
                 }
-                Err(error) => {
-                    return Err(engine.store_error(
-                        format!("extend lock `{key}`"),
-                        attempts,
-                        error,
-                    ));
-                }
+                Err(error) => return Err(failed(attempts, error)),
             }
         }
     }

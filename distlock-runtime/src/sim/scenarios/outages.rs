@@ -327,3 +327,22 @@ fn release_retries_eventually_stop_once_the_result_is_saved() {
         assert_eq!(store.take_requests(), []);
     });
 }
+
+#[test]
+fn an_extension_is_not_sent_to_a_store_that_is_down() {
+    with_slow_store(async |locks, store| {
+        // The slow store can't suspend a lock, but any well-formed ticket will do.
+        let issuer = LockManager::builder()
+            .store(TestStore::new())
+            .build()
+            .await
+            .unwrap();
+        let guard = issuer.lock("k").acquire().await.unwrap();
+        let ticket = guard.suspend(ms(600_000)).await.unwrap();
+        take_down(&locks, &store).await;
+
+        let extension = locks.extend("k", &ticket, ms(600_000));
+        let error = extension.now_or_never().unwrap().unwrap_err();
+        assert!(error.to_string().contains("the store is down"), "{error}");
+    });
+}
