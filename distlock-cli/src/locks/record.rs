@@ -9,8 +9,8 @@ use uuid::Uuid;
 const IDENTITY: [&str; 3] = ["format", "function", "token"];
 
 /// Returns the text to save for `input`, or says what is wrong with it. The message never quotes the
-/// input, which may contain personal data.
-pub(super) fn to_restore(input: &str, in_doubt: bool) -> Result<String, &'static str> {
+/// input, which may contain personal data. With `raw`, input that isn't a record is saved as it is.
+pub(super) fn to_restore(input: &str, in_doubt: bool, raw: bool) -> Result<String, &'static str> {
     let text = input.trim_start_matches('\u{feff}').trim();
     if text.is_empty() {
         return Err("is empty");
@@ -24,6 +24,7 @@ pub(super) fn to_restore(input: &str, in_doubt: bool) -> Result<String, &'static
     match (in_doubt, is_attempt) {
         (true, true) => Ok(text.to_owned()),
         (false, true) => Err("is the record of an attempt, which needs `--in-doubt`"),
+        _ if !is_result && raw => Ok(input.to_owned()),
         _ if !is_result => Err("isn't one of distlock's records"),
         (true, false) => Err("is a saved result, which can't be restored with `--in-doubt`"),
         // Calls recognize the plain tombstone by its exact text.
@@ -55,25 +56,32 @@ mod tests {
     fn anything_but_a_record_of_the_right_kind_is_rejected() {
         let fenced = format!("```\n{RESULT}\n```");
         for input in ["", "hello", "7", "{}", r#"{"result":7}"#, &fenced, ATTEMPT] {
-            assert!(to_restore(input, false).is_err(), "{input}");
+            assert!(to_restore(input, false, false).is_err(), "{input}");
         }
         for input in ["hello", RESULT, TOMBSTONE] {
-            assert!(to_restore(input, true).is_err(), "{input}");
+            assert!(to_restore(input, true, false).is_err(), "{input}");
         }
+    }
+
+    #[test]
+    fn raw_input_is_restored_exactly_unless_it_is_a_record_of_the_wrong_kind() {
+        assert_eq!(to_restore("c2Vj\n", false, true).as_deref(), Ok("c2Vj\n"));
+        assert!(to_restore(ATTEMPT, false, true).is_err());
+        assert!(to_restore(RESULT, true, true).is_err());
     }
 
     #[test]
     fn attempts_and_the_plain_tombstone_are_restored_exactly() {
         for (record, in_doubt) in [(ATTEMPT, true), (TOMBSTONE, false)] {
             let pasted = format!("\u{feff} {record}\r\n");
-            assert_eq!(to_restore(&pasted, in_doubt).as_deref(), Ok(record));
+            assert_eq!(to_restore(&pasted, in_doubt, false).as_deref(), Ok(record));
         }
     }
 
     #[test]
     fn each_restored_result_ends_with_one_new_revision() -> Result<(), &'static str> {
-        let once = to_restore(RESULT, false)?;
-        let twice = to_restore(&once, false)?;
+        let once = to_restore(RESULT, false, false)?;
+        let twice = to_restore(&once, false, false)?;
 
         assert_ne!(once, twice);
         assert_eq!(once.len(), twice.len());

@@ -62,13 +62,8 @@ impl Backup {
         } else {
             (text::result(Some(self.saved)), "")
         };
-        if record::to_restore(&self.record, self.in_doubt).is_err() {
-            return note(&format!(
-                "deleted {deleted} from {target}; `distlock restore` can't put it back, because \
-                 it isn't one of distlock's records: {}",
-                quoted(&self.record)
-            ));
-        }
+        let is_opaque = record::to_restore(&self.record, self.in_doubt, /* raw */ false).is_err();
+        let raw = if is_opaque { " --raw" } else { "" };
 
         let first = if target.options.contains(URL_PLACEHOLDER) {
             &format!("replace {URL_PLACEHOLDER} with the URL that you just used, and ")
@@ -81,7 +76,7 @@ impl Backup {
 
         let _ = writeln!(
             io::stderr(),
-            "{} | distlock restore {}{flag} --for {seconds}s{}",
+            "{} | distlock restore {}{flag}{raw} --for {seconds}s{}",
             printing(&self.record),
             quoted(key),
             target.options
@@ -93,7 +88,7 @@ impl Backup {
 pub(crate) async fn restore(target: &Target, what: &Restore) -> Outcome {
     let key = &what.key;
     let input = io::read_to_string(io::stdin())?;
-    let record = record::to_restore(&input, what.in_doubt).map_err(|problem| {
+    let record = record::to_restore(&input, what.in_doubt, what.raw).map_err(|problem| {
         let fix = "run the whole command that `distlock forget` printed";
         Failure::with(USAGE, format!("standard input {problem}; {fix}"))
     })?;

@@ -269,6 +269,24 @@ async fn restore_saves_nothing_if_its_input_is_not_a_record() {
 }
 
 #[tokio::test]
+async fn forget_prints_a_command_that_restores_an_encrypted_result() {
+    let server = Server::start().await;
+    let mut terminal = Terminal::open("", &server.url()).await;
+    terminal
+        .enter("printf c2VjcmV0 | distlock restore a --raw --for 1h")
+        .await;
+    let [name] = &server.keys().await[..] else {
+        panic!("the result wasn't saved");
+    };
+    let saved = server.get(name).await.unwrap();
+
+    let screen = terminal.enter("distlock forget a --force").await;
+    assert_eq!(server.get(name).await, None);
+    terminal.enter(restoring_command(&screen)).await;
+    assert_eq!(server.get(name).await, Some(saved));
+}
+
+#[tokio::test]
 async fn restoring_a_forgotten_result_never_overwrites_a_newer_one() {
     let server = Server::start().await;
     let mut terminal = Terminal::open("", &server.url()).await;
