@@ -2,11 +2,12 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::TestStore;
 use crate::base::clock;
@@ -16,6 +17,12 @@ use crate::{JobStatus, LockManager};
 /// How long to wait for the first write of a job that appears to use a different store. That store
 /// may be a wrapper that forwards its writes to the `TestStore`.
 const MAX_START_TIME: Duration = Duration::from_secs(60);
+
+/// The longest wait for a due time if Tokio's clock isn't paused.
+const MAX_REAL_WAIT: Duration = Duration::from_secs(60);
+
+/// How long a job may take to start a run that is already due, if Tokio's clock isn't paused.
+const SILENCE: Duration = Duration::from_secs(5);
 
 impl TestStore {
     /// Runs a scheduled job until its next run has finished, and returns the job's status.
@@ -29,9 +36,10 @@ impl TestStore {
     ///
     /// # Panics
     ///
-    /// Panics if the test hasn't called [`follow_tokio_clock`](super::follow_tokio_clock), because
-    /// this method would otherwise wait for the due time in real time. Also panics if the job has a
-    /// different key or uses a different store.
+    /// Panics if the test hasn't called [`follow_tokio_clock`](super::follow_tokio_clock), or if
+    /// Tokio's clock isn't paused and the job isn't due within a minute. This method would otherwise
+    /// wait for the due time in real time. Also panics if the job has a different key or uses a
+    /// different store.
     ///
     /// # Examples
     ///
@@ -90,13 +98,24 @@ impl TestStore {
                     !matches!(status, Ok(None)),
                     "no job found with key `{key}`; pass the job's own key to `fire`"
                 );
-                if let Ok(Some(status)) = status
-                    && status.last_due > before
+                let status = status.ok().flatten();
+                if status
+                    .as_ref()
+                    .is_some_and(|status| status.last_due > before)
                 {
-                    return Some(status);
+                    return status;
                 }
 
-                saves.changed().await.ok()?;
+                // A job that has been silent for a while is waiting for its due time.
+                if !is_paused()
+                    && let Some(status) = status
+                {
+                    if timeout(SILENCE, saves.changed()).await.is_err() {
+                        check_wait(&status);
+                    }
+                } else {
+                    saves.changed().await.ok()?;
+                }
             }
         };
 
@@ -121,4 +140,21 @@ impl TestStore {
             }),
         }
     }
+}
+
+/// Panics if the test would have to wait a long time for the job's next run.
+fn check_wait(status: &JobStatus) {
+    let soon = UNIX_EPOCH + clock::paused::now().unwrap_or_default() + MAX_REAL_WAIT;
+    assert!(
+        status.running.is_some() || status.next_due <= Some(soon),
+        "`fire` would wait for the job in real time, because Tokio's clock isn't paused; use \
+         `#[tokio::test(start_paused = true)]`"
+    );
+}
+
+/// Returns whether Tokio's clock stands still while real time passes. Tokio has no way to ask.
+fn is_paused() -> bool {
+    let before = tokio::time::Instant::now();
+    std::thread::sleep(Duration::from_micros(1));
+    before.elapsed().is_zero()
 }

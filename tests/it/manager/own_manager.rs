@@ -131,6 +131,27 @@ async fn the_same_job_can_be_fired_manually_in_a_test_and_run_by_the_scheduler()
     assert_eq!(app.charges.load(Ordering::Relaxed), 2);
 }
 
+#[tokio::test]
+#[ignore = "races a clock"]
+async fn fire_waits_in_real_time_for_a_job_that_is_due_soon() {
+    follow_tokio_clock(SystemTime::UNIX_EPOCH + Duration::from_secs(3_590));
+    let store = TestStore::new();
+    assert!(
+        store
+            .fire("report", App::on(&store).report())
+            .await
+            .is_some()
+    );
+}
+
+#[tokio::test]
+#[should_panic = "start_paused = true"]
+async fn fire_panics_instead_of_waiting_for_hours() {
+    follow_tokio_clock(SystemTime::UNIX_EPOCH + Duration::from_secs(1));
+    let store = TestStore::new();
+    store.fire("report", App::on(&store).report()).await;
+}
+
 #[tokio::test(start_paused = true)]
 #[should_panic = "the job's lock manager uses a different store"]
 async fn fire_panics_if_the_job_uses_another_store() {
