@@ -19,5 +19,7 @@ mod planned_failovers;
 mod replica_warning;
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 mod statements;
+#[cfg(all(feature = "redis", feature = "postgres"))]
+mod moving;
 mod clock_steps;
 mod custom_backend;
