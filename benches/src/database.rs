@@ -19,8 +19,8 @@ pub(crate) struct Database {
 
 impl Database {
     pub(crate) fn start(flush_delay: Duration) -> Result<Database, Failure> {
-        // Turn on `fsync`, so that each commit waits for the disk as it does in production. Without
-        // `commit_siblings`, the server sleeps for `commit_delay` before every commit's flush.
+        // Turn on `fsync`, so that each commit waits for the disk as it does in production. With
+        // `commit_siblings = 0`, the server sleeps for `commit_delay` before every commit's flush.
         let options = Postgres::options()
             .setting("fsync", "on")
             .setting("commit_siblings", "0")

@@ -6,7 +6,7 @@
 //! | line | answer |
 //! |---|---|
 //! | `calls <tasks> <calls>` | total ns for all tasks to make `calls` calls each, and p99 in µs |
-//! | `turns <tasks> <tasks on other locks> <milliseconds> <keys per call> <hot key>` | each waiting time in µs, negated if it ended after the round |
+//! | `turns <tasks> <tasks on other locks> <milliseconds> <keys per call> <hot key>` | each waiting time in µs, negated if it ended after the round, and `others=<calls>` |
 //! | `hold <count>` | the number of locks that are now held |
 //! | `cpu` | the CPU time used so far, in seconds |
 //! | `drop` | an empty line, once all locks are released |
@@ -16,6 +16,7 @@
 mod contest;
 
 use std::io::{BufRead, Write};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
@@ -97,12 +98,16 @@ impl<P: Peer> Party<P> {
                         Vec::new()
                     }
                 })?;
-                waits
+                let mut words: Vec<_> = waits
                     .concat()
                     .iter()
                     .map(|wait| format!("{wait:.0}"))
-                    .collect::<Vec<_>>()
-                    .join(" ")
+                    .collect();
+                words.push(format!(
+                    "others={}",
+                    contest.other_calls.load(Ordering::Relaxed)
+                ));
+                words.join(" ")
             }
             ["hold", count] => self.hold(number(count)),
             ["cpu"] => {

@@ -7,6 +7,7 @@ mod jobs;
 mod lease_by_hand;
 mod marks;
 mod meter;
+mod rates;
 mod recipes;
 mod records;
 mod service;
@@ -25,7 +26,7 @@ use crate::{Failure, machine, write_report};
 pub(crate) const ROLE: &str = "--case";
 
 /// The file name, introduction and scenarios of each report page.
-const PAGES: [(&str, &str, &[Scenario]); 5] = [
+const PAGES: [(&str, &str, &[Scenario]); 6] = [
     ("marks.md", marks::ABOUT, &[marks::BYTES]),
     ("recipes.md", recipes::ABOUT, &[recipes::FREE]),
     (
@@ -34,6 +35,7 @@ const PAGES: [(&str, &str, &[Scenario]); 5] = [
         &[jobs::SCENARIO],
     ),
     ("fleet.md", fleet::ABOUT, &[fleet::REPLICAS, fleet::STANDBY]),
+    ("rates.md", "# Rate limits", &[rates::SCENARIO]),
     ("records.md", "# Files and MySQL", &[records::FREE]),
 ];
 

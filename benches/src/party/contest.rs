@@ -1,7 +1,7 @@
 //! The tasks of one process during a round of contention.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
@@ -23,6 +23,8 @@ pub(super) struct Contest {
     is_transfer: bool,
     /// Whether a task in this process holds the hot key.
     is_taken: AtomicBool,
+    /// How many calls on other locks have finished.
+    pub(super) other_calls: AtomicUsize,
     end: Instant,
 }
 
@@ -32,6 +34,7 @@ impl Contest {
             hot: hot.to_owned(),
             is_transfer,
             is_taken: AtomicBool::new(false),
+            other_calls: AtomicUsize::new(0),
             end: Instant::now() + length,
         })
     }
@@ -73,6 +76,7 @@ impl Contest {
     pub(super) async fn use_other_locks<P: Peer>(&self, peer: P) {
         while Instant::now() < self.end {
             P::release(peer.acquire(&new_key("order")).await).await;
+            self.other_calls.fetch_add(1, Ordering::Relaxed);
         }
     }
 }

@@ -116,6 +116,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             ("p99 of the waits in ms", MEDIAN),
             ("longest wait in ms", MOST),
             ("µs of the server a turn", MEDIAN),
+            ("ms a call on other locks", MEDIAN),
         ],
         cases: loads.iter().map(case).collect(),
     }
@@ -155,17 +156,26 @@ fn turns(
     let before = child.server_cpu()?;
     let answers = child.ask_all(&line)?;
     let server = child.server_cpu()? - before;
-    let waits = answers
-        .iter()
-        .flat_map(|answer| answer.split(' '))
-        .map(str::parse)
-        .collect::<Result<Vec<f64>, _>>()?;
+    let (mut waits, mut other_calls) = (Vec::<f64>::new(), 0.0);
+    for word in answers.iter().flat_map(|answer| answer.split(' ')) {
+        match word.strip_prefix("others=") {
+            Some(calls) => other_calls += calls.parse::<f64>()?,
+            None => waits.push(word.parse()?),
+        }
+    }
 
     // A negative value represents a wait that finished after the end of the round. Leave those
     // acquisitions out of the throughput, because there was less contention by then.
     let turns = waits.iter().filter(|wait| wait.is_sign_positive()).count();
     let waits = sorted(waits.iter().map(|wait| wait.abs() / 1e3));
     let wait = |share| quantile(&waits, share).unwrap_or_default();
+
+    let other_time = length.as_secs_f64() * 1e3 * (others * load.processes) as f64;
+    let other_call = if other_calls > 0.0 {
+        other_time / other_calls
+    } else {
+        f64::NAN
+    };
 
     // We can't separate the server's time for the hot key from its time for other locks.
     let server = if others == 0 { server } else { f64::NAN };
@@ -174,5 +184,6 @@ fn turns(
         wait(0.99),
         wait(1.0),
         server / waits.len() as f64,
+        other_call,
     ])
 }

@@ -1,4 +1,4 @@
-//! Measures the rate limit on real servers. `docs/benchmarks.md` has the figures.
+//! Tests the rate limit on real servers. `benches` measures the rates that it reaches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -43,14 +43,14 @@ async fn rate_limit_permits_are_freed_before_the_ttl_if_a_process_crashes_after_
 #[ignore = "run by `cargo xtask full rates`"]
 async fn the_rate_limit_is_not_exceeded_under_a_backlog_of_calls() {
     // Each server is dropped at the end of its statement, so it stops before the next one starts.
-    measure_rates("Redis", &Server::start().await.url()).await;
-    measure_rates("PostgreSQL", &Postgres::start().await.url()).await;
-    measure_rates("MariaDB", &Mysql::start("").await.url()).await;
-    measure_rates("files", &Folder::new().url()).await;
-    measure_rates("etcd", &etcd::Options::single("").start().await.url()).await;
+    check_rates("Redis", &Server::start().await.url()).await;
+    check_rates("PostgreSQL", &Postgres::start().await.url()).await;
+    check_rates("MariaDB", &Mysql::start("").await.url()).await;
+    check_rates("files", &Folder::new().url()).await;
+    check_rates("etcd", &etcd::Options::single("").start().await.url()).await;
 
     let server = zookeeper::Options::single("").start().await;
-    measure_rates("ZooKeeper", &server.url()).await;
+    check_rates("ZooKeeper", &server.url()).await;
 }
 
 /// Runs in the child process, which takes all ten permits and then waits to be killed.
@@ -83,7 +83,7 @@ async fn measure_crashes(store: &str, url: &str) {
     }
 }
 
-async fn measure_rates(store: &str, url: &str) {
+async fn check_rates(store: &str, url: &str) {
     for permits in [10, 200] {
         let locks = connect(url).await;
         let starts = Arc::new(AtomicU32::new(0));
@@ -98,12 +98,8 @@ async fn measure_rates(store: &str, url: &str) {
         let count = f64::from(starts.load(Ordering::SeqCst) - before);
         let seconds = begin.elapsed().as_secs_f64();
 
-        let load = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-        let (rate, load) = (count / seconds, load.split(' ').next().unwrap());
-        println!("{store}: {rate:.1} calls a second with {permits} permits, at a load of {load}");
-
         // Allow for one extra burst at each end of the measurement.
-        assert!(count <= f64::from(permits) * (seconds + 2.0));
+        assert!(count <= f64::from(permits) * (seconds + 2.0), "{store}");
         if let Some(failure) = callers.try_join_next() {
             panic!("a call has failed: {failure:?}");
         }
