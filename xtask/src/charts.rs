@@ -36,7 +36,7 @@ fn charts() -> Result<[(&'static str, String); 3], String> {
 }
 
 /// Draws the contention chart, with one group of bars for each workload and the same scale for all
-/// groups. A row with an empty workload cell belongs to the group above it.
+/// groups.
 fn contention(page: &str) -> Result<String, String> {
     let (_, rows) = table::<5>(page, "## Contention")?;
     let mut chart = Chart::new("Calls per second on one hot key");
@@ -47,8 +47,9 @@ fn contention(page: &str) -> Result<String, String> {
         largest = number(calls)?.max(largest);
     }
 
+    let mut group = None;
     for [workload, lock, calls, ..] in &rows {
-        if !workload.is_empty() {
+        if group.replace(workload) != Some(workload) {
             chart.heading(workload);
         }
         let length = number(calls)? / largest * LONGEST_BAR;
