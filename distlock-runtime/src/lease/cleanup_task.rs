@@ -65,8 +65,8 @@ impl CleanupTask {
         };
         let Some(lease) = cleanup.lease() else { return };
 
-        // The save sets `is_saved` before the renewals stop. `LockGuard::is_result_safe` checks for
-        // renewals first and `is_saved` second, so at least one of its checks succeeds.
+        // The save records the result's fate before the renewals stop. `LockGuard::is_result_safe`
+        // checks for renewals first and the fate second, so at least one of its checks succeeds.
         boxed(SaveTask::run(&self.shared, &cleanup.acquisition)).await;
         self.shared.lock().schedule.unwatch(lease);
 

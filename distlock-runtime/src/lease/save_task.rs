@@ -3,13 +3,12 @@
 //!
 //! A [`SaveTask`] never releases a lock, because an outer call, a blocking closure or the next local
 //! caller may be using its token. It isn't a `Cleanup` and can't turn into one: however it ends,
-//! even after a panic in the store or the logger, it only returns an [`Outcome`].
+//! even after a panic in the store or the logger, it only returns a [`Fate`].
 //!
 //! Like a cleanup, it waits out an outage, and uses the lock manager's command timeout.
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use tokio::time::{sleep, timeout};
@@ -21,7 +20,7 @@ use super::shared::Shared;
 use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::events;
-use crate::request::{Acquisition, CallResult, SaveOutcome};
+use crate::request::{Acquisition, CallResult, Fate};
 use crate::store::StoreError;
 
 /// The attempts to save one result.
@@ -35,23 +34,11 @@ pub(super) struct SaveTask<'a> {
     refused_at: Option<Time>,
 }
 
-/// The outcome of an attempt to save a result.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Outcome {
-    /// The result is saved, or the store has rejected it for good. The lock wasn't lost to another
-    /// call, so the call returns its value in either case.
-    Done,
-    /// The lock was lost, and another call has since acquired it.
-    LockLost,
-    /// The result isn't saved, but a later attempt might succeed.
-    Unsaved,
-}
-
 impl SaveTask<'_> {
-    /// Saves the result of `acquisition`, if it has one, and returns the last attempt's outcome.
-    pub(super) async fn run(shared: &Shared, acquisition: &Acquisition) -> Outcome {
+    /// Saves the result of `acquisition`, if it has one, and returns its fate.
+    pub(super) async fn run(shared: &Shared, acquisition: &Acquisition) -> Fate {
         let Some(result) = acquisition.result() else {
-            return Outcome::Done;
+            return Fate::Saved;
         };
 
         let mut task = SaveTask {
@@ -61,55 +48,53 @@ impl SaveTask<'_> {
             expires: Time::after(result.keep.max(acquisition.request.settings.ttl)),
             refused_at: None,
         };
-        let outcome = task.retry().await;
+        let fate = task.retry().await;
 
-        if outcome != Outcome::Unsaved {
-            let is_saved = outcome == Outcome::Done;
-            result.is_saved.store(is_saved, Ordering::Release);
-            result.is_final.store(true, Ordering::Release);
-        }
-
-        let why = match outcome {
-            Outcome::Done => return outcome,
-            Outcome::LockLost => "the lock was lost and another call has since acquired it",
-            Outcome::Unsaved => "the store didn't accept the result in time",
+        let why = match fate {
+            Fate::Saved | Fate::Discarded => return fate,
+            Fate::Superseded => "the lock was lost and another call has since acquired it",
+            Fate::Unsaved => "the store didn't accept the result in time",
         };
         let _ = events::contained(|| acquisition.reporter().result_lost(why));
-        outcome
+        fate
     }
 
     /// Makes attempts until one is conclusive, time runs out, or the watchdog has too many saves
     /// and releases to retry.
-    async fn retry(&mut self) -> Outcome {
+    async fn retry(&mut self) -> Fate {
         let ttl = self.acquisition.request.settings.ttl;
         let mut failures = 0_u32;
 
         loop {
-            let outcome = unsaved_on_panic(self.attempt()).await;
+            let fate = unsaved_on_panic(self.attempt()).await;
+            if fate != Fate::Unsaved {
+                self.result.settle(fate);
+                return fate;
+            }
 
             failures = failures.saturating_add(1);
             let pause = Streak::Unanswered(failures).pause(ttl);
             let is_overloaded = self.shared.lock().releasing > MAX_CLEANUPS;
-            if outcome != Outcome::Unsaved || pause > self.expires.remaining() || is_overloaded {
-                return outcome;
+            if pause > self.expires.remaining() || is_overloaded {
+                return Fate::Unsaved;
             }
             sleep(pause).await;
         }
     }
 
     /// Waits for a permit, and tries once to save the result.
-    async fn attempt(&mut self) -> Outcome {
+    async fn attempt(&mut self) -> Fate {
         let (store, admission) = (&*self.shared.store, &self.shared.admission);
         let acquisition = self.acquisition;
 
         let lane = Lane::of_result(&self.result.text);
         let admitted = admission.admit_when_up(&acquisition.request, lane, |_| ());
         let Ok(_permit) = timeout(self.expires.remaining(), admitted).await else {
-            return Outcome::Unsaved;
+            return Fate::Unsaved;
         };
 
         let error = match self.send().await {
-            Ok(outcome) => return outcome,
+            Ok(fate) => return fate,
             Err(error) => error,
         };
 
@@ -119,23 +104,25 @@ impl SaveTask<'_> {
             let keys = &acquisition.request.keys;
             admission.breaker.record(keys, Some(&error));
             reporter.saving_failed(&error);
-            return Outcome::Unsaved;
+            return Fate::Unsaved;
         }
 
         let has_tombstone = save_tombstone(store, acquisition, admission.timeout).await;
         let _ = events::contained(|| reporter.saving_refused(&error, has_tombstone));
-        self.result.close_mark(SaveOutcome::saved_if(has_tombstone));
-        Outcome::Done
+        if has_tombstone {
+            Fate::Saved
+        } else {
+            Fate::Discarded
+        }
     }
 
-    /// Sends the result, and closes the call's mark if the reply is conclusive.
-    async fn send(&self) -> Result<Outcome, StoreError> {
+    /// Sends the result once.
+    async fn send(&self) -> Result<Fate, StoreError> {
         let Shared {
             store, admission, ..
         } = self.shared;
         if save(&**store, self.acquisition, None, admission.timeout).await? {
-            self.result.close_mark(SaveOutcome::Saved);
-            return Ok(Outcome::Done);
+            return Ok(Fate::Saved);
         }
 
         // Another call holds the lock, but the mark may show that the work hasn't started again.
@@ -144,11 +131,10 @@ impl SaveTask<'_> {
         if let Some(mark) = &self.result.mark
             && mark.attempt.awaits_result().await?
         {
-            return Ok(Outcome::Unsaved);
+            return Ok(Fate::Unsaved);
         }
 
-        self.result.close_mark(SaveOutcome::Unknown);
-        Ok(Outcome::LockLost)
+        Ok(Fate::Superseded)
     }
 
     /// Records that the store has rejected the result. Returns `true` during a shutdown, or once a
@@ -164,10 +150,10 @@ impl SaveTask<'_> {
 }
 
 /// Treats a panic in the store or the application's logger as a failed attempt.
-async fn unsaved_on_panic(attempt: impl Future<Output = Outcome>) -> Outcome {
+async fn unsaved_on_panic(attempt: impl Future<Output = Fate>) -> Fate {
     let mut attempt = pin!(attempt);
     poll_fn(|cx| {
-        events::contained(|| attempt.as_mut().poll(cx)).unwrap_or(Poll::Ready(Outcome::Unsaved))
+        events::contained(|| attempt.as_mut().poll(cx)).unwrap_or(Poll::Ready(Fate::Unsaved))
     })
     .await
 }

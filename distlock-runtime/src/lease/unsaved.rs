@@ -3,12 +3,11 @@
 //! Later calls in this process replay these results from memory, and a shutdown reports any that
 //! are still unsaved.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use crate::base::sync::Mutex;
 use crate::events::Reporter;
-use crate::request::{Acquisition, CallResult, Request};
+use crate::request::{Acquisition, CallResult, Fate, Request};
 use crate::store::token::Token;
 use crate::types::key::Key;
 
@@ -72,6 +71,6 @@ impl Unsaved {
     fn result(&self) -> Option<Arc<CallResult>> {
         self.result
             .upgrade()
-            .filter(|result| !result.is_final.load(Ordering::Acquire))
+            .filter(|result| result.fate() == Fate::Unsaved)
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::Timeout;
 
 use super::cleanup::{Cleanup, FIRST_PAUSE, Kind};
 use super::pending::PendingReleases;
-use super::save_task::{Outcome, SaveTask};
+use super::save_task::SaveTask;
 use super::schedule::Due;
 use super::shared::Shared;
 use super::unsaved::UnsavedResults;
@@ -27,7 +27,7 @@ use crate::admission::Admission;
 use crate::base::clock::{MAX_TIMER, Time};
 use crate::base::sync::when;
 use crate::base::task;
-use crate::request::{Acquisition, CallResult, Request};
+use crate::request::{Acquisition, CallResult, Fate, Request};
 use crate::store::{Store, StoreError};
 use crate::{FencingToken, LockError, LostReason};
 
@@ -347,7 +347,7 @@ impl Watchdog {
         let shared = self.shared.clone();
         let saving = async move {
             // Mark the lease as lost while it is still retained, so that it isn't handed over.
-            if SaveTask::run(&shared, &acquisition).await == Outcome::LockLost {
+            if SaveTask::run(&shared, &acquisition).await == Fate::Superseded {
                 root.lose(LostReason::Gone, 0);
             }
             drop((acquisition, until_saved));

@@ -29,8 +29,8 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// retry.
     fn tombstone(&self) -> String;
 
-    /// Closes the mark once the call's result has been saved or the save has been abandoned.
-    fn close_after_save(self: Arc<Self>, outcome: SaveOutcome);
+    /// Closes the mark once the fate of the call's result is known.
+    fn close_after_save(self: Arc<Self>, fate: Fate);
 
     /// Returns a future that waits until the mark of a saved result is closed, for at most one
     /// command timeout. Returns `None` if there is nothing to wait for.
@@ -42,23 +42,25 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     fn deletion(&self, key: &Key) -> Option<MarkChange>;
 }
 
-/// Whether a call's result is known to be saved at the time its mark is closed.
-#[derive(Clone, Copy)]
-pub(crate) enum SaveOutcome {
-    /// The store has confirmed the save.
+/// What has become of a call's result. The variants are in ascending order of precedence, because
+/// the call and the watchdog can both try to save the same result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fate {
+    /// The store hasn't confirmed the result, but a later request might still save it.
+    Unsaved,
+    /// The lock was lost, and another call has since acquired it.
+    Superseded,
+    /// The store has rejected the result for good, while the call still held its lock.
+    Discarded,
+    /// The store holds the result, or a tombstone in its place.
     Saved,
-    /// The save was abandoned, or was part of a transaction that may have been rolled back. Only a
-    /// read can tell whether the key has a result.
-    Unknown,
 }
 
-impl SaveOutcome {
-    pub(crate) fn saved_if(is_confirmed: bool) -> SaveOutcome {
-        if is_confirmed {
-            SaveOutcome::Saved
-        } else {
-            SaveOutcome::Unknown
-        }
+impl Fate {
+    /// Returns whether saving has ended without another call getting in between. The call can then
+    /// return its value, whatever has happened to its lock since.
+    pub(crate) fn is_undisputed(self) -> bool {
+        matches!(self, Fate::Discarded | Fate::Saved)
     }
 }
 

@@ -5,12 +5,13 @@
 mod identity;
 #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 mod mark;
+mod result;
 
 use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::panic::AssertUnwindSafe;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ pub use self::identity::Role;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::identity::{Fingerprint, Parameter, Parameters};
 pub(crate) use self::identity::{Identity, ResultType};
-pub(crate) use self::mark::{Mark, ResultMark, SaveOutcome};
+pub(crate) use self::mark::{Fate, Mark, ResultMark};
+pub(crate) use self::result::CallResult;
 use crate::base::clock::Time;
 use crate::base::clock::unix_millis;
 use crate::events::{CallContext, CallSpans, Reporter};
@@ -199,69 +201,6 @@ impl Site {
             .get(index)
             .or(self.classes.first())
             .unwrap_or(&self.function)
-    }
-}
-
-/// The serialized result of an idempotent call, with the key under which it is saved.
-pub(crate) struct CallResult {
-    pub(crate) key: Key,
-    pub(crate) text: Arc<str>,
-    /// How long the store keeps the result.
-    pub(crate) keep: Duration,
-    /// The mark to close after the save, if the call has `at_most_once`.
-    pub(crate) mark: Option<ResultMark>,
-    /// Whether the watchdog has finished with the result, because the store either saved or
-    /// rejected it.
-    pub(crate) is_final: AtomicBool,
-    /// Whether the call may return the result to its caller. This is set if the watchdog saved the
-    /// result, or abandoned the save while the lock was still held.
-    pub(crate) is_saved: AtomicBool,
-}
-
-impl CallResult {
-    /// Creates an unsaved result, to be shared between the call and the watchdog.
-    pub(crate) fn new(
-        key: Key,
-        text: String,
-        keep: Duration,
-        mark: Option<ResultMark>,
-    ) -> Arc<CallResult> {
-        Arc::new(CallResult {
-            key,
-            text: text.into(),
-            keep,
-            mark,
-            is_final: false.into(),
-            is_saved: false.into(),
-        })
-    }
-
-    /// Tells the call's mark, if it has one, that the result has been saved or the save has been
-    /// abandoned.
-    pub(crate) fn close_mark(&self, outcome: SaveOutcome) {
-        if let Some(mark) = &self.mark {
-            mark.attempt.clone().close_after_save(outcome);
-        }
-    }
-
-    /// If the result was saved, waits for the final write to the call's mark. The process may exit
-    /// as soon as a caller has the result, and without that write the mark would outlive the
-    /// result.
-    pub(crate) async fn mark_closed(&self) {
-        if let Some(closing) = self.mark.as_ref().and_then(|mark| mark.attempt.closing()) {
-            closing.await;
-        }
-    }
-}
-
-/// Omits the text, which may contain secrets.
-impl fmt::Debug for CallResult {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CallResult")
-            .field("key", &self.key)
-            .field("is_final", &self.is_final)
-            .field("is_saved", &self.is_saved)
-            .finish_non_exhaustive()
     }
 }
 

@@ -7,8 +7,8 @@
 //! | has a result | is deleted, or expires with the result | together with the save, or after the save but before the call returns |
 //!
 //! The outcome of a save reaches this file along the path `LockGuard` → `SaveTask` →
-//! `CallResult::close_mark` → `Mark::close_after_save`. The task is only involved if the watchdog
-//! saves the result. If the guard's own release saves it, as is usual, the guard calls `close_mark`
+//! `CallResult::settle` → `Mark::close_after_save`. The task is only involved if the watchdog
+//! saves the result. If the guard's own release saves it, as is usual, the guard calls `settle`
 //! directly.
 //!
 //! If a write that has to precede the release fails, the lock can stay held for up to another
@@ -44,7 +44,7 @@ use crate::base::sync::when;
 use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, finishers, saved};
 use crate::lease::Lease;
-use crate::request::{Mark, ResultMark, SaveOutcome};
+use crate::request::{Fate, Mark, ResultMark};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, is_cleared_mark, key_is_busy};
 use crate::types::key::Key;
 use crate::{LostReason, events};
@@ -106,7 +106,7 @@ impl MarkedAttempt {
                 if is_open.await.is_ok_and(|is_open| !is_open) {
                     // After a commit, this deletes the mark. After a rollback, it records that the
                     // attempt has ended.
-                    return attempt.save_ended(SaveOutcome::Unknown);
+                    return attempt.save_ended(SaveEnd::Unknown);
                 }
 
                 // A shutdown waits for the first check, but not for the application's transaction.
@@ -149,14 +149,7 @@ impl MarkedAttempt {
     }
 
     /// Closes the mark in the background, after the save has succeeded or been abandoned.
-    fn save_ended(self: Arc<Self>, outcome: SaveOutcome) {
-        let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
-        let end = match outcome {
-            SaveOutcome::Saved if is_deleted => SaveEnd::SavedAndUnmarked,
-            SaveOutcome::Saved => SaveEnd::Saved,
-            SaveOutcome::Unknown => SaveEnd::Unknown,
-        };
-
+    fn save_ended(self: Arc<Self>, end: SaveEnd) {
         let needs_last_write = self.state().save_ended(end);
         if needs_last_write {
             let time = self.root().settings().ttl;
@@ -364,8 +357,13 @@ impl Mark for MarkedAttempt {
         saved::tombstone(&self.lease)
     }
 
-    fn close_after_save(self: Arc<Self>, outcome: SaveOutcome) {
-        self.save_ended(outcome);
+    fn close_after_save(self: Arc<Self>, fate: Fate) {
+        let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
+        self.save_ended(match fate {
+            Fate::Saved if is_deleted => SaveEnd::SavedAndUnmarked,
+            Fate::Saved => SaveEnd::Saved,
+            Fate::Unsaved | Fate::Superseded | Fate::Discarded => SaveEnd::Unknown,
+        });
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {

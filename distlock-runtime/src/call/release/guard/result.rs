@@ -11,7 +11,6 @@
 //! `replica_acks`, the lock is held until the replicas have confirmed the result.
 
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::select;
@@ -22,7 +21,7 @@ use crate::admission::Lane;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::release::{NotReleased, report};
-use crate::request::{CallResult, ResultMark, SaveOutcome};
+use crate::request::{CallResult, Fate, ResultMark};
 
 impl LockGuard {
     /// Sets the result to save with the release. For an at-most-once call, this also records that
@@ -73,9 +72,10 @@ impl LockGuard {
         );
 
         let answer = self.send_release(timeout).await;
-        let is_saved = answer.as_ref().is_ok_and(|outcome| outcome.is_saved);
-        if is_saved && let Some(result) = &self.result {
-            result.close_mark(SaveOutcome::Saved);
+        if answer.as_ref().is_ok_and(|outcome| outcome.is_saved)
+            && let Some(result) = &self.result
+        {
+            result.settle(Fate::Saved);
         }
 
         if answer.is_ok() {
@@ -84,13 +84,10 @@ impl LockGuard {
                 .backup
                 .take()
                 .is_some_and(|backup| backup.take().is_none());
-            if was_taken_over && is_saved || self.is_saved_by_watchdog() {
-                // The watchdog raced with this request and might have released the locks first, so
-                // don't report them as lost.
-                //
-                // The condition needs `is_saved_by_watchdog` because `is_saved` only reflects the
-                // store's reply. That reply misses the watchdog's save if the result has since
-                // expired or been deleted by `forget`.
+
+            // The watchdog raced with this request and might have released the locks first, so don't
+            // report them as lost.
+            if was_taken_over && self.fate().is_undisputed() {
                 self.publish_result().await;
                 return Ok(());
             }
@@ -98,10 +95,9 @@ impl LockGuard {
 
         match report(&self.call.engine, &self.lease, answer) {
             Err(NotReleased::Lost(reason)) => {
-                if !is_saved {
-                    boxed(self.save_while_held()).await;
-                } else if let Some(result) = &self.result {
-                    result.mark_closed().await;
+                match &self.result {
+                    Some(result) if result.fate() == Fate::Saved => result.mark_closed().await,
+                    _ => boxed(self.save_while_held()).await,
                 }
                 Err(NotReleased::Lost(reason))
             }
@@ -122,17 +118,13 @@ impl LockGuard {
     /// Returns whether the result has been saved, or the lock still prevents other callers from
     /// repeating the work.
     fn is_result_safe(&self) -> bool {
-        // Check the lease first. The watchdog sets `is_saved` before it stops renewing the lease,
+        // Check the lease first. The watchdog records the fate before it stops renewing the lease,
         // so a save that completes between the two checks can't make both return `false`.
-        self.lease.is_kept_for_result() || self.is_saved_by_watchdog()
+        self.lease.is_kept_for_result() || self.fate().is_undisputed()
     }
 
-    /// Returns whether the watchdog has saved the result, or has discarded it because the store
-    /// rejected it. The watchdog records this before it releases the locks.
-    fn is_saved_by_watchdog(&self) -> bool {
-        self.result
-            .as_ref()
-            .is_some_and(|result| result.is_saved.load(Ordering::Acquire))
+    fn fate(&self) -> Fate {
+        self.result.as_ref().map_or(Fate::Unsaved, |it| it.fate())
     }
 
     /// Sends the result of an idempotent call to the local waiters. An at-most-once call first
