@@ -41,9 +41,6 @@ pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
     /// Each key that the task already holds, with the innermost lease that covers it.
     held: Vec<(&'a Key, Lease)>,
-    /// The innermost lease that covers all of the call's keys. If there is such a lease, its lock
-    /// mode determines whether the call can reenter.
-    covering: Option<Lease>,
     /// The permits that lock out sibling calls.
     locks: Vec<OwnedSemaphorePermit>,
     started: Time,
@@ -70,14 +67,10 @@ impl<'a> NestedCall<'a> {
 
         let started = Time::now();
         let until = started.saturating_add(request.settings.nested_wait_budget());
-        let covering = frames::find(engine.number, |lease| {
-            request.keys.iter().all(|key| lease.has_key(key))
-        });
 
         Some(NestedCall {
             request,
             held,
-            covering,
             locks: Vec::new(),
             started,
             until,
@@ -105,11 +98,11 @@ impl<'a> NestedCall<'a> {
         }
     }
 
-    /// Checks that each held key can be reentered.
+    /// Checks that each held key can be reentered. A key's innermost lease has passed this check
+    /// against all the leases around it, so it is the only one to compare with.
     fn check(&self) -> Result<(), LockError> {
-        self.held.iter().try_for_each(|(key, outer)| {
-            check_reentry(key, self.covering.as_ref().unwrap_or(outer), self.request)
-        })
+        let mut held = self.held.iter();
+        held.try_for_each(|(key, outer)| check_reentry(key, outer, self.request))
     }
 
     /// Waits until no other call nested in the same function is using the keys in a conflicting

@@ -89,6 +89,12 @@ impl Lease {
         Some(Retention { own, _outer: outer })
     }
 
+    /// Retains the leases that a nested call's lease depends on, unless they have been released.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn retain_outer(&self) -> Vec<Retention> {
+        self.0.outer.iter().filter_map(Lease::retain).collect()
+    }
+
     /// Like [`retain`](Self::retain), for a `min_hold` that lasts until `end`.
     pub(crate) fn retain_for_min_hold(&self, end: Time) -> Option<MinHoldRetention> {
         let retention = self.retain()?;

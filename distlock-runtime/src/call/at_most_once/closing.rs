@@ -43,7 +43,6 @@ use crate::base::erased::boxed;
 use crate::base::sync::when;
 use crate::call::values::MAX_BACKGROUND_PAUSE;
 use crate::call::{Purpose, Swap, finishers, saved};
-use crate::lease::Lease;
 use crate::request::{Fate, Mark, ResultMark};
 use crate::store::{Boxed, MarkChange, Reply, StoreError, is_cleared_mark, key_is_busy};
 use crate::types::key::Key;
@@ -285,12 +284,7 @@ impl MarkedAttempt {
     pub(crate) fn close_in_background(self: Arc<Self>, guard: impl Send + 'static) {
         // Retain the outer leases, so that outer calls don't release the key before the mark's last
         // write. Tuple fields are dropped in order, so `guard` is dropped before `outer`.
-        let outer: Vec<_> = self
-            .lease
-            .roots()
-            .into_iter()
-            .filter_map(Lease::retain)
-            .collect();
+        let outer = self.lease.retain_outer();
 
         let time = self.lease.remaining();
         self.spawn_last_write(time, (guard, outer));
