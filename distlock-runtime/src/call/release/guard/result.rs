@@ -13,8 +13,6 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::select;
-
 use super::LockGuard;
 use crate::LostReason;
 use crate::admission::Lane;
@@ -174,11 +172,6 @@ impl LockGuard {
 
         let engine = &self.call.engine;
         let saving = engine.watchdog.save_while_held(&self.lease, result.clone());
-        // A nested call waits until the result is saved or the outer lock is lost.
-        if self.lease.is_nested() && self.lease.is_held() {
-            select(saving, pin!(self.lease.lost())).await;
-            return result.mark_closed().await;
-        }
 
         // Wait for at most one command timeout, as a release does, so that an outage doesn't block
         // the caller. The watchdog keeps trying to save the result.
