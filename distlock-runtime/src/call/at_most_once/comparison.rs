@@ -35,7 +35,7 @@ impl MarkedAttempt {
     /// `LockManager::recover` missed. Operators can then see the key again, and a call without
     /// `recover` can't repeat the work. Does nothing if `mark.is_checked` is false.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
-        let Some(unchecked) = mark.unchecked() else {
+        let Some(unchecked) = mark.unchecked(self.mark.keep) else {
             return;
         };
         self.report(

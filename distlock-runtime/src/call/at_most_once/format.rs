@@ -373,6 +373,28 @@ impl StoredMark {
     /// checked mark is stored for as long as the attempt's result would have been.
     pub(super) fn checked(&self) -> Write {
         let keep = self.idempotent.clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+        let mut text = self.ended_again(keep);
+        member(&mut text, "checked", Some(unix_millis()));
+        Write::of(text, keep)
+    }
+
+    /// Returns the write that undoes [`checked`](Self::checked), or `None` if the mark isn't
+    /// checked. The key then stays in doubt for at least `keep`.
+    pub(super) fn unchecked(&self, keep: Duration) -> Option<Write> {
+        if !self.is_checked {
+            return None;
+        }
+
+        let keep = keep
+            .max(self.keep)
+            .clamp(Options::MIN_KEEP, Options::MAX_KEEP);
+        let mut text = self.ended_again(keep);
+        member(&mut text, "unchecked", Some(unix_millis()));
+        Some(Write::of(text, keep))
+    }
+
+    /// Starts a new version of this mark, which says that its attempt has ended.
+    fn ended_again(&self, keep: Duration) -> Vec<u8> {
         let ended = self
             .ended
             .and_then(|end| end.duration_since(UNIX_EPOCH).ok());
@@ -396,24 +418,7 @@ impl StoredMark {
         member(&mut text, "state", Some("ended"));
         member(&mut text, "ended", ended.map(|ended| ended.as_millis()));
         member(&mut text, "error", self.error.as_ref());
-        member(&mut text, "checked", Some(unix_millis()));
-        Write::of(text, keep)
-    }
-
-    /// Returns the write that undoes [`checked`](Self::checked), or `None` if the mark isn't
-    /// checked.
-    pub(super) fn unchecked(&self) -> Option<Write> {
-        if !self.is_checked {
-            return None;
-        }
-
-        let (head, _) = self.text.rsplit_once(r#","checked":"#)?;
-        let mut text = head.as_bytes().to_vec();
-        member(&mut text, "unchecked", Some(unix_millis()));
-        Some(Write::of(
-            text,
-            self.keep.clamp(Options::MIN_KEEP, Options::MAX_KEEP),
-        ))
+        text
     }
 
     /// Uses the wall clock to estimate how much longer the attempt's effect could take to become
