@@ -47,7 +47,7 @@ pub(crate) use self::mistakes::{
     polled_after_its_end, prefix_cleaned, prefix_ignored, runtime_ended, unknown_variable,
 };
 #[cfg(feature = "idempotent")]
-pub(crate) use self::replays::{dropped_member, ignored_marks, shared_name};
+pub(crate) use self::replays::{dropped_member, ignored_marks, missing_name, shared_name};
 pub(crate) use self::revocation::revoked;
 use crate::base::text::OneLine;
 use crate::store::token::Token;

@@ -26,6 +26,19 @@ pub(crate) fn shared_name(name: &str, mut functions: [&str; 2]) {
     }
 }
 
+/// Warns that a request named `name` and an unnamed request have shared a result.
+pub(crate) fn missing_name(name: &str) {
+    if LOGGED.is_new(&["unnamed", name]) {
+        warn!(
+            target: "distlock",
+            name,
+            "a request with this `name` and a request without a name use the same key, so one has \
+             returned the other's saved result instead of running. Give each kind of request its \
+             own name and key. If you have only just added the name, you can ignore this warning"
+        );
+    }
+}
+
 /// Warns that the functions `marked` and `unmarked` use the same keys, which `class` describes.
 /// `marked` can leave a key in doubt, but `unmarked` doesn't check for that, and could repeat the
 /// work.

@@ -42,13 +42,13 @@ impl CallResult {
 
     /// Records how saving has ended, and tells the call's mark, if it has one.
     pub(crate) fn settle(&self, fate: Fate) {
-        let mut known = self.fate.lock();
-        *known = fate.max(*known);
-        drop(known);
-
+        // Tell the mark first, so that whoever sees the fate can also wait for the mark's last write.
         if let Some(mark) = &self.mark {
             mark.attempt.clone().close_after_save(fate);
         }
+
+        let mut known = self.fate.lock();
+        *known = fate.max(*known);
     }
 
     /// If the result was saved, waits for the final write to the call's mark. The process may exit

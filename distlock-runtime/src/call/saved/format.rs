@@ -387,6 +387,15 @@ impl SavedCall<'_> {
         {
             events::shared_name(name, [ours, &theirs]);
         }
+
+        // Without paths, nothing shows whether a named and an unnamed call are the same.
+        if identity.function.is_none()
+            && !self.0.contains_key("function")
+            && let Ok(theirs) = self.get::<String>("name")
+            && let Some(name) = identity.name.as_deref().xor(theirs.as_deref())
+        {
+            events::missing_name(name);
+        }
     }
 
     /// Logs a warning if the replay ignored a field of the saved result. See [`dropped::member`].

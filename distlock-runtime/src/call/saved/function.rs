@@ -8,11 +8,19 @@
 //! must not move until the results that it saved without a name have expired.
 //!
 //! Paths match across compiler versions. In type arguments, `T` equals `&T`, and `String` equals
-//! `&str`. Calls made through `locks.lock(..)` all have the same, empty path.
+//! `&str`.
+//!
+//! Calls made through `locks.lock(..)` all have the same, empty path, so a named one matches an
+//! unnamed one. That is how a name is added in a rolling deployment, and a replay warns about it.
+//! distlock's own calls have always been named, so they never match an unnamed call.
 
 use std::borrow::Cow;
 
 use crate::request::Identity;
+use crate::types::reserved::RESULT_NAME;
+
+/// The names under which the command, the HTTP layer and jobs save their results.
+const OWN_NAMES: [&str; 3] = ["distlock run", "distlock http", RESULT_NAME];
 
 /// Returns whether a call matches the `name` and `function` fields of a record.
 ///
@@ -31,6 +39,7 @@ pub(super) fn is_same_function(
 
     match (call.name.as_deref(), name) {
         (Some(ours), Some(theirs)) => ours == theirs,
+        (Some(only), None) | (None, Some(only)) if OWN_NAMES.contains(&only) => false,
         _ if is_same(call.function, function) => true,
         (Some(ours), None) => is_same(Some(ours), function),
         (None, Some(theirs)) => is_same(call.function, Some(theirs)),
