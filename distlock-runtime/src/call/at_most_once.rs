@@ -70,6 +70,8 @@
 //!   neither acquire the lock nor write a tombstone.
 //! - If the key has no result, the mark is *cleared* rather than deleted. This replaces it with a
 //!   short-lived tombstone, which prevents a late first write from recreating it.
+//! - An attempt lasts as long as any work that distlock keeps running for it, such as a detached
+//!   nested call or a blocking closure, whether or not its lock is still held (`lease/retention.rs`).
 //! - Until the work is done, a lease is never extended beyond the last horizon that the store has
 //!   confirmed.
 //! - A mark's age is measured by the store's clock or by this process's monotonic clock, never by
@@ -77,9 +79,9 @@
 //!
 //! # Edge cases
 //!
-//! If a function keeps running after losing its lock, its mark is rewritten three times per `ttl`,
-//! each time with a horizon that is one `ttl` away. The same happens for a call that has lost its
-//! lock and is neither polled nor dropped.
+//! If an attempt keeps running without its lock, its mark is rewritten three times per `ttl`, each
+//! time with a horizon that is one `ttl` away. The same happens for a call that has lost its lock and
+//! is neither polled nor dropped.
 //!
 //! If the store loses a mark while a call is waiting for `settle` to pass, that call restores the
 //! mark.

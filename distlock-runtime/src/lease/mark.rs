@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::Lease;
+use super::retention::Retained;
 use crate::LostReason;
 use crate::base::clock::Time;
 use crate::request::Mark;
@@ -26,12 +27,13 @@ pub(super) struct MarkState {
     doubt: Option<crate::Doubt>,
     /// When `max_hold` was restarted for a rerun after `recover`.
     hold_restarted: Option<Time>,
+    /// The work that keeps this call's attempt going although its lock is lost.
+    pub(super) retained: Weak<Retained>,
 }
 
 /// # Recovery
 impl Lease {
-    #[cfg(feature = "idempotent")]
-    fn mark_state(&self) -> &crate::base::sync::Mutex<MarkState> {
+    pub(super) fn mark_state(&self) -> &crate::base::sync::Mutex<MarkState> {
         self.0.mark_state.get_or_init(Box::default)
     }
 
@@ -118,7 +120,14 @@ impl Lease {
         self.0.next_horizon_check.store(0, Ordering::SeqCst);
     }
 
-    pub(super) fn marks(&self) -> Vec<Arc<dyn Mark>> {
+    /// Lets each attempt that is still running keep its mark up to date, now that no renewal does.
+    pub(super) fn hand_off_marks(&self) {
+        for mark in self.marks() {
+            mark.outlive_lease();
+        }
+    }
+
+    fn marks(&self) -> Vec<Arc<dyn Mark>> {
         self.0
             .mark_state
             .get()

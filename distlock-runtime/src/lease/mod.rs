@@ -433,6 +433,7 @@ impl Lease {
             Ok(Phase::Until(deadline)) => {
                 self.wake_nested();
                 self.wake_stopping();
+                self.hand_off_marks();
                 Ok(deadline.saturating_since(now))
             }
             Err(Phase::Lost(reason)) => Err(reason),
@@ -468,12 +469,7 @@ impl Lease {
         self.0.body.wake();
         self.wake_nested();
         self.0.lost.notify_waiters();
-
-        // The function may keep running without its lock, so keep updating its marks to show later
-        // callers that it is still running.
-        for mark in self.marks() {
-            mark.outlive_lease();
-        }
+        self.hand_off_marks();
     }
 
     #[cfg(feature = "postgres")]

@@ -6,6 +6,9 @@
 //! dropped along with the last retention. If there are no retentions, the lease is *sealed*
 //! instead. Retaining and sealing use the same mutex, so a lock can't be retained once its release
 //! has started.
+//!
+//! A lost lock is released without delay, but an at-most-once attempt still has to outlive the work
+//! that it started. Such work retains only the attempt, through a second [`Retained`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -21,6 +24,16 @@ pub(crate) struct Retention {
     _outer: Vec<Retention>,
 }
 
+impl Retention {
+    /// Adds a retention to those that share `retained`.
+    fn of(retained: &mut Weak<Retained>, outer: Vec<Retention>) -> Retention {
+        let own = retained.upgrade().unwrap_or_default();
+        *retained = Arc::downgrade(&own);
+        own.live.lock().count += 1;
+        Retention { own, _outer: outer }
+    }
+}
+
 impl Drop for Retention {
     fn drop(&mut self) {
         self.own.live.lock().count -= 1;
@@ -30,9 +43,16 @@ impl Drop for Retention {
 /// Holds the guard of a call that has finished. Dropping the last retention drops the guard, which
 /// releases the locks.
 #[derive(Default)]
-pub(super) struct Retained {
+pub(crate) struct Retained {
     guard: Mutex<Option<Box<dyn Send>>>,
     live: Mutex<LiveRetentions>,
+}
+
+impl Retained {
+    /// Drops `guard` along with the last retention.
+    pub(crate) fn defer(&self, guard: Box<dyn Send>) {
+        *self.guard.lock() = Some(guard);
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -64,7 +84,7 @@ impl MinHold {
 
     /// Drops `guard` when `min_hold` has passed.
     pub(crate) fn defer(self, guard: Box<dyn Send>) {
-        *self.retained.guard.lock() = Some(guard);
+        self.retained.defer(guard);
     }
 }
 
@@ -79,14 +99,23 @@ impl Lease {
             .map(Lease::retain)
             .collect::<Option<_>>()?;
 
-        let Some(retained) = &mut *self.0.retention.lock() else {
-            return None;
-        };
-        let own = retained.upgrade().unwrap_or_default();
-        *retained = Arc::downgrade(&own);
-        own.live.lock().count += 1;
+        Some(Retention::of(self.0.retention.lock().as_mut()?, outer))
+    }
 
-        Some(Retention { own, _outer: outer })
+    /// Retains what work that outlives the call needs: the lock if it is still held, and otherwise
+    /// only the call's at-most-once attempt.
+    pub(crate) fn retain_for_work(&self) -> Option<Retention> {
+        if self.is_held() {
+            return self.retain();
+        }
+
+        let of_attempt = || Retention::of(&mut self.mark_state().lock().retained, Vec::new());
+        self.settings().at_most_once.then(of_attempt)
+    }
+
+    /// Returns the state of the retentions that were made after the lock was lost, if any are left.
+    pub(crate) fn retained_attempt(&self) -> Option<Arc<Retained>> {
+        self.0.mark_state.get()?.lock().retained.upgrade()
     }
 
     /// Retains the leases that a nested call's lease depends on, unless they have been released.
@@ -132,7 +161,7 @@ impl Lease {
             return true;
         };
 
-        *retained.guard.lock() = Some(guard());
+        retained.defer(guard());
         false
     }
 

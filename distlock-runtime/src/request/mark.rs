@@ -17,7 +17,7 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// would extend beyond the horizon.
     fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time>;
 
-    /// Keeps rewriting the mark for as long as the body runs, even though its lease has been lost.
+    /// Keeps rewriting the mark for as long as the attempt runs, even though its lease is over.
     fn outlive_lease(self: Arc<Self>);
 
     /// Returns whether the key still has this mark and no result. If so, no other attempt has

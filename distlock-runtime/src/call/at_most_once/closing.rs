@@ -330,7 +330,10 @@ impl Mark for MarkedAttempt {
     }
 
     fn outlive_lease(self: Arc<Self>) {
-        self.spawn(|attempt| async move { attempt.rewrite_while_running().await });
+        // An attempt that isn't running yet never will, because `Gate::open` checks the lease.
+        if self.is_running() {
+            self.spawn(|attempt| async move { attempt.rewrite_while_running().await });
+        }
     }
 
     fn awaits_result(&self) -> Reply<'_, bool> {

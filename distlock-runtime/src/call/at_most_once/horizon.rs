@@ -65,8 +65,8 @@ impl MarkedAttempt {
         self.is_moving_horizon.store(false, Ordering::SeqCst);
     }
 
-    /// Keeps rewriting the mark after the lock is lost, so that successors can see that the
-    /// function is still running.
+    /// Keeps rewriting the mark after the lock is lost or released, so that successors can see
+    /// that the attempt is still running.
     pub(super) async fn rewrite_while_running(&self) {
         let lease = self.root().settings().ttl;
         // Pause briefly first. Most functions are cancelled in this time, and then the mark doesn't

@@ -94,13 +94,9 @@ impl HeldLocks {
         }
     }
 
-    /// Delays the release of each lock that is still held.
+    /// Delays the release of each lock that is still held, and the end of each at-most-once attempt.
     pub(crate) fn retain(&self) -> Vec<Retention> {
-        self.0
-            .iter()
-            .filter(|lease| lease.is_held())
-            .filter_map(Lease::retain)
-            .collect()
+        self.0.iter().filter_map(Lease::retain_for_work).collect()
     }
 
     /// Delays the release of the locks until `work` finishes, and lets calls in `work` reenter

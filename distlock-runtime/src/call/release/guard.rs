@@ -350,8 +350,12 @@ impl Drop for LockGuard {
             .take()
             .filter(|attempt| attempt.blocks_release())
         {
-            attempt.work_ended();
-            return attempt.close_in_background(self.take());
+            // If the lock is lost and work is left, release the lock now and end the attempt later.
+            let Some(work) = self.lease.retained_attempt() else {
+                attempt.work_ended();
+                return attempt.close_in_background(self.take());
+            };
+            work.defer(Box::new(EndsOnDrop(attempt)));
         }
 
         if self.is_released {
@@ -380,6 +384,16 @@ impl Drop for LockGuard {
         if self.is_reported {
             self.lease.reporter().ended(self.lease.held_for());
         }
+    }
+}
+
+/// Ends an attempt whose lock is already gone.
+struct EndsOnDrop(Arc<MarkedAttempt>);
+
+impl Drop for EndsOnDrop {
+    fn drop(&mut self) {
+        self.0.work_ended();
+        self.0.clone().close_in_background(());
     }
 }
 

@@ -208,9 +208,9 @@ impl LockGuard {
             return true;
         };
 
-        // Don't close the mark while other work retains the lease, because that work may still have
-        // side effects.
-        if !self.lease.seal() {
+        // Don't close the mark while other work retains the lease or the attempt, because that work
+        // may still have side effects.
+        if !self.lease.seal() || self.lease.retained_attempt().is_some() {
             return false;
         }
 
