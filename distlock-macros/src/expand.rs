@@ -5,10 +5,9 @@
 //! 1. The body becomes a future that owns the parameters, so they are dropped before the lock is
 //!    released.
 //! 2. With `on_drop = finish`, that future is wrapped to record when it starts.
-//! 3. Each idempotent attribute that is above another lock attribute wraps the future, so that it
-//!    can see what the body returned.
-//! 4. The gates of all attributes that have `at_most_once` wrap the future (see `gate`).
-//! 5. Each attribute wraps the future in a call to `run`. The top attribute is the outermost lock.
+//! 3. The gates of all attributes that have `at_most_once` wrap the future (see `gate`).
+//! 4. Each attribute wraps the future in a call to `run`. The top attribute is the outermost lock,
+//!    and each other one is linked to the one above it, so that they act as one call.
 //!
 //! Spans matter throughout. `place` is the location at which the compiler reports an error in the
 //! generated tokens. `tests/ui` checks those errors, and `tests/macro_parity` checks that a locked
@@ -19,6 +18,7 @@
 
 pub(crate) mod call;
 mod gate;
+mod stack;
 pub(crate) mod warnings;
 pub(crate) mod neighbours;
 
@@ -99,11 +99,11 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         inner = quote_mixed!(__distlock_start.mark(#inner));
     }
 
-    inner = with_results(inner, &function, spec, &mut leases);
-
-    // Run the gates only after all locks are acquired, so that a failed acquisition can't leave a
-    // key in doubt.
+    // Put the gates inside all attributes, so that a failed acquisition can't leave a key in doubt.
     inner = with_gates(inner, &function, &seen, spec, &mut leases);
+    for (index, leases) in leases.iter_mut().enumerate().take(spec.lower.len()) {
+        leases.push(stack::link(index));
+    }
 
     let awaited = (function.shape == Shape::Async).then(|| quote_spanned!(output=> .await));
     let handles_drop = spec.all().any(|it| it.has_on_drop || it.is_idempotent());
@@ -111,7 +111,8 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         spec: of,
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
-        attributes: 1 + spec.lower.len(),
+        position: stack::position(spec, index, function.shape),
+        is_saved: spec.all().any(Spec::is_idempotent),
         may_detach: on_drop.is_some(),
         // Only the innermost call knows whether the function has started.
         is_quiet_on_drop: handles_drop || index < spec.lower.len(),
@@ -144,40 +145,15 @@ struct Layer<'a> {
     index: usize,
     /// The variables that need a `LeaseSource` from this attribute's call.
     leases: &'a [Ident],
-    /// The number of lock attributes on the function.
-    attributes: usize,
+    /// See [`call::Usage::position`].
+    position: Option<TokenStream>,
+    /// Whether any attribute saves the function's result. Each attribute then needs to be able to
+    /// serialize it, because the first one to see the result does that for all of them.
+    is_saved: bool,
     /// Whether the call may continue in its own task after it is dropped.
     may_detach: bool,
     /// See [`call::Usage::is_quiet_on_drop`].
     is_quiet_on_drop: bool,
-}
-
-// Input:
-//     BODY
-//
-// Output:
-//     __distlock_result0.saving(BODY, Returned::<Result<Receipt, PayError>>::new().saving())
-//
-/// Passes the body's result directly to each idempotent attribute that has another lock attribute
-/// below it.
-///
-/// Otherwise, the upper attribute could only save the lower call's output, which is an error if the
-/// lower lock was lost.
-fn with_results(
-    mut body: TokenStream,
-    function: &Function,
-    top: &Spec,
-    leases: &mut [Vec<Ident>],
-) -> TokenStream {
-    let upper = top.all().zip(leases).enumerate().take(top.lower.len());
-    for (index, (spec, leases)) in upper.filter(|(_, (spec, _))| spec.is_idempotent()) {
-        let source = format_ident!("__distlock_result{index}", span = Span::mixed_site());
-        let saving = saving(function, spec);
-        body = quote_mixed!(#source.saving(#body, #saving));
-        leases.push(source);
-    }
-
-    body
 }
 
 /// Wraps the body in the gates of the attributes with `at_most_once`, if there are any.
@@ -193,7 +169,7 @@ fn with_gates(
     }
 
     for (index, (spec, leases)) in top.all().zip(leases).enumerate() {
-        if spec.is_idempotent() {
+        if spec.at_most_once.is_some() {
             leases.push(gate::source(index));
         }
     }
@@ -314,8 +290,7 @@ fn locked(
     let Layer { spec, leases, .. } = layer;
     let usage = call::Usage {
         needs_lease: !leases.is_empty(),
-        is_stacked: layer.attributes > 1,
-        is_upper: layer.index + 1 < layer.attributes,
+        position: layer.position.as_ref(),
         is_quiet_on_drop: layer.is_quiet_on_drop,
     };
     let call = call::bind(function, seen, spec, usage);
@@ -338,7 +313,7 @@ fn run(function: &Function, layer: &Layer<'_>, inner: &TokenStream) -> TokenStre
     let output = output_span(function);
     let private = private(&spec.krate, output);
 
-    let saving = spec.is_idempotent().then(|| {
+    let saving = layer.is_saved.then(|| {
         let saving = saving(function, spec);
         quote_spanned!(output=> .saving(#saving))
     });

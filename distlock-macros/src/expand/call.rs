@@ -19,14 +19,11 @@ use crate::syntax::types;
 
 /// How the generated code uses the call that [`bind`] builds.
 #[derive(Clone, Copy)]
-#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
-pub(crate) struct Usage {
+pub(crate) struct Usage<'a> {
     /// Whether a `LeaseSource` is taken from the call, which must then be mutable.
     pub(crate) needs_lease: bool,
-    /// Whether the function has several lock attributes.
-    pub(crate) is_stacked: bool,
-    /// Whether another lock attribute is below this one.
-    pub(crate) is_upper: bool,
+    /// The method call that places this attribute among the others, if there are any.
+    pub(crate) position: Option<&'a TokenStream>,
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
     pub(crate) is_quiet_on_drop: bool,
 }
@@ -48,7 +45,7 @@ pub(crate) fn bind(
     function: &Function,
     params: &[Param],
     spec: &Spec,
-    usage: Usage,
+    usage: Usage<'_>,
 ) -> TokenStream {
     let Spec { krate, .. } = spec;
     let name = function.name().to_string();
@@ -66,12 +63,6 @@ pub(crate) fn bind(
         .as_ref()
         .map(|values| fingerprint(values, krate));
 
-    // Tell the runtime if the function has several lock attributes. It must not write the
-    // at-most-once mark while acquiring this lock if more locks have to be acquired before the body
-    // runs.
-    let stacked =
-        (usage.is_stacked && spec.at_most_once.is_some()).then(|| quote_mixed!(.stacked()));
-
     // Tell the runtime about a borrowed transaction only if the attribute has `lease`. Without a
     // lease, the function can't hand its lock over to that transaction.
     let transaction = if let Some(name) = borrowed_transaction(function)
@@ -82,7 +73,7 @@ pub(crate) fn bind(
         None
     };
 
-    let upper = usage.is_upper.then(|| quote_mixed!(.upper()));
+    let position = usage.position;
     let quiet =
         (usage.is_quiet_on_drop && !spec.is_idempotent()).then(|| quote_mixed!(.quiet_on_drop()));
 
@@ -96,8 +87,7 @@ pub(crate) fn bind(
         #here
         #result_name
         #fingerprint
-        #stacked
-        #upper
+        #position
         #quiet
         #transaction
     };

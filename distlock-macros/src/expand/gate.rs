@@ -113,7 +113,7 @@ impl Gated<'_> {
         let gate = format_ident!("__distlock_gate{index}", span = Span::mixed_site());
         let source = source(index);
         let is_blocking = self.is_blocking;
-        let refuse = self.refuse(top, index, spec);
+        let refuse = self.refuse(index, spec);
 
         let lower_checks = self.lower_checks(top, index);
         let (before, recover) = options
@@ -164,7 +164,7 @@ impl Gated<'_> {
             let private = private(&spec.krate, Span::mixed_site());
             let source = source(index);
             let is_blocking = self.is_blocking;
-            let refuse = self.refuse(top, index, spec);
+            let refuse = self.refuse(index, spec);
 
             quote_mixed! {
                 let __distlock_check = #source.again().gate(#is_blocking).ensure_same_request();
@@ -179,15 +179,9 @@ impl Gated<'_> {
             .collect()
     }
 
-    /// Generates the statements that return `__distlock_error` in the same way that the attribute
+    /// Generates the statement that returns `__distlock_error` in the same way that the attribute
     /// at `index` returns any other lock error. No attribute saves that value as a result.
-    fn refuse(&self, top: &Spec, index: usize, spec: &Spec) -> TokenStream {
-        let others = top
-            .all()
-            .enumerate()
-            .filter(|(other, spec)| *other != index && spec.is_idempotent())
-            .map(|(other, _)| source(other));
-
+    fn refuse(&self, index: usize, spec: &Spec) -> TokenStream {
         let private = private(&spec.krate, self.output);
         let [_, refusal] = or_else_pair(index);
         let error = quote_mixed!(__distlock_error);
@@ -197,10 +191,7 @@ impl Gated<'_> {
             quote_spanned!(self.output=> #private::Outcome::lock_failed(#error))
         };
 
-        quote_mixed! {
-            #(#others.set_refused();)*
-            return #value;
-        }
+        quote_mixed!(return #value;)
     }
 
     /// Returns two groups of statements. The first binds the variables that `recover` uses, and the

@@ -53,8 +53,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
 
     let usage = call::Usage {
         needs_lease: false,
-        is_stacked: false,
-        is_upper: false,
+        position: None,
         is_quiet_on_drop: false,
     };
     let call = call::bind(&function, &params, spec, usage);

@@ -130,7 +130,7 @@ pub(crate) async fn acquire_guard(
 
     match acquired {
         Ok(guard) => {
-            min_hold::begin(&guard);
+            min_hold::begin(guard.lease());
             Ok(if makes_a_holder {
                 guard.counted()
             } else {

@@ -18,6 +18,7 @@
 //!   therefore has an owner whose `Drop` passes the cleanup to the watchdog. The owner is a `Claim`
 //!   or a `StoreWait` until the lock is granted, and a [`LockGuard`] afterwards.
 //! - The body starts only while the lease is held, and is dropped before the lock is released.
+//! - A function with several attributes is one call, with one start and one result (`run/stack.rs`).
 //! - A call with several keys waits for them in sorted order, so such calls can't deadlock with
 //!   each other. Nested calls that acquire additional locks can deadlock, and `nested/order.rs`
 //!   warns about that.
@@ -57,10 +58,8 @@ pub use self::outcome::{
 pub use self::release::guard::LockGuard;
 pub use self::run::blocking::BlockingGuard;
 pub(crate) use self::run::blocking::run_blocking;
-pub(crate) use self::run::held::LeaseCell;
-#[cfg(feature = "idempotent")]
-pub(crate) use self::run::held::Verdict;
 pub(crate) use self::run::lifecycle::{Lifecycle, Prepared, lifecycle, of_prepared};
+pub(crate) use self::run::stack::Level;
 pub use self::run::started::Started;
 pub(crate) use self::run::started::Tracked;
 pub(crate) use self::run::{finishers, run};

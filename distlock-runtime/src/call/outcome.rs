@@ -75,7 +75,7 @@ pub struct Fallback<R, G> {
     given: G,
     failed: fn(G, LockError) -> R,
     lost: fn(G, R, LockError) -> R,
-    /// `None` if the call isn't idempotent.
+    /// `None` if none of the function's attributes is idempotent.
     saving: Option<Saving<R>>,
 }
 
@@ -91,7 +91,7 @@ impl<R> Saving<R> {
     /// Serializes a result.
     ///
     /// Returns `None` if `returned` is a failure, if a transaction has already saved the result, or
-    /// if the call only ran `recover` to stand in for an unreadable result.
+    /// if `lease` wasn't acquired in order to save one.
     pub(crate) fn serialize(&self, returned: &R, lease: &Lease) -> Option<String> {
         if (self.is_failure)(returned) {
             // The function failed, so any transaction in which it saved a result has probably been
@@ -190,7 +190,7 @@ impl<G> SharedOrElse<G> {
         G: FnOnce(LockError) -> R,
     {
         // The closure could only be missing if the call failed twice. That can't happen, because a
-        // call is never cancelled after its gate has rejected it (see `Held::has_verdict`).
+        // call is never cancelled after its gate has rejected it (see `Level::stops_on_loss`).
         let or_else = self
             .take()
             .unwrap_or_else(|| unreachable!("a call can't fail more than once"));
@@ -236,13 +236,6 @@ impl<R, G> Fallback<R, G> {
     pub(super) fn is_failure(&self, returned: &R) -> bool {
         let saving = self.saving.as_ref();
         saving.is_some_and(|saving| (saving.is_failure)(returned))
-    }
-
-    /// If the call is idempotent, tells `track_replay` whether it was a replay.
-    pub(super) fn note_replay(&self, replayed: bool) {
-        if self.saving.is_some() {
-            replay::note(replayed);
-        }
     }
 
     /// Deserializes the result that an earlier call with the same key saved.

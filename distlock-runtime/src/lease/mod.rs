@@ -154,6 +154,8 @@ struct Inner {
     /// The leases of nested calls. Their tasks are woken when this lease ends, because a nested
     /// call may have moved to another task.
     nested: Mutex<Vec<Weak<Inner>>>,
+    /// The leases of the function's other attributes.
+    stacked: Mutex<Vec<WeakLease>>,
     transaction: transaction::Transaction,
     /// The state that all [`Retention`]s share. This is `None` once the lease is *sealed*, which
     /// means that its release has started and it can no longer be retained.
@@ -312,6 +314,7 @@ impl Lease {
             progress: Mutex::default(),
             body: AtomicWaker::new(),
             nested: Mutex::default(),
+            stacked: Mutex::default(),
             transaction: transaction::Transaction::default(),
             retention: Mutex::new(Some(Weak::new())),
             nested_locks: OnceLock::new(),

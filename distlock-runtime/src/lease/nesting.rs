@@ -101,6 +101,20 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
+    /// Records that this lease and `lower` belong to two attributes of one function.
+    pub(crate) fn stack_on(&self, lower: &Lease) {
+        self.0.stacked.lock().push(lower.downgrade());
+        lower.0.stacked.lock().push(self.downgrade());
+    }
+
+    /// Returns the leases of the function's other attributes. One that no longer exists is
+    /// represented by a lease that has ended.
+    #[cfg(any(feature = "idempotent", feature = "postgres"))]
+    pub(crate) fn stacked(&self) -> Vec<Lease> {
+        let upgrade = |lease: &super::WeakLease| lease.upgrade().unwrap_or_else(Lease::none);
+        self.0.stacked.lock().iter().map(upgrade).collect()
+    }
+
     /// Raises the fencing token of this lease and all its outer leases to at least `token`, which
     /// must have been issued for all their keys.
     ///

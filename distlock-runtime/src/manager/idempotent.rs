@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::{DetachableRequest, LockRequest, OnDrop};
 use crate::LockError;
-use crate::call::{LeaseCell, Prepared, Returned, by_outcome, of_prepared, run};
+use crate::call::{Level, Prepared, Returned, by_outcome, of_prepared, run};
 use crate::request::Identity;
 
 /// A request to run some work under a lock and save its result for later calls.
@@ -87,7 +87,7 @@ impl IdempotentRequest {
     /// `future` starts.
     pub(super) fn run_with<T, E, F>(
         self,
-        lease: Option<LeaseCell>,
+        level: Option<Level>,
         future: F,
     ) -> impl Future<Output = Result<T, E>>
     where
@@ -105,7 +105,7 @@ impl IdempotentRequest {
         });
 
         run(
-            of_prepared(prepared.map(|prepared| Prepared { lease, ..prepared })),
+            of_prepared(prepared.map(|prepared| Prepared { level, ..prepared })),
             future,
             settling,
         )

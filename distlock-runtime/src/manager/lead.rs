@@ -12,7 +12,7 @@ use futures_util::future::{Either, select};
 
 use super::LockRequest;
 use crate::base::clock::Time;
-use crate::call::{Engine, LeaseCell, by_outcome, of_prepared, run};
+use crate::call::{Engine, Level, by_outcome, of_prepared, run};
 use crate::request::Identity;
 use crate::{Lease, LockError, LostReason};
 
@@ -112,12 +112,9 @@ impl LockRequest {
         while !engine.is_closing() {
             let mut prepared = request().prepare(Identity::default())?;
 
-            let cell = LeaseCell::default();
-            prepared.lease = Some(cell.clone());
-            let lease = || {
-                cell.get()
-                    .map_or_else(Lease::none, |held| held.lease.clone())
-            };
+            let level = Level::top(1);
+            prepared.level = Some(level.clone());
+            let lease = || level.lease().cloned().unwrap_or_else(Lease::none);
 
             let campaign = run(
                 of_prepared(Ok(prepared)),
@@ -130,7 +127,7 @@ impl LockRequest {
                 },
                 by_outcome(),
             );
-            match until_shutdown(&engine, &cell, pin!(campaign)).await {
+            match until_shutdown(&engine, &level, pin!(campaign)).await {
                 // Return the output only if the lock wasn't lost. A lock that wasn't lost has
                 // either been released by now, or is still held for a running `spawn_blocking`
                 // closure.
@@ -194,12 +191,12 @@ impl Drop for Term<'_> {
 /// shutdown deadline. For all other candidates, the shutdown itself makes `campaign` fail.
 async fn until_shutdown<T>(
     engine: &Engine,
-    won: &LeaseCell,
+    won: &Level,
     campaign: impl Future<Output = Result<T, LockError>> + Unpin,
 ) -> Result<T, LockError> {
     match select(campaign, pin!(engine.closing())).await {
         Either::Left((outcome, _)) => outcome,
-        Either::Right(_) if won.get().is_none() && engine.ensure_open().is_ok() => {
+        Either::Right(_) if won.lease().is_none() && engine.ensure_open().is_ok() => {
             Err(LockError::ShuttingDown)
         }
         Either::Right(((), campaign)) => campaign.await,

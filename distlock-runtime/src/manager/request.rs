@@ -396,7 +396,7 @@ impl LockRequest {
         Ok(Prepared {
             engine: self.engine,
             acquisition: Acquisition::new(request),
-            lease: None,
+            level: None,
         })
     }
 }

@@ -10,16 +10,11 @@ mod scheduled;
 mod warnings;
 
 pub use std::boxed::Box;
-#[cfg(feature = "idempotent")]
-use std::panic::AssertUnwindSafe;
 
 pub use core::format_args;
 pub use core::option::Option;
 pub use core::result::Result;
 pub use core::time::Duration;
-
-#[cfg(feature = "idempotent")]
-use futures_util::FutureExt;
 
 pub use crate::types::key::{Key, KeyBuilder, KeyPart, Keys, RenderedKey};
 pub use crate::types::options::{Mode, OnLost, Options, Release};
@@ -38,7 +33,7 @@ pub use self::scheduled::{
 pub use self::warnings::*;
 #[cfg(feature = "idempotent")]
 pub use crate::Schedule;
-use crate::call::{self, LeaseCell, Lifecycle, Prepared};
+use crate::call::{self, Level, Lifecycle, Prepared};
 #[cfg(feature = "idempotent")]
 pub use crate::call::{Argument, Plain, Returned, Savable, at_most_once::Gate};
 pub use crate::call::{
@@ -113,7 +108,7 @@ pub struct Call {
     options: Options,
     site: &'static Site,
     identity: Result<Identity, LockError>,
-    lease: Option<LeaseCell>,
+    level: Option<Level>,
 }
 
 impl Call {
@@ -134,7 +129,7 @@ impl Call {
             options,
             site,
             identity: Ok(Identity::default()),
-            lease: None,
+            level: None,
         }
     }
 
@@ -149,20 +144,23 @@ impl Call {
         }
     }
 
-    /// Records that the function has other lock attributes in addition to this one.
+    /// Records that this is the first of several lock `attributes`.
     #[must_use]
-    pub fn stacked(self) -> Call {
-        Call {
-            options: self.options.stacked(),
-            ..self
-        }
+    pub fn top_of(self, attributes: usize) -> Call {
+        self.at(Level::top(attributes))
     }
 
-    /// Records that another lock attribute is below this one.
+    /// Records that this attribute is directly below the one that `upper` comes from. If it
+    /// `is_deferred`, it acquires its permit only after the `recover` of an attribute above it.
     #[must_use]
-    pub fn upper(self) -> Call {
+    pub fn below(self, upper: LeaseSource, is_deferred: bool) -> Call {
+        self.at(upper.0.below(is_deferred))
+    }
+
+    fn at(self, level: Level) -> Call {
         Call {
-            options: self.options.upper(),
+            options: self.options.stacked(),
+            level: Some(level),
             ..self
         }
     }
@@ -188,7 +186,7 @@ impl Call {
 
     /// Returns a handle from which the body can obtain its lease once it is running.
     pub fn lease(&mut self) -> LeaseSource {
-        LeaseSource(self.lease.get_or_insert_default().clone())
+        LeaseSource(self.level.get_or_insert_with(|| Level::top(1)).clone())
     }
 
     #[inline(never)]
@@ -225,7 +223,7 @@ impl Call {
             Ok(Prepared {
                 engine,
                 acquisition: Acquisition::new(request),
-                lease: self.lease,
+                level: self.level,
             })
         };
 
@@ -286,7 +284,7 @@ impl Call {
 }
 
 /// A handle that gives the body its lease once the lock is held.
-pub struct LeaseSource(LeaseCell);
+pub struct LeaseSource(Level);
 
 impl LeaseSource {
     /// Clones the handle for use in another future.
@@ -300,41 +298,7 @@ impl LeaseSource {
     /// The method takes `self` by value, so that a block captures the handle by value even without
     /// `move`.
     pub fn get(self) -> Lease {
-        self.0
-            .get()
-            .map_or_else(Lease::none, |held| held.lease.clone())
-    }
-
-    /// Makes the call save the value that `body` returns.
-    ///
-    /// If the function has another lock attribute below this one, and that attribute loses its
-    /// lock, the caller could still receive an error instead of the value.
-    #[cfg(feature = "idempotent")]
-    pub fn saving<F: Future>(
-        self,
-        body: F,
-        saving: Saving<F::Output>,
-    ) -> impl Future<Output = F::Output> {
-        // `AssertUnwindSafe` is justified, because a panic leaves the lease in a valid state.
-        let source = AssertUnwindSafe(self);
-
-        // Box the body, so that `inspect` doesn't copy it onto the stack several times.
-        Box::pin(body).inspect(move |returned| {
-            // Make the closure capture the whole `AssertUnwindSafe`, rather than just its field.
-            let source = source;
-            if let Some(held) = source.0.0.get() {
-                held.set_verdict(call::Verdict::Returned(
-                    saving.serialize(returned, &held.lease),
-                ));
-            }
-        })
-    }
-
-    /// Prevents the call from saving a result, because another attribute's gate has stopped the
-    /// function from running.
-    #[cfg(feature = "idempotent")]
-    pub fn set_refused(&self) {
-        Gate::new(self.0.clone()).refuse_function();
+        self.0.lease().cloned().unwrap_or_else(Lease::none)
     }
 
     /// Returns the gate for an `at_most_once` call. This may only be called while the body is

@@ -51,7 +51,6 @@ pub struct Options {
     waits_out_a_crash: bool,
     /// Whether the function has other lock attributes in addition to this one.
     is_stacked: bool,
-    is_upper: bool,
     is_quiet_on_drop: bool,
     /// The address of the transaction that the function borrows from its caller.
     transaction: Option<NonZeroUsize>,
@@ -142,7 +141,6 @@ impl Options {
             settle: None,
             waits_out_a_crash: false,
             is_stacked: false,
-            is_upper: false,
             is_quiet_on_drop: false,
             transaction: None,
             origin: Origin::Application,
@@ -262,12 +260,6 @@ impl Options {
         self
     }
 
-    /// Sets [`Settings::is_upper`].
-    pub(crate) const fn upper(mut self) -> Options {
-        self.is_upper = true;
-        self
-    }
-
     /// Sets [`Settings::is_quiet_on_drop`].
     pub(crate) const fn quiet_on_drop(mut self) -> Options {
         self.is_quiet_on_drop = true;
@@ -318,7 +310,6 @@ impl Options {
             marks_with_lock: self.at_most_once && !self.is_stacked,
             keep_doubt: self.keep_doubt,
             settle: self.settle,
-            is_upper: self.is_upper,
             is_quiet_on_drop: self.is_quiet_on_drop,
             origin: self.origin,
             is_standby: self.is_standby,

@@ -223,11 +223,7 @@ impl MarkedAttempt {
             result_end,
         } = deletion;
 
-        let needless = match known_text {
-            None if tombstone.is_none() => self.unseen_mark(slot).await?,
-            known => known,
-        };
-        if needless.is_none() && tombstone.is_none() {
+        if known_text.is_none() && tombstone.is_none() {
             return Ok(());
         }
 
@@ -238,7 +234,7 @@ impl MarkedAttempt {
             let is_needless = self.mark.is(text) || is_earlier(text);
             tombstone.map_or(is_needless, |it| it.replaces(text, is_needless))
         };
-        let mut stored = needless;
+        let mut stored = known_text;
 
         for _ in 0..MAX_SWAPS {
             let expiring = match &stored {
@@ -265,19 +261,6 @@ impl MarkedAttempt {
         }
 
         Err(key_is_busy())
-    }
-
-    /// Fetches the mark to delete when this attempt hasn't read or written the key's mark yet. This
-    /// happens when another lock attribute on the function supplies the result before our gate
-    /// runs.
-    async fn unseen_mark(&self, slot: &MarkSlot) -> Result<Option<String>, StoreError> {
-        let Some(text) = slot.read().await? else {
-            return Ok(None);
-        };
-
-        // Only return the mark for deletion if the key has a result. Otherwise, the mark may belong
-        // to a later attempt.
-        Ok(slot.result().await?.map(|_| text))
     }
 
     /// Closes the mark on the watchdog's runtime, and then drops `guard`.

@@ -31,6 +31,24 @@ impl MarkedAttempt {
         })
     }
 
+    /// Returns whether this attempt's key may save the result in `record`, which a lower attribute
+    /// has replayed. That is the case unless another attempt than the record's has left a mark.
+    pub(crate) async fn accepts_replay(&self, record: &str) -> bool {
+        let Ok(text) = self.slot.read().await else {
+            return false;
+        };
+        let Some(mark) = text.and_then(StoredMark::parse) else {
+            return true;
+        };
+
+        let tokens = SavedCall::parse(record).and_then(|it| it.get::<Vec<String>>("marks"));
+        let is_same_attempt = tokens.is_ok_and(|it| it.unwrap_or_default().contains(&mark.token));
+        if is_same_attempt {
+            self.state().found_earlier(mark);
+        }
+        is_same_attempt
+    }
+
     /// Puts the key back in doubt after the call's `recover` has found an effect that
     /// `LockManager::recover` missed. Operators can then see the key again, and a call without
     /// `recover` can't repeat the work. Does nothing if `mark.is_checked` is false.

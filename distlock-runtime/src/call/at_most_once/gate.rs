@@ -22,19 +22,19 @@ use futures_util::future::{BoxFuture, ready};
 
 use super::attempt::MarkedAttempt;
 use super::format::StoredMark;
-use super::question::{Question, mark_or_question, pause, settle_for};
+use super::question::{Question, mark_or_question, pause, question, settle_for};
 use super::state::Start;
 use super::time_limits::{make_time_for_rerun, with_retries};
 use crate::base::erased::boxed;
-use crate::call::{Engine, LeaseCell, Started, Verdict, finishers};
+use crate::call::{Engine, Level, Started, finishers};
 use crate::types::error::invalid;
 use crate::{LockError, LostReason, events};
 
 /// The check that an at-most-once call must pass before its function starts.
 pub struct Gate {
-    /// The call that this gate belongs to. Outside of a call, the cell is empty and the gate never
-    /// opens.
-    call: LeaseCell,
+    /// The attribute that this gate belongs to. Outside of a call, it holds no lock and the gate
+    /// never opens.
+    level: Level,
     is_blocking: bool,
     /// Set if the call has `on_drop = finish`.
     started: Option<Started>,
@@ -56,9 +56,9 @@ impl fmt::Debug for Gate {
 }
 
 impl Gate {
-    pub(crate) fn new(call: LeaseCell) -> Gate {
+    pub(crate) fn new(level: Level) -> Gate {
         Gate {
-            call,
+            level,
             is_blocking: false,
             started: None,
             is_borrowing: false,
@@ -116,7 +116,7 @@ impl Gate {
     /// Implements `needs_recovery` for a key whose result can't be read. `recover` runs once, and
     /// the gate never opens.
     fn ask_for_unreadable(&mut self) -> Result<bool, LockError> {
-        let unreadable = self.call.get().and_then(|held| held.unreadable.as_ref());
+        let unreadable = self.level.held().and_then(|held| held.unreadable.as_ref());
         let error = unreadable.ok_or_else(outside_of_call)?.error();
         if std::mem::replace(&mut self.has_asked_for_unreadable, true) {
             self.refuse_call();
@@ -154,7 +154,10 @@ impl Gate {
                 boxed(pause(attempt, question)).await?;
             }
 
-            let asked = mark_or_question(attempt).await?;
+            let asked = match self.mark_before_permits(attempt).await? {
+                Some(earlier) => Some(boxed(question(attempt, earlier)).await?),
+                None => mark_or_question(attempt).await?,
+            };
             if asked.is_some() {
                 self.ensure_awaited(attempt)?;
                 self.set_recovering(true);
@@ -169,6 +172,28 @@ impl Gate {
         }
         self.asked = asked;
         Ok(self.asked.is_some())
+    }
+
+    /// Returns the mark to recover from, if the call can do that without its deferred permits.
+    /// Otherwise, acquires them, because a crash during that wait must not leave a mark behind.
+    async fn mark_before_permits(
+        &self,
+        attempt: &MarkedAttempt,
+    ) -> Result<Option<StoredMark>, LockError> {
+        if !self.level.lacks_permits() {
+            return Ok(None);
+        }
+
+        let text = boxed(with_retries(attempt, || attempt.slot.read())).await?;
+        let has_recover = attempt.lease.settings().settle.is_some();
+        let earlier = attempt.state().blocking_mark(text.as_deref(), has_recover);
+
+        // A dropped call only continues in order to clear the mark, which needs no permit.
+        if earlier.is_none() && self.ensure_awaited(attempt).is_ok() {
+            self.set_recovering(false);
+            self.level.acquire_permits().await;
+        }
+        Ok(earlier)
     }
 
     /// Runs a step that sends requests to the store. If the step fails, the call is rejected.
@@ -192,7 +217,7 @@ impl Gate {
     /// If the result belongs to a different request, this returns `false`, and the next call to
     /// `needs_recovery` fails.
     pub fn accept_found(&mut self) -> bool {
-        let attempt = self.call.get().and_then(|held| held.attempt.as_deref());
+        let attempt = self.level.held().and_then(|held| held.attempt.as_deref());
         let (Some(attempt), Some(question)) = (attempt, &mut self.asked) else {
             return true;
         };
@@ -225,12 +250,16 @@ impl Gate {
 
             let comparing = async {
                 let text = with_retries(attempt, || attempt.slot.read()).await?;
-                if let Some(mark) = text.and_then(StoredMark::parse)
-                    && let Err(refusal) = attempt.compare_with(&mark)
-                {
+                let Some(mark) = text.and_then(StoredMark::parse) else {
+                    return Ok(());
+                };
+                if let Err(refusal) = attempt.compare_with(&mark) {
                     attempt.reopen_doubt(&mark).await;
                     return Err(refusal);
                 }
+
+                // The result is also saved under this key, which then no longer needs its mark.
+                attempt.state().found_earlier(mark);
                 Ok(())
             };
             self.run_step(attempt, boxed(comparing)).await
@@ -241,7 +270,7 @@ impl Gate {
     ///
     /// # Errors
     ///
-    /// Returns [`LockError::Lost`] if the lock has been lost. With `on_lost = finish`, no other
+    /// Returns [`LockError::Lost`] if any lock has been lost. With `on_lost = finish`, no other
     /// check would keep the function from starting.
     ///
     /// Returns the same error if the caller dropped the call during `recover`, or if `recover` left
@@ -263,10 +292,11 @@ impl Gate {
         if is_rerun {
             may_start = may_start.and_then(|()| make_time_for_rerun(attempt));
         }
-        if let Err(error) = attempt.lease.ensure_held().and(may_start) {
-            self.refuse_function();
-            return Err(error);
+        may_start = attempt.lease.ensure_held().and(may_start);
+        if may_start.is_ok() && self.level.attempts().all(|it| it.is_running()) {
+            may_start = self.level.start();
         }
+        may_start.inspect_err(|_| self.refuse_call())?;
 
         if is_rerun {
             attempt.report(
@@ -296,18 +326,12 @@ impl Gate {
         }
     }
 
-    /// Records that the function won't be polled, even though this gate may already have opened.
-    /// This may only be called by code that runs before the function's body.
-    pub(crate) fn refuse_function(&self) {
-        self.had_no_effect();
-        self.refuse_call();
-    }
-
-    /// Prevents the call from saving a result, whatever its future returns.
+    /// Records that the function won't be polled, even though some gates may already have opened.
     fn refuse_call(&self) {
-        if let Some(held) = self.call.get() {
-            held.set_verdict(Verdict::Refused);
+        for attempt in self.level.attempts() {
+            attempt.state().had_no_effect();
         }
+        self.level.refuse();
     }
 
     fn set_recovering(&self, is_recovering: bool) {
@@ -318,7 +342,9 @@ impl Gate {
 
     /// Notifies each enclosing `finish_on_drop` future that the function or `recover` is starting.
     fn tell_finishers(&self) {
-        let Some(held) = self.call.get() else { return };
+        let Some(held) = self.level.held() else {
+            return;
+        };
         let request = held.lease.request();
         let function = request.identity.function.unwrap_or("unnamed");
 
@@ -346,7 +372,7 @@ impl Gate {
     }
 
     fn attempt(&self) -> Result<&MarkedAttempt, LockError> {
-        let attempt = self.call.get().and_then(|held| held.attempt.as_deref());
+        let attempt = self.level.held().and_then(|held| held.attempt.as_deref());
         attempt.ok_or_else(outside_of_call)
     }
 }

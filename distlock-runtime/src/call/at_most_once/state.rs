@@ -310,13 +310,7 @@ impl State {
             return NextWrite::Restore(earlier.clone());
         }
 
-        // A cleared mark doesn't parse. A checked mark still blocks a call that has its own
-        // `recover`, because only that lookup has the real parameters.
-        if !is_own
-            && stored != self.replaceable_text()
-            && let Some(other) = stored.clone().and_then(StoredMark::parse)
-            && (has_recover || !other.is_checked)
-        {
+        if !is_own && let Some(other) = self.blocking_mark(stored.as_deref(), has_recover) {
             self.found_earlier(other.clone());
             return NextWrite::Blocked(other);
         }
@@ -526,6 +520,18 @@ impl State {
 
 /// # Queries
 impl State {
+    /// Returns the mark in `stored`, if it keeps this attempt from writing its own.
+    pub(super) fn blocking_mark(
+        &self,
+        stored: Option<&str>,
+        has_recover: bool,
+    ) -> Option<StoredMark> {
+        // A cleared mark doesn't parse. A checked mark still blocks a call that has its own
+        // `recover`, because only that lookup has the real parameters.
+        let stored = stored.filter(|text| Some(*text) != self.replaceable_text().as_deref())?;
+        StoredMark::parse(stored.to_owned()).filter(|mark| has_recover || !mark.is_checked)
+    }
+
     /// Returns whether the function may start now.
     pub(super) fn is_marked(&self) -> bool {
         matches!(self.phase, Phase::Marked(_))

@@ -39,6 +39,10 @@ impl MarkedAttempt {
         match self.0 {}
     }
 
+    pub(crate) async fn accepts_replay(&self, _: &str) -> bool {
+        match self.0 {}
+    }
+
     pub(crate) fn blocks_release(&self) -> bool {
         match self.0 {}
     }

@@ -47,12 +47,8 @@ impl Frame {
 pub(in crate::call) struct Polling(());
 
 impl Polling {
-    /// Adds the frame of a call that polls its own body.
-    pub(in crate::call) fn begin(lease: &Lease) -> Polling {
-        Polling::push(lease, lease.settings().is_upper)
-    }
-
-    fn push(lease: &Lease, is_upper: bool) -> Polling {
+    /// Adds a frame. `is_upper` means that its body is the call of a lower attribute.
+    pub(in crate::call) fn begin(lease: &Lease, is_upper: bool) -> Polling {
         let frame = Frame {
             lease: lease.clone(),
             task: task::try_id(),
@@ -120,7 +116,7 @@ impl HeldLocks {
 
     /// Lets calls in `work` reenter the locks.
     pub(crate) fn in_scope<T>(&self, work: impl FnOnce() -> T) -> T {
-        let lend = |lease| Polling::push(lease, false);
+        let lend = |lease| Polling::begin(lease, false);
         let _polling: Vec<_> = self.0.iter().map(lend).collect();
         work()
     }

@@ -75,6 +75,9 @@ pub struct LockGuard {
     is_reported: bool,
     /// The result to save with the release.
     result: Option<Arc<CallResult>>,
+    /// A result that a lower attribute has replayed from the saved record beside it. It becomes
+    /// `result` only if the key's mark allows that.
+    replay: Option<Box<(String, Arc<str>)>>,
     /// A scheduled cleanup that makes the watchdog save the result if this call doesn't.
     backup: Option<Parked>,
     /// The attempt of a call with `at_most_once`. Once the call has a result, the result takes
@@ -250,6 +253,7 @@ impl LockGuard {
             is_released: false,
             is_reported: false,
             result: None,
+            replay: None,
             backup: None,
             attempt: None,
             unreadable: None,

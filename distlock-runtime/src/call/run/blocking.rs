@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
 use super::Function;
-use super::lifecycle::{Body, Ending, Prepared, release, with_steps};
+use super::lifecycle::{Body, Ended, Prepared, release, with_steps};
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::base::task::IoThread;
@@ -57,7 +57,7 @@ pub(crate) fn run_blocking<F: Future, G>(
 
 /// Drives the call's lifecycle on the current thread. This function isn't generic, so it is
 /// compiled only once.
-fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ending {
+fn run_to_end(prepared: Result<Prepared, LockError>, mut body: Pin<&mut dyn Body>) -> Ended {
     let engine = prepared
         .as_ref()
         .ok()

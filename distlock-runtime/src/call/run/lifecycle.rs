@@ -12,6 +12,8 @@
 //! the process was paused for longer than its lease, the body therefore isn't polled again, unless
 //! the call has `on_lost = finish`.
 //!
+//! A function with several attributes has one lifecycle for each of them (see `stack.rs`).
+//!
 //! Invariant: the body is dropped before its guard, even if the lock is lost or the body panics.
 //! This ensures that the body's destructors run before the lock is released.
 
@@ -22,8 +24,7 @@ use std::task::{Context, Poll, ready};
 
 use pin_project_lite::pin_project;
 
-use super::held::{Held, LeaseCell, Verdict};
-use crate::base::sync::Mutex;
+use super::stack::Level;
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::at_most_once::MarkedAttempt;
@@ -48,9 +49,9 @@ thread_local! {
 pub(crate) struct Prepared {
     pub(crate) engine: Arc<Engine>,
     pub(crate) acquisition: Acquisition,
-    /// The cell that passes the lease to the body. It is set if the function uses its lease or has
-    /// an at-most-once gate.
-    pub(crate) lease: Option<LeaseCell>,
+    /// The call's place among its function's attributes. It is set if there are several, or if the
+    /// function uses its lease or has an at-most-once gate.
+    pub(crate) level: Option<Level>,
 }
 
 /// A function's body, with its type erased.
@@ -65,15 +66,17 @@ pub(crate) trait Body {
     fn result_to_save(self: Pin<&mut Self>, lease: &Lease) -> Option<String>;
 }
 
-/// The output of a [`Lifecycle`], which describes how the call ended.
-pub(in crate::call) enum Ending {
-    /// The body returned, and the call completed its release step.
-    Returned {
-        /// An error means that the lock had been lost.
-        released: Result<(), LockError>,
-        /// Whether the output came from `recover`, as a replacement for an unreadable result.
-        replaces_a_result: bool,
-    },
+/// The output of a [`Lifecycle`].
+pub(in crate::call) struct Ended {
+    pub(super) how: Ending,
+    pub(super) level: Option<Level>,
+}
+
+/// How a call ended.
+pub(super) enum Ending {
+    /// The body returned, and the call completed its release step. An error means that the lock had
+    /// been lost.
+    Returned(Result<(), LockError>),
     /// The call received this saved result, so the body didn't run.
     Replayed(Arc<str>, Acquisition),
     /// The call didn't acquire its locks, or its body was stopped.
@@ -89,7 +92,7 @@ pin_project! {
     pub(crate) struct Lifecycle<S> {
         #[pin]
         state: S,
-        poll: fn(Pin<&mut S>, Pin<&mut dyn Body>, &mut Context<'_>) -> Poll<Ending>,
+        poll: fn(Pin<&mut S>, Pin<&mut dyn Body>, &mut Context<'_>) -> Poll<Ended>,
     }
 }
 
@@ -98,7 +101,7 @@ impl<S> Lifecycle<S> {
         self: Pin<&mut Self>,
         body: Pin<&mut dyn Body>,
         cx: &mut Context<'_>,
-    ) -> Poll<Ending> {
+    ) -> Poll<Ended> {
         let this = self.project();
         (this.poll)(this.state, body, cx)
     }
@@ -139,7 +142,7 @@ pub(in crate::call) fn with_steps<
     let state = CallState {
         phase,
         spans: CallSpans::default(),
-        lease: None,
+        level: None,
         steps: (acquire, release),
     };
     Lifecycle {
@@ -166,7 +169,7 @@ pub(in crate::call) async fn release(mut guard: LockGuard) -> Result<(), LockErr
     let lease = guard.lease();
     match released {
         Err(NotReleased::Lost(reason)) if lease.settings().on_lost == OnLost::Cancel => {
-            Err(lease.lost_error(reason).after_work())
+            Err(lease.lost_error(reason))
         }
         _ => Ok(()),
     }
@@ -177,7 +180,7 @@ pin_project! {
         #[pin]
         phase: CallPhase<P, A, R>,
         spans: CallSpans,
-        lease: Option<LeaseCell>,
+        level: Option<Level>,
         steps: Steps,
     }
 }
@@ -188,7 +191,7 @@ pin_project! {
         Preparing { prepare: Option<P> },
         Acquiring { #[pin] acquiring: A, acquisition: Acquisition },
         Holding { running: Running },
-        Releasing { #[pin] releasing: R, replaces_a_result: bool },
+        Releasing { #[pin] releasing: R },
         Done,
     }
 }
@@ -198,7 +201,7 @@ fn poll_state<P, A, R, Acquire, Release>(
     mut state: Pin<&mut CallState<P, A, R, (Acquire, Release)>>,
     mut body: Pin<&mut dyn Body>,
     cx: &mut Context<'_>,
-) -> Poll<Ending>
+) -> Poll<Ended>
 where
     P: FnOnce() -> Result<Prepared, LockError>,
     A: Future<Output = Result<LockGuard, NoLock>>,
@@ -208,7 +211,9 @@ where
 {
     if let Err(error) = begin_to_acquire(state.as_mut()) {
         body.stop();
-        return Poll::Ready(Ending::Failed(error));
+        let how = Ending::Failed(error);
+        let level = state.project().level.take();
+        return Poll::Ready(Ended { how, level });
     }
 
     let mut this = state.project();
@@ -225,17 +230,15 @@ where
                 acquiring,
                 acquisition,
             } => {
-                let acquired = ready!(this.spans.in_scope(|| acquiring.poll(cx)));
-                match acquired
-                    .and_then(|guard| begin_to_hold(guard, this.lease.as_ref(), this.spans))
+                if let Some(level) = this.level
+                    && ready!(poll_deferred(level, body.as_mut(), cx))
                 {
-                    Ok(guard) => this.phase.set(CallPhase::Holding {
-                        running: Running {
-                            guard: Some(guard),
-                            cell: this.lease.take(),
-                            is_in_background: frames::in_background(),
-                        },
-                    }),
+                    break Ending::Returned(Ok(()));
+                }
+
+                let acquired = ready!(this.spans.in_scope(|| acquiring.poll(cx)));
+                match acquired.and_then(|it| begin_to_hold(it, this.level.clone(), this.spans)) {
+                    Ok(running) => this.phase.set(CallPhase::Holding { running }),
                     Err(NoLock::Failed(error)) => break Ending::Failed(error),
                     Err(NoLock::Done(saved)) => break Ending::Replayed(saved, acquisition.clone()),
                 }
@@ -245,25 +248,17 @@ where
                 match ready!(poll_holding(running, body.as_mut(), checked, cx)) {
                     Ok(mut guard) => {
                         this.spans.end_phase();
-
-                        let replaces_a_result =
-                            record_result(&mut guard, running.held(), body.as_mut());
-                        this.phase.set(CallPhase::Releasing {
-                            releasing: release(guard),
-                            replaces_a_result,
-                        });
+                        record_result(&mut guard, this.level.as_ref(), body.as_mut());
+                        let releasing = release(guard);
+                        this.phase.set(CallPhase::Releasing { releasing });
                     }
-                    Err(error) => break Ending::Failed(error.after_work()),
+                    Err(error) => break Ending::Failed(describe_loss(error, this.level.as_ref())),
                 }
             }
-            PhaseProjection::Releasing {
-                releasing,
-                replaces_a_result,
-            } => {
-                break Ending::Returned {
-                    released: ready!(this.spans.in_scope(|| releasing.poll(cx))),
-                    replaces_a_result: *replaces_a_result,
-                };
+            PhaseProjection::Releasing { releasing } => {
+                let released = ready!(this.spans.in_scope(|| releasing.poll(cx)));
+                let level = this.level.as_ref();
+                break Ending::Returned(released.map_err(|error| describe_loss(error, level)));
             }
             // The future was polled after it completed or panicked. This is a bug in the caller,
             // but it isn't worth a panic.
@@ -274,12 +269,13 @@ where
         }
     };
 
-    if !matches!(how, Ending::Returned { .. }) {
+    if !matches!(how, Ending::Returned(_)) {
         body.stop();
     }
     this.phase.set(CallPhase::Done);
     *this.spans = CallSpans::default();
-    Poll::Ready(how)
+    let level = this.level.take();
+    Poll::Ready(Ended { how, level })
 }
 
 /// Prepares the call on the first poll, and advances it to `Acquiring`, or to `Done` if there is an
@@ -301,7 +297,7 @@ where
         let call = prepare().inspect_err(|_| this.phase.set(CallPhase::Done))?;
 
         *this.spans = call.acquisition.request.spans();
-        *this.lease = call.lease;
+        *this.level = call.level;
         this.phase.set(CallPhase::Acquiring {
             acquiring: acquire(call.engine, call.acquisition.clone()),
             acquisition: call.acquisition,
@@ -310,42 +306,56 @@ where
     Ok(())
 }
 
-/// Passes the result of a finished body to the guard. Returns whether the result came from
-/// `recover`, as a replacement for an unreadable result.
-fn record_result(guard: &mut LockGuard, held: Option<&Held>, body: Pin<&mut dyn Body>) -> bool {
-    if save_verdict(guard, held) {
-        return false;
+/// Polls the gates of a call whose attribute defers its permit, until they need that permit. Returns
+/// `true` if they have ended the call instead.
+fn poll_deferred(level: &Level, mut body: Pin<&mut dyn Body>, cx: &mut Context<'_>) -> Poll<bool> {
+    if level.defers() && body.as_mut().poll(cx).is_ready() {
+        level.body_returned(|lease| body.as_mut().result_to_save(lease));
+        return Poll::Ready(true);
     }
 
-    let result = body.result_to_save(guard.lease());
-    guard.save(result);
-    held.is_some_and(|held| held.unreadable.is_some())
-}
-
-/// Tells the guard what to save if `held` has a `Verdict` that overrides the body's output. Returns
-/// `false` if there is no such override.
-fn save_verdict(guard: &mut LockGuard, held: Option<&Held>) -> bool {
-    match held.map_or(Verdict::Open, Held::take_verdict) {
-        Verdict::Open => return false,
-        Verdict::Refused => guard.save(None),
-        Verdict::Returned(result) => guard.save(result),
+    if level.defers() {
+        Poll::Pending
+    } else {
+        Poll::Ready(false)
     }
-    true
 }
 
-/// A call whose function has started.
+/// Passes the result of a finished body to the guard.
+fn record_result(guard: &mut LockGuard, level: Option<&Level>, mut body: Pin<&mut dyn Body>) {
+    let Some(level) = level else {
+        return guard.save(body.result_to_save(guard.lease()));
+    };
+
+    level.body_returned(|lease| body.as_mut().result_to_save(lease));
+    level.pass_result_to(guard);
+}
+
+/// Makes the error for a lost lock say that the work may have been done, if the function has started.
+fn describe_loss(error: LockError, level: Option<&Level>) -> LockError {
+    if level.is_none_or(Level::has_started) {
+        error.after_work()
+    } else {
+        error
+    }
+}
+
+/// A call that holds its locks and polls its body.
 struct Running {
     /// Removed when the function returns, is stopped or panics. If the guard is still here when
     /// `Running` is dropped, the call was cancelled.
     guard: Option<LockGuard>,
-    cell: Option<LeaseCell>,
+    level: Option<Level>,
     /// Whether the caller is a job or a leader, which drops its calls whenever it has to stop.
     is_in_background: bool,
 }
 
 impl Running {
-    fn held(&self) -> Option<&Held> {
-        self.cell.as_ref()?.get()
+    /// Tells `guard` what to save if the function has returned, although a lower attribute's call
+    /// hasn't. Returns whether that is the case.
+    fn pass_result_to(&self, guard: &mut LockGuard) -> bool {
+        let level = self.level.as_ref();
+        level.is_some_and(|level| level.pass_result_to(guard))
     }
 }
 
@@ -359,7 +369,7 @@ impl Drop for Running {
         let Some(mut guard) = self.guard.take() else {
             return;
         };
-        if save_verdict(&mut guard, self.held()) {
+        if self.pass_result_to(&mut guard) {
             return;
         }
 
@@ -407,31 +417,28 @@ fn report_drop(guard: &LockGuard, is_in_background: bool) {
 /// `on_lost = finish`.
 fn begin_to_hold(
     mut guard: LockGuard,
-    cell: Option<&LeaseCell>,
+    level: Option<Level>,
     spans: &mut CallSpans,
-) -> Result<LockGuard, NoLock> {
-    if let Some(cell) = cell {
+) -> Result<Running, NoLock> {
+    spans.begin_hold();
+    if let Some(level) = &level {
         // Create the at-most-once attempt if it doesn't exist yet. A call that sent its mark with
         // the lock request created the attempt earlier, so that dropping the call would clear the
         // mark.
         if guard.attempt.is_none() {
             guard.attempt = MarkedAttempt::begin(guard.engine(), guard.lease(), None);
         }
-
-        let held = Held {
-            lease: guard.lease().clone(),
-            attempt: guard.attempt.clone(),
-            unreadable: guard.unreadable.take(),
-            verdict: Mutex::default(),
-        };
-        let is_first = cell.set(held).is_ok();
-        debug_assert!(is_first, "a call gets its lock only once");
+        level.hold(&mut guard)?;
+    } else {
+        guard.lease().ensure_held()?;
+        min_hold::begin(guard.lease());
     }
 
-    spans.begin_hold();
-    guard.lease().ensure_held()?;
-    min_hold::begin(&guard);
-    Ok(guard)
+    Ok(Running {
+        guard: Some(guard),
+        level,
+        is_in_background: frames::in_background(),
+    })
 }
 
 /// Polls the body while its lock is held. Returns the guard once the body completes.
@@ -446,8 +453,8 @@ fn poll_holding(
         return Poll::Pending;
     };
 
-    let held = stopping.running.held();
-    let polled = poll_body(guard, held, stopping.body.as_mut(), checked, cx)?;
+    let level = stopping.running.level.as_ref();
+    let polled = poll_body(guard, level, stopping.body.as_mut(), checked, cx)?;
     std::mem::forget(stopping);
 
     ready!(polled);
@@ -472,7 +479,7 @@ impl Drop for StopsCall<'_, '_, '_> {
 
         // The function may have returned before the call of an inner lock attribute panicked.
         if let Some(mut guard) = guard {
-            save_verdict(&mut guard, self.running.held());
+            self.running.pass_result_to(&mut guard);
         }
     }
 }
@@ -481,36 +488,34 @@ impl Drop for StopsCall<'_, '_, '_> {
 /// if the caller has just made it.
 fn poll_body(
     guard: &LockGuard,
-    held: Option<&Held>,
+    level: Option<&Level>,
     mut body: Pin<&mut dyn Body>,
     checked: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Result<(), LockError>> {
     let lease = guard.lease();
     let cancels = lease.settings().on_lost == OnLost::Cancel;
+    let stops_on_loss = || level.map_or(cancels, |level| level.stops_on_loss(cancels));
 
-    // Don't cancel the body once the user's function has finished, because its result would be
-    // lost. At that point, the body is only waiting for the function's inner lock attributes to
-    // release their locks.
-    let check = || match lease.ensure_held() {
-        Err(error) if cancels && !held.is_some_and(Held::has_verdict) => Err(error),
-        _ => Ok(()),
-    };
-    if !checked {
-        check()?;
+    // Check the lease even if the body continues, so that a loss is reported.
+    if !checked
+        && let Err(error) = lease.ensure_held()
+        && stops_on_loss()
+    {
+        return Poll::Ready(Err(error));
     }
 
-    let polling = Polling::begin(lease);
+    let polling = Polling::begin(lease, level.is_some_and(|level| !level.is_last()));
     if body.as_mut().poll(cx).is_ready() {
         return Poll::Ready(Ok(()));
     }
     drop(polling);
 
-    if cancels {
+    if stops_on_loss() {
         lease.watch_body(cx.waker());
         // Check again, because we wouldn't be woken if the lock was lost after the check above but
         // before the waker was registered.
-        check()?;
+        lease.ensure_held()?;
     }
     Poll::Pending
 }

@@ -63,8 +63,19 @@ pub(crate) fn write<T: Serialize>(value: &T, lease: &Lease) -> String {
     let mut record = Vec::with_capacity(384 + result.as_ref().map_or(0, |json| json.get().len()));
     member(&mut record, "error", error);
     identity_members(&mut record, request, token);
+    member(&mut record, "marks", other_marks(lease));
     member(&mut record, "result", result);
     finish(record, lease)
+}
+
+/// Returns the tokens in the marks of the function's other attributes, if there are any. After a
+/// crash between the saves, they prove that this record is the result of those attempts too.
+fn other_marks(lease: &Lease) -> Option<Vec<String>> {
+    // Nested calls share a token, so theirs doesn't identify an attempt.
+    let is_marked = |other: &&Lease| other.settings().at_most_once && !other.is_nested();
+    let others = lease.stacked();
+    let tokens = others.iter().filter(is_marked).map(|it| it.token().into());
+    Some(tokens.collect::<Vec<_>>()).filter(|tokens| !tokens.is_empty())
 }
 
 /// Builds the record that is saved in place of a result that the store has rejected.

@@ -76,9 +76,6 @@ pub(crate) struct Settings {
     /// The `settle` time, if the call has `recover`.
     #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
     pub(crate) settle: Option<Duration>,
-    /// Whether another lock attribute is below this one, so that holding this lock doesn't mean that
-    /// the function has started.
-    pub(crate) is_upper: bool,
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
     pub(crate) is_quiet_on_drop: bool,
     pub(crate) origin: Origin,

@@ -11,6 +11,7 @@
 //! `replica_acks`, the lock is held until the replicas have confirmed the result.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::LockGuard;
@@ -31,6 +32,15 @@ impl LockGuard {
             (result, request.settings.idempotent, request.result_key())
         {
             self.result = Some(CallResult::new(key.clone(), text, keep, mark));
+        }
+    }
+
+    /// Like [`save`](Self::save), for a result that a lower attribute has replayed from `record`.
+    /// This call's gate hasn't run, so another attempt may have left its key in doubt.
+    pub(in crate::call) fn save_replay(&mut self, result: String, record: Arc<str>) {
+        match self.attempt {
+            Some(_) => self.replay = Some(Box::new((result, record))),
+            None => self.save(Some(result)),
         }
     }
 
@@ -200,6 +210,12 @@ impl LockGuard {
     /// mark. Returns `false` if the write failed or can't be sent yet, in which case the guard's
     /// `Drop` takes care of it.
     pub(super) async fn close_mark_before_release(&mut self) -> bool {
+        if let (Some(replay), Some(attempt)) = (self.replay.take(), &self.attempt) {
+            let (result, record) = *replay;
+            let is_accepted = attempt.accepts_replay(&record).await;
+            self.save(is_accepted.then_some(result));
+        }
+
         let Some(attempt) = self
             .attempt
             .as_ref()

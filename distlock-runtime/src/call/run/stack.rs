@@ -1,0 +1,291 @@
+//! The record that makes the attributes of one function a single call.
+//!
+//! Each attribute has its own lifecycle, whose body is the lifecycle of the attribute below it. Only
+//! the last one polls the gates and the function. The other lifecycles can't tell from their bodies
+//! whether the function has started, or whether a value is its result or a lower `or_else` fallback,
+//! so they all share a [`Stack`]. A single attribute has one too, if its body needs the lease.
+//!
+//! ```text
+//! Acquiring ─┬─────────────────────────────────────┬─▶ Checking ─▶ Running ─▶ Ended
+//!            ├─▶ Recovering ─▶ AcquiringPermits ───┘                            ▲
+//!            └─▶ Replayed ──────────────────────────────────────────────────────┘
+//! ```
+//!
+//! `Checking` is skipped if there are no at-most-once gates. The gates normally run under all locks,
+//! but `recover` can wait for minutes, and must not stall a limit for that long. If the last
+//! attributes only ask for permits, they are therefore *deferred* until a gate is ready to write its
+//! mark. A gate that rejects the call or finds a result moves to `Ended` from any stage.
+//!
+//! # Invariants
+//!
+//! - The function starts only if all leases are valid. Each `min_hold` counts from that moment.
+//! - A result is saved only if it comes from the function, from `recover` or from a replay.
+
+use std::sync::{Arc, OnceLock};
+
+use crate::LockError;
+use crate::base::sync::{Mutex, MutexGuard};
+use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
+use crate::call::release::guard::LockGuard;
+use crate::call::release::min_hold;
+use crate::lease::Lease;
+
+/// One attribute's view of the stack.
+#[derive(Clone)]
+pub(crate) struct Level {
+    stack: Arc<Stack>,
+    /// The attribute's position, counted from the top.
+    index: usize,
+    is_deferred: bool,
+}
+
+struct Stack {
+    /// The state of each attribute, once it holds its locks.
+    held: Box<[OnceLock<Held>]>,
+    progress: Mutex<Progress>,
+}
+
+#[derive(Default)]
+struct Progress {
+    stage: Stage,
+    has_started: bool,
+    /// The saved record, if an attribute has replayed one.
+    replayed: Option<Arc<str>>,
+    /// Whether the value that is on its way to the caller is a replay.
+    is_replay: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq)]
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+enum Stage {
+    #[default]
+    Acquiring,
+    /// The gates are running, but the deferred attributes don't have their permits yet.
+    Recovering,
+    AcquiringPermits,
+    /// The gates are running under all locks.
+    Checking,
+    Running,
+    /// An attribute has replayed a result, which the one above it is about to receive.
+    Replayed,
+    /// What the call saves is decided. The attributes only have to release their locks.
+    Ended,
+}
+
+/// The state of an attribute that holds its locks.
+pub(crate) struct Held {
+    pub(crate) lease: Lease,
+    /// The attempt of a call with `at_most_once`.
+    pub(in crate::call) attempt: Option<Arc<MarkedAttempt>>,
+    /// Set instead of `attempt` if the call holds its lock only to run `recover`.
+    pub(in crate::call) unreadable: Option<Box<UnreadableResult>>,
+    /// The record to save, once the call has ended with a result.
+    result: Mutex<Option<String>>,
+}
+
+impl Level {
+    /// Returns the top level of a function that has this many attributes.
+    pub(crate) fn top(attributes: usize) -> Level {
+        let stack = Stack {
+            held: (0..attributes).map(|_| OnceLock::new()).collect(),
+            progress: Mutex::default(),
+        };
+        Level {
+            stack: Arc::new(stack),
+            index: 0,
+            is_deferred: false,
+        }
+    }
+
+    /// Returns the level of the next attribute.
+    pub(crate) fn below(self, is_deferred: bool) -> Level {
+        Level {
+            index: self.index + 1,
+            is_deferred,
+            ..self
+        }
+    }
+
+    pub(crate) fn held(&self) -> Option<&Held> {
+        self.stack.held.get(self.index)?.get()
+    }
+
+    pub(crate) fn lease(&self) -> Option<&Lease> {
+        Some(&self.held()?.lease)
+    }
+
+    pub(super) fn is_last(&self) -> bool {
+        self.index + 1 == self.stack.held.len()
+    }
+
+    /// Returns the attributes that hold their locks, from the top down.
+    fn all_held(&self) -> impl Iterator<Item = &Held> {
+        self.stack.held.iter().map_while(OnceLock::get)
+    }
+
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.stack.progress.lock()
+    }
+}
+
+/// # Before the function
+impl Level {
+    /// Returns whether this attribute has to poll its body before it may acquire its permit.
+    pub(super) fn defers(&self) -> bool {
+        if !self.is_deferred {
+            return false;
+        }
+
+        let mut progress = self.progress();
+        if self.is_last() && progress.stage == Stage::Acquiring {
+            progress.stage = Stage::Recovering;
+        }
+        progress.stage != Stage::AcquiringPermits || self.all_held().count() < self.index
+    }
+
+    /// Records that this attribute holds its locks. If it is the last one and there are no gates,
+    /// the function starts.
+    pub(super) fn hold(&self, guard: &mut LockGuard) -> Result<(), LockError> {
+        let held = Held {
+            lease: guard.lease().clone(),
+            attempt: guard.attempt.clone(),
+            unreadable: guard.unreadable.take(),
+            result: Mutex::default(),
+        };
+        let cell = self.stack.held.get(self.index);
+        let is_first = cell.is_some_and(|cell| cell.set(held).is_ok());
+        debug_assert!(is_first, "an attribute acquires its locks only once");
+
+        for upper in self.all_held().take(self.index) {
+            upper.lease.stack_on(guard.lease());
+        }
+
+        if !self.is_last() {
+            return guard.lease().ensure_held();
+        }
+        let has_gate = |held: &Held| held.attempt.is_some() || held.unreadable.is_some();
+        if !self.all_held().any(has_gate) {
+            return self.start();
+        }
+
+        self.progress().stage = Stage::Checking;
+        guard.lease().ensure_held()
+    }
+
+    /// Records that the function is about to be polled. Fails if any of its locks is lost, even with
+    /// `on_lost = finish`.
+    pub(in crate::call) fn start(&self) -> Result<(), LockError> {
+        self.all_held()
+            .try_for_each(|held| held.lease.ensure_held())?;
+        self.all_held()
+            .for_each(|held| min_hold::begin(&held.lease));
+
+        let mut progress = self.progress();
+        progress.stage = Stage::Running;
+        progress.has_started = true;
+        Ok(())
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.progress().has_started
+    }
+
+    /// Returns whether losing this attribute's lock should drop its body. `cancels` is its own
+    /// choice, which only protects the application's code, and not the wait for a lower lock.
+    ///
+    /// A call that has ended is never cancelled, because its result would be lost.
+    pub(super) fn stops_on_loss(&self, cancels: bool) -> bool {
+        match self.progress().stage {
+            Stage::Acquiring | Stage::AcquiringPermits => true,
+            Stage::Recovering | Stage::Checking | Stage::Running => cancels,
+            Stage::Replayed | Stage::Ended => false,
+        }
+    }
+}
+
+/// # For the gates
+#[cfg(feature = "idempotent")]
+impl Level {
+    pub(in crate::call) fn attempts(&self) -> impl Iterator<Item = &Arc<MarkedAttempt>> {
+        self.all_held().filter_map(|held| held.attempt.as_ref())
+    }
+
+    /// Returns whether any attribute is still without its permit.
+    pub(in crate::call) fn lacks_permits(&self) -> bool {
+        self.progress().stage == Stage::Recovering
+    }
+
+    /// Waits until the deferred attributes have acquired their permits.
+    ///
+    /// This needs no waker. Their lifecycles are polling this future, so they see the new stage as
+    /// soon as it returns, and poll it again when they hold their permits.
+    pub(in crate::call) async fn acquire_permits(&self) {
+        use std::task::Poll;
+
+        self.progress().stage = Stage::AcquiringPermits;
+        std::future::poll_fn(|_| match self.progress().stage {
+            Stage::AcquiringPermits => Poll::Pending,
+            _ => Poll::Ready(()),
+        })
+        .await;
+    }
+
+    /// Records that a gate has rejected the call, so that nothing is saved whatever `or_else` returns.
+    pub(in crate::call) fn refuse(&self) {
+        self.progress().stage = Stage::Ended;
+    }
+}
+
+/// # After the function
+impl Level {
+    /// Records that this attribute's body has returned. If its value is the call's result, `serialize`
+    /// makes a record for this attribute and each one above it. They can't do that later, because an
+    /// attribute that has lost its lock passes on an error instead of the value.
+    pub(super) fn body_returned(&self, mut serialize: impl FnMut(&Lease) -> Option<String>) {
+        let stage = std::mem::replace(&mut self.progress().stage, Stage::Ended);
+        let is_result = stage == Stage::Replayed || self.is_last() && stage != Stage::Ended;
+        if !is_result {
+            return;
+        }
+
+        for held in self.all_held().take(self.index + 1) {
+            let result = serialize(&held.lease);
+            *held.result.lock() = result;
+
+            // A value from `recover` stands in for the unreadable record.
+            self.progress().is_replay |= held.unreadable.is_some();
+        }
+    }
+
+    /// Tells `guard` what to save. Returns `false` if the call hasn't ended yet.
+    pub(super) fn pass_result_to(&self, guard: &mut LockGuard) -> bool {
+        let replayed = {
+            let progress = self.progress();
+            if progress.stage != Stage::Ended {
+                return false;
+            }
+            progress.replayed.clone()
+        };
+
+        match (self.held().and_then(|it| it.result.lock().take()), replayed) {
+            (Some(result), Some(record)) => guard.save_replay(result, record),
+            (result, _) => guard.save(result),
+        }
+        true
+    }
+
+    /// Records that this attribute returns the value in the saved `record`.
+    pub(super) fn replayed(&self, record: Arc<str>) {
+        let mut progress = self.progress();
+        progress.stage = Stage::Replayed;
+        progress.replayed = Some(record);
+    }
+
+    pub(super) fn is_replay(&self) -> bool {
+        self.progress().is_replay
+    }
+
+    pub(super) fn set_replay(&self, is_replay: bool) {
+        self.progress().is_replay = is_replay;
+    }
+}
