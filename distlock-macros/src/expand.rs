@@ -112,6 +112,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
         index,
         leases: leases.get(index).map_or(&[], Vec::as_slice),
         position: stack::position(spec, index, function.shape),
+        can_hold: stack::can_hold(spec, of),
         is_saved: spec.all().any(Spec::is_idempotent),
         may_detach: on_drop.is_some(),
         // Only the innermost call knows whether the function has started.
@@ -139,6 +140,7 @@ pub(crate) fn expand(mut function: Function, spec: &Spec, imports: &TokenStream)
 }
 
 /// One attribute of the function.
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Layer<'a> {
     spec: &'a Spec,
     /// The attribute's position, counted from the top.
@@ -147,6 +149,8 @@ struct Layer<'a> {
     leases: &'a [Ident],
     /// See [`call::Usage::position`].
     position: Option<TokenStream>,
+    /// See [`call::Usage::can_hold`].
+    can_hold: bool,
     /// Whether any attribute saves the function's result. Each attribute then needs to be able to
     /// serialize it, because the first one to see the result does that for all of them.
     is_saved: bool,
@@ -291,6 +295,7 @@ fn locked(
     let usage = call::Usage {
         needs_lease: !leases.is_empty(),
         position: layer.position.as_ref(),
+        can_hold: layer.can_hold,
         is_quiet_on_drop: layer.is_quiet_on_drop,
     };
     let call = call::bind(function, seen, spec, usage);

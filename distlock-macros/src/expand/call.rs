@@ -24,6 +24,8 @@ pub(crate) struct Usage<'a> {
     pub(crate) needs_lease: bool,
     /// The method call that places this attribute among the others, if there are any.
     pub(crate) position: Option<&'a TokenStream>,
+    /// Whether the function can hold this attribute's lock in a transaction.
+    pub(crate) can_hold: bool,
     /// Whether to omit the warning that advises `on_drop` when a plain call is dropped.
     pub(crate) is_quiet_on_drop: bool,
 }
@@ -63,10 +65,9 @@ pub(crate) fn bind(
         .as_ref()
         .map(|values| fingerprint(values, krate));
 
-    // Tell the runtime about a borrowed transaction only if the attribute has `lease`. Without a
-    // lease, the function can't hand its lock over to that transaction.
+    // Tell the runtime about a borrowed transaction only if it can end up holding the lock.
     let transaction = if let Some(name) = borrowed_transaction(function)
-        && spec.lease.is_some()
+        && usage.can_hold
     {
         Some(quote_mixed!(.in_transaction(&*#name)))
     } else {
@@ -104,7 +105,7 @@ pub(crate) fn bind(
 }
 
 /// Returns the name of the first parameter that is a reference to a database transaction.
-fn borrowed_transaction(function: &Function) -> Option<&Ident> {
+pub(crate) fn borrowed_transaction(function: &Function) -> Option<&Ident> {
     params::typed(&function.sig).find_map(|typed| {
         let Pat::Ident(PatIdent { ident, .. }) = &*typed.pat else {
             return None;

@@ -30,6 +30,13 @@ pub(crate) fn position(top: &Spec, index: usize, shape: Shape) -> Option<TokenSt
     Some(quote_mixed!(.below(#upper, #is_deferred)))
 }
 
+/// Returns whether the function can pass a lease to `postgres::hold` that covers the lock of `spec`,
+/// which is one of the attributes of `top`.
+pub(crate) fn can_hold(top: &Spec, spec: &Spec) -> bool {
+    let has_lease = |spec: &Spec| spec.lease.is_some();
+    has_lease(spec) || spec.option("permits").is_none() && top.all().any(has_lease)
+}
+
 /// Returns whether the attribute at `index` lets an upper `recover` run before it acquires its lock.
 ///
 /// This is the case if it and all attributes below it have `permits`. Permits limit the load, while

@@ -16,7 +16,8 @@ use crate::check::Spec;
 use crate::check::fingerprint::Fingerprint;
 use crate::check::key::{Key, Keys};
 use crate::check::options::Value;
-use crate::expand::call::private;
+use crate::expand::call::{borrowed_transaction, private};
+use crate::expand::stack;
 use crate::kind::Kind;
 use crate::parse::function::{Binding, Function};
 use crate::parse::template::placeholders;
@@ -64,7 +65,7 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
     warnings.extend(top.all().filter_map(retry_with_wait));
     warnings.extend(
         top.all()
-            .filter_map(|spec| callers_transaction(function, spec)),
+            .filter_map(|spec| callers_transaction(function, top, spec)),
     );
 
     for spec in top.all().filter(|spec| spec.is_idempotent()) {
@@ -84,6 +85,10 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
                 key_order::unordered_parameter(&spec.keys, function),
             ),
             ("receiver_is_ignored", ignored_receiver(function, spec)),
+            (
+                "recovery_survives_rollback",
+                unsaved_recovery(function, spec),
+            ),
             ("every_error_is_definite", wildcard(spec)),
             ("settle_is_tiny", tiny_settle(spec)),
             ("failure_is_saved", returned_bool(function)),
@@ -209,10 +214,11 @@ fn retry_with_wait(spec: &Spec) -> Option<TokenStream> {
 }
 
 /// Warns if the function borrows a transaction, which commits only after the call has ended.
-fn callers_transaction(function: &Function, spec: &Spec) -> Option<TokenStream> {
-    // With `lease`, the function can tie its lock and result to the transaction. Permits limit the
-    // load, and don't protect data.
-    if spec.lease.is_some() || spec.option("permits").is_some() {
+fn callers_transaction(function: &Function, top: &Spec, spec: &Spec) -> Option<TokenStream> {
+    // With any attribute's `lease`, the function can tie its locks to the transaction, but a result
+    // needs that of its own attribute. Permits limit the load, and don't protect data.
+    let is_held = stack::can_hold(top, spec) && !spec.is_idempotent();
+    if is_held || spec.lease.is_some() || spec.option("permits").is_some() {
         return None;
     }
 
@@ -225,6 +231,17 @@ fn callers_transaction(function: &Function, spec: &Spec) -> Option<TokenStream> 
     } else {
         lenient_warning(krate, "lock_is_released_before_commit", place, attrs)
     })
+}
+
+/// Finds a `recover` that uses the caller's transaction, but has no lease with which to save its
+/// result there. An attribute without `lease` already has a warning.
+fn unsaved_recovery(function: &Function, spec: &Spec) -> Option<Span> {
+    let recover = spec.at_most_once.as_ref()?.recover.as_ref()?;
+    let mentions = Mentions::of(recover.to_token_stream());
+    let uses = |name: &Ident| mentions.contains(&name.to_string());
+
+    let is_unsaved = uses(borrowed_transaction(function)?) && !uses(spec.lease.as_ref()?);
+    is_unsaved.then(|| recover.span())
 }
 
 /// Finds a call such as `now()` in the keys.

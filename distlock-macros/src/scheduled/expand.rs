@@ -54,6 +54,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
     let usage = call::Usage {
         needs_lease: false,
         position: None,
+        can_hold: spec.lease.is_some(),
         is_quiet_on_drop: false,
     };
     let call = call::bind(&function, &params, spec, usage);

@@ -101,6 +101,20 @@ impl Lease {
             .map_or(self, |outer| outer.root_of(key))
     }
 
+    /// Identifies the outer call whose nested calls have to take turns in holding `key` in their
+    /// transactions. Returns `None` if this call isn't nested.
+    ///
+    /// That is the outermost call, unless a closer one holds the key in its own transaction, which
+    /// this call must not wait for.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn transaction_scope(&self, key: &Key) -> Option<u64> {
+        let outer = self.0.outer.iter().find(|outer| outer.has_key(key))?;
+        let wider = outer.transaction_scope(key);
+        wider
+            .filter(|_| !outer.is_held_in_transaction())
+            .or(Some(outer.0.number))
+    }
+
     /// Records that this lease and `lower` belong to two attributes of one function.
     pub(crate) fn stack_on(&self, lower: &Lease) {
         self.0.stacked.lock().push(lower.downgrade());

@@ -19,8 +19,8 @@ impl Lease {
     /// valid. If it isn't, the transaction must not use the locks' tokens.
     #[cfg(feature = "postgres")]
     pub(crate) fn hold_in_transaction(&self) -> bool {
-        for root in self.roots() {
-            root.0.transaction.holds.store(true, Ordering::Relaxed);
+        for lease in self.roots().into_iter().chain([self]) {
+            lease.0.transaction.holds.store(true, Ordering::Relaxed);
         }
 
         // Pairs with the fence in `is_held_in_transaction`. The transaction sets this flag and then

@@ -3,6 +3,7 @@
 //! See `distlock::postgres` for the user documentation.
 
 mod statement;
+mod locks;
 
 use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
@@ -17,7 +18,8 @@ pub use crate::manager::migration;
 
 /// Holds the locks of `lease` until the transaction ends.
 ///
-/// Until then, no other caller can acquire them, even if the lease is lost.
+/// Until then, no other caller can acquire them, even if the lease is lost. If the function has
+/// several lock attributes, this also holds the locks of the others, except for their permits.
 ///
 /// Call this function first in your transaction. If the lock is no longer held, the call fails, and
 /// so does the transaction. If you roll back to a savepoint that was created before this call, call
@@ -27,6 +29,8 @@ pub use crate::manager::migration;
 ///
 /// - [`LockError::Lost`] if the lock is no longer held. A revoked lock fails immediately, without
 ///   waiting for its next renewal.
+/// - [`LockError::Busy`] if this is a nested call, and another nested call's transaction still holds
+///   the lock when this call's `wait` runs out.
 /// - [`LockError::InvalidOption`] if the lease comes from a store other than PostgreSQL.
 /// - [`LockError::Store`] if the database doesn't respond, or isn't the one that stores the locks.
 ///   At isolation levels stricter than `READ COMMITTED`, this error is also returned if the
@@ -74,8 +78,12 @@ async fn run(transaction: &Transaction<'_>, statement: Statement) -> Result<(), 
         return Ok(());
     };
 
-    // `distlock_hold` in `schema.sql` raises this SQLSTATE if the transaction doesn't see the lock.
-    if error.code().is_some_and(|code| code.code() == "DL001") {
+    // `distlock_hold` in `schema.sql` raises the first SQLSTATE if the transaction doesn't see the
+    // lock. The second one means that `take_turns.sql` has timed out.
+    if error
+        .code()
+        .is_some_and(|code| ["DL001", "55P03"].contains(&code.code()))
+    {
         return Err(statement.explain(error));
     }
     Err(statement.failed(explain(error, "the transaction's database")))

@@ -13,6 +13,15 @@
 )]
 pub const fn result_survives_rollback() {}
 
+/// Warns that `recover` uses the caller's transaction without saving its result there.
+#[deprecated(
+    note = "`recover` uses its caller's transaction, but its result is saved even if the caller \
+            rolls back, so retries would succeed although its writes were undone. Pass the lease \
+            to it, and call `distlock::postgres::save` or `sqlx_save!` before it returns `Some`. \
+            If `recover` only reads, add `#[allow(deprecated)]` to the function"
+)]
+pub const fn recovery_survives_rollback() {}
+
 /// Warns that a lock is released before the caller's transaction commits.
 #[deprecated(
     note = "the lock is released when this function returns, before its caller commits this \

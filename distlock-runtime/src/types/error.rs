@@ -332,6 +332,21 @@ impl LockError {
         }
     }
 
+    /// Returns a [`LockError::Busy`] for a `holder` that isn't the answer to an acquisition.
+    #[cfg(any(feature = "idempotent", feature = "postgres"))]
+    pub(crate) fn busy(key: &str, holder: String, remaining: Duration) -> LockError {
+        LockError::Busy {
+            key: key.to_owned(),
+            holder,
+            remaining,
+            attempts: 1,
+            waited: Duration::ZERO,
+            held: Box::default(),
+            pause: RetryPause::MIN,
+            hints: BusyHints::default(),
+        }
+    }
+
     /// Returns the error for a thread that couldn't be started. `user` describes what the thread
     /// was for.
     pub(crate) fn no_thread(user: &str, error: &std::io::Error) -> LockError {

@@ -276,6 +276,12 @@ fn take_over(
         return None;
     }
 
+    // The caller's transaction may have taken its snapshot while the previous call was running.
+    // `hold` detects that by the lock's token, which therefore has to be new.
+    if settings.transaction.is_some() && request.schema.is_some() {
+        return None;
+    }
+
     let acquisition = parked.take()?.taken_over(request.clone());
     Some((
         engine

@@ -18,7 +18,7 @@ use crate::call::{Purpose, Retry, Swap};
 use crate::lease::{Lease, save};
 use crate::request::{CallResult, Identity, key_only};
 use crate::store::{MARK_SUFFIX, StoreError, key_is_busy};
-use crate::types::error::{BusyHints, RetryPause, invalid};
+use crate::types::error::invalid;
 use crate::types::key::Key;
 use crate::types::options::Options;
 use crate::{Doubt, LockError};
@@ -373,16 +373,8 @@ fn time_to_wait(
 
 /// Returns the error for a mark whose attempt may keep running for up to `remaining`.
 pub(super) fn may_still_run(key: &str, mark: &StoredMark, remaining: Duration) -> LockError {
-    LockError::Busy {
-        key: key.to_string(),
-        holder: format!("{}, whose attempt may still be running", mark.owner),
-        remaining,
-        attempts: 1,
-        waited: Duration::ZERO,
-        held: Box::default(),
-        pause: RetryPause::MIN,
-        hints: BusyHints::default(),
-    }
+    let holder = format!("{}, whose attempt may still be running", mark.owner);
+    LockError::busy(key, holder, remaining)
 }
 
 /// Returns the mark of the attempt that `resolve` should save a result for, if there is one. This

@@ -1,15 +1,15 @@
 //! SQL statements that perform `hold` and `save` with any database driver.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::iter::successors;
 use std::sync::Arc;
 
+#[cfg(feature = "idempotent")]
 use serde_json::{Value, json};
 
-use crate::base::erased::sort_by_key;
+use super::locks::Covered;
 use crate::base::sync::Mutex;
 use crate::base::text::OneLine;
 #[cfg(feature = "idempotent")]
@@ -113,9 +113,20 @@ impl Statement {
         let texts: Vec<String> = causes.map(ToString::to_string).collect();
         let says = |message: &str| texts.iter().any(|text| text.contains(message));
 
-        let mut keys = self.lease.roots().into_iter().flat_map(Lease::keys);
-        if keys.any(|key| says(&format!("the lock `{key}` is not held any more"))) {
-            return self.lost();
+        let covered = Covered::by(&self.lease);
+        let is_gone = |lease: &&Lease| {
+            let mut keys = lease.roots().into_iter().flat_map(Lease::keys);
+            keys.any(|key| says(&format!("the lock `{key}` is not held any more")))
+        };
+        if let Some(lease) = covered.leases().iter().find(is_gone) {
+            return lost(lease);
+        }
+
+        if let Some(nested) = covered.leases().iter().find(|it| it.is_nested())
+            && says("lock timeout")
+        {
+            let holder = "the open transaction of another nested call".to_owned();
+            return LockError::busy(nested.key(), holder, nested.remaining());
         }
 
         let is_hidden = |level: &&str| says(&format!("the lock `invisible under {level}`"));
@@ -154,18 +165,18 @@ impl Statement {
         self.failed(source.with_source(error))
     }
 
-    /// Marks the lease and the leases that it depends on as lost, and returns the error.
-    fn lost(&self) -> LockError {
-        for root in self.lease.roots() {
-            root.lose(LostReason::Gone, 0);
-        }
-        self.lease.lost_error(LostReason::Gone)
-    }
-
     pub(super) fn failed(&self, source: StoreError) -> LockError {
         let operation = format!("hold on to lock `{}` in a transaction", self.lease.key());
         LockError::store(operation, source)
     }
+}
+
+/// Marks `lease` and the leases that it depends on as lost, and returns the error.
+fn lost(lease: &Lease) -> LockError {
+    for root in lease.roots() {
+        root.lose(LostReason::Gone, 0);
+    }
+    lease.lost_error(LostReason::Gone)
 }
 
 /// Omits the statement's parameter, because it can include a call's result, which may contain
@@ -189,12 +200,13 @@ enum Function {
 }
 
 /// Returns the SQL for `function` in the lock manager's schema. sqlx 0.9 accepts only
-/// `&'static str`, so the text is interned: up to six strings are leaked for each schema.
+/// `&'static str`, so the text is interned: up to twelve strings are leaked for each schema.
 fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
-    type Texts = BTreeMap<(Function, &'static str, Arc<str>), &'static str>;
+    type Texts = BTreeMap<(Function, &'static str, bool, Arc<str>), &'static str>;
     static TEXTS: Mutex<Texts> = Mutex::new(BTreeMap::new());
 
-    lease.ensure_held()?;
+    let covered = Covered::by(lease);
+    covered.leases().iter().try_for_each(Lease::ensure_held)?;
     let schema = lease.request().schema.clone().ok_or_else(|| {
         invalid(
             "url",
@@ -205,38 +217,45 @@ fn sql(function: Function, lease: &Lease) -> Result<&'static str, LockError> {
 
     // The SQL only checks that the newest lock is visible to the transaction. A snapshot that
     // includes the newest lock also includes the older locks.
-    let newest = newest_first(lease).into_iter().next().unwrap_or(lease);
+    let newest = covered.roots().into_iter().next().unwrap_or(lease);
     let table = if newest.settings().mode.is_shared() {
         "callers"
     } else {
         "locks"
     };
 
+    let is_nested = covered.leases().iter().any(Lease::is_nested);
+
     let mut texts = TEXTS.lock();
-    let text =
-        texts
-            .entry((function, table, schema))
-            .or_insert_with_key(|(function, table, schema)| {
-                let (before, function, path) = match function {
-                    Function::Hold => ("", "hold", "0"),
-                    Function::Save => ("", "save", "locks,0"),
-                    Function::SaveAndUnmark => (include_str!("unmark.sql"), "save", "locks,0"),
-                };
-                let sql = [before, include_str!("in_snapshot.sql")]
-                    .concat()
-                    .replace("<function>", function)
-                    .replace("<table>", table)
-                    .replace("<newest>", path);
-                expand_sql(&sql, schema).leak()
-            });
-    Ok(text)
+    let text = texts.entry((function, table, is_nested, schema));
+    Ok(text.or_insert_with_key(|(.., schema)| {
+        let (before, function, locks, newest) = match function {
+            Function::Hold => ("", "hold", "", "0"),
+            Function::Save => ("", "save", "locks", "locks,0"),
+            Function::SaveAndUnmark => (include_str!("unmark.sql"), "save", "locks", "locks,0"),
+        };
+        let turns = if is_nested {
+            include_str!("take_turns.sql")
+        } else {
+            ""
+        };
+
+        let sql = [before, include_str!("in_snapshot.sql")]
+            .concat()
+            .replace("<turns>", turns)
+            .replace("<function>", function)
+            .replace("<table>", table)
+            .replace("<locks>", locks)
+            .replace("<newest>", newest);
+        expand_sql(&sql, schema).leak()
+    }))
 }
 
 /// Returns the parameter for `SELECT distlock_hold($1)`.
 ///
 /// Prefer [`hold_statement`], which fills in the schema and can interpret errors for you.
 pub fn hold_parameter(lease: &Lease) -> String {
-    locks(lease).to_string()
+    Covered::by(lease).hold().to_string()
 }
 
 /// Returns the parameter for `SELECT distlock_save($1)`.
@@ -269,35 +288,6 @@ fn saving_call<T: serde::Serialize>(lease: &Lease, result: &T) -> Result<Value, 
     lease.set_saved_in_transaction(true);
 
     let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
-    Ok(json!({ "locks": locks(lease), "key": key.as_str(), "result": result, "keep": keep }))
-}
-
-/// Marks the locks of `lease` as held by a transaction, and returns them as JSON pairs of key and
-/// token.
-fn locks(lease: &Lease) -> Value {
-    let mut locks = Vec::new();
-    for root in newest_first(lease) {
-        locks.extend_from_slice(
-            &root
-                .acquisition()
-                .locks(root.request().settings.command_timeout),
-        );
-    }
-
-    // If the lease is no longer valid, send an empty token so that the statement fails. The real
-    // token might still match, because a lock keeps its token when it is handed over to another
-    // call in this process.
-    let is_held = lease.hold_in_transaction();
-    locks
-        .iter()
-        .map(|lock| json!([lock.key, if is_held { lock.token } else { "" }]))
-        .collect()
-}
-
-/// Returns the leases that actually hold the locks of `lease`, most recently acquired first. For a
-/// nested call, these can be the leases of its outer calls.
-fn newest_first(lease: &Lease) -> Vec<&Lease> {
-    let mut roots = lease.roots();
-    sort_by_key(&mut roots, |root| Reverse(root.acquired()));
-    roots
+    let locks = Covered::by(lease).hold();
+    Ok(json!({ "locks": locks, "key": key.as_str(), "result": result, "keep": keep }))
 }
