@@ -31,13 +31,22 @@ const TAIL: &str = r#","ttl":"#;
 
 /// Returns the key under which the mark of `key` is saved.
 pub(in crate::call) fn mark_key(key: &str) -> String {
+    with_suffix(key, MARK_SUFFIX)
+}
+
+/// Returns the key under which an attempt reports that its mark is outdated (see `horizon.rs`).
+pub(super) fn outdated_key(key: &str) -> String {
+    with_suffix(key, "%distlock.outdated")
+}
+
+fn with_suffix(key: &str, suffix: &str) -> String {
     let start = cut(key);
     let hash = if start == key {
         String::new()
     } else {
         hex(&Sha256::digest(key))
     };
-    [start, &hash, MARK_SUFFIX].concat()
+    [start, &hash, suffix].concat()
 }
 
 /// Truncates a key to [`MAX_WHOLE_KEY_BYTES`].

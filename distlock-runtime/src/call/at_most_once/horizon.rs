@@ -3,12 +3,17 @@
 //! Once the horizon has passed, a successor assumes that the attempt is over. The mark is therefore
 //! rewritten well before that time, and the lease is never renewed beyond the last confirmed
 //! horizon.
+//!
+//! The exception is a function that continues after `postgres::save`, because its open transaction
+//! blocks every write to the mark. The attempt then keeps a copy of the mark under another key, which
+//! tells a successor that the horizon in that version of the mark is outdated.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::attempt::MarkedAttempt;
+use super::format::Write;
 use super::slot::MarkSlot;
 use super::state::Horizon;
 use crate::LostReason;
@@ -34,8 +39,8 @@ impl MarkedAttempt {
         }
 
         let last_renewal = deadline(horizon.from, horizon.length).saturating_sub(ttl);
-        // After `postgres::save`, the horizon no longer limits the lease. The work is done, and the
-        // open transaction may hold a database lock on the mark.
+        // After `postgres::save`, the horizon no longer limits the lease, because the transaction
+        // may have locked or deleted the mark.
         let may_renew = now <= last_renewal || self.lease.is_saved_in_transaction();
         // Renewals can skip this check until the returned time, whatever happens to the mark. This
         // is safe because the horizon only moves forward while the lease is held.
@@ -85,6 +90,12 @@ impl MarkedAttempt {
     async fn rewrite(&self, slot: &MarkSlot, length: Duration) -> Result<bool, StoreError> {
         let from = Time::now();
         let own_text = self.state().own_text();
+        if let Some(text) = own_text
+            .as_ref()
+            .filter(|_| self.lease.is_saved_in_transaction())
+        {
+            self.report_outdated(slot, text).await?;
+        }
 
         // Check the state before each compare-and-swap, so that a rewrite never overwrites a mark
         // that the attempt has already closed.
@@ -95,6 +106,22 @@ impl MarkedAttempt {
 
         self.state().horizon_moved(text, Horizon { from, length });
         Ok(true)
+    }
+
+    /// Stores the mark's `text` as outdated, unless the transaction has committed its result. Each
+    /// renewal repeats this, so the copy only has to last until `settle` after the next lease.
+    async fn report_outdated(&self, slot: &MarkSlot, text: &str) -> Result<(), StoreError> {
+        let Some(settle) = self.lease.settings().settle else {
+            return Ok(());
+        };
+
+        let keep = 2 * (self.root().settings().ttl + slot.timeout()) + settle;
+        let copy = || {
+            let text = text.to_owned();
+            Some(Write { text, keep })
+        };
+        let outdated = slot.of_outdated();
+        outdated.replace_if(|_| true, None, copy).await.map(drop)
     }
 
     pub(super) fn is_running(&self) -> bool {

@@ -4,7 +4,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
-use super::format::{OwnMark, StoredMark, Tombstone, Write, mark_key};
+use super::format::{OwnMark, StoredMark, Tombstone, Write, mark_key, outdated_key};
 use crate::LockError;
 use crate::base::clock::Time;
 use crate::call::engine::Engine;
@@ -52,6 +52,12 @@ impl DatedMark {
             .saturating_sub(self.age)
     }
 
+    /// Returns whether the horizon is more than one lease away.
+    fn is_far(&self) -> bool {
+        let left = self.until_over_for(Duration::ZERO);
+        self.mark.lease.is_some_and(|lease| left > lease)
+    }
+
     /// Returns the error for a caller that can't proceed because this mark puts `key` in doubt.
     pub(super) fn in_doubt(&self, key: &str, retry_after: Option<Duration>) -> LockError {
         LockError::InDoubt {
@@ -94,16 +100,27 @@ impl MarkSlot {
 
     /// Returns the request for the mark's own key, which may be on a different shard from the lock.
     pub(super) fn request(&self) -> &Arc<Request> {
-        self.request.get_or_init(|| {
-            let key = Key::new(mark_key(self.key()));
-            debug_assert!(key.is_ok(), "a mark's key is within the limits");
-            let settings = Settings {
-                fencing_token: false,
-                ..self.call.settings
-            };
-            let keys = key.unwrap_or_else(|_| Key::nothing()).into();
-            Arc::new(self.call.part(keys, &settings))
-        })
+        self.request
+            .get_or_init(|| self.request_for(mark_key(self.key())))
+    }
+
+    /// Returns the slot that holds a copy of the mark if the attempt has outlived its horizon.
+    pub(super) fn of_outdated(&self) -> MarkSlot {
+        MarkSlot {
+            request: self.request_for(outdated_key(self.key())).into(),
+            ..MarkSlot::of(self.engine.clone(), self.call.clone())
+        }
+    }
+
+    fn request_for(&self, key: String) -> Arc<Request> {
+        let key = Key::new(key);
+        debug_assert!(key.is_ok(), "a mark's key is within the limits");
+        let settings = Settings {
+            fencing_token: false,
+            ..self.call.settings
+        };
+        let keys = key.unwrap_or_else(|_| Key::nothing()).into();
+        Arc::new(self.call.part(keys, &settings))
     }
 
     pub(super) fn timeout(&self) -> Duration {
@@ -231,7 +248,7 @@ impl MarkSlot {
         self.replace_if(may_replace, stored, next).await.map(drop)
     }
 
-    async fn replace_if(
+    pub(super) async fn replace_if(
         &self,
         may_replace: impl Fn(&str) -> bool,
         mut stored: Option<String>,
@@ -283,13 +300,18 @@ impl MarkSlot {
         mark: StoredMark,
         purpose: Purpose,
     ) -> Result<DatedMark, StoreError> {
-        let dated = self.read_age(mark).await?;
+        let mut dated = self.read_age(mark).await?;
 
-        let is_far = dated
-            .mark
-            .lease
-            .is_some_and(|lease| dated.until_over_for(Duration::ZERO) > lease);
-        if !is_far {
+        // Only a PostgreSQL transaction can keep an attempt from extending its horizon.
+        let may_be_outdated = self.call.schema.is_some() && !dated.mark.horizon.is_zero();
+        if may_be_outdated
+            && !dated.is_far()
+            && self.of_outdated().read().await?.as_ref() == Some(&dated.mark.text)
+        {
+            dated.age = Duration::ZERO;
+        }
+
+        if !dated.is_far() {
             return Ok(dated);
         }
         let Some(write) = dated.mark.shortened() else {
