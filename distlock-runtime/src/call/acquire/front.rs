@@ -30,6 +30,12 @@ impl Acquiring<'_> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
 
+        // If the caller at the front has only just sent its first request, even a very short `wait`
+        // must allow time for the reply. Otherwise, this call would report a store failure.
+        if waiter.queue.refusal(&self.call.engine.owner).is_none() {
+            self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
+        }
+
         let engine = &self.call.engine;
         let grace = GRACE.min(self.deadline.saturating_since(self.started) / 2);
 
