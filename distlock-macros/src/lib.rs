@@ -70,5 +70,7 @@ pub fn key(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     key_macro::expand(input.into()).into()
 }
 
+#[cfg(all(test, feature = "idempotent"))]
+mod coverage;
 #[cfg(test)]
 mod snapshots;

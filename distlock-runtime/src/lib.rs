@@ -5,6 +5,8 @@
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// The table of generated functions expands one argument at a time.
+#![cfg_attr(test, recursion_limit = "256")]
 #![cfg_attr(
     test,
     allow(

@@ -324,8 +324,8 @@ fn late_requests(run: &Run) {
 fn simulation(run: &Run) {
     test_selection(
         run,
-        "simulated schedules",
-        &format!("SIM_COUNT=3000 {ALL_FEATURES} --lib -- sim::schedules::no_promise"),
+        "generated programs",
+        &format!("SIM_COUNT=50000 {ALL_FEATURES} --lib -- sim::programs::no_program"),
     );
     test_selection(
         run,
@@ -338,8 +338,8 @@ fn simulation(run: &Run) {
 pub(crate) fn new_seeds(run: &Run) {
     test_selection(
         run,
-        "simulation with new seeds",
-        &format!("SIM_SECONDS=60 {ALL_FEATURES} --lib -- sim::schedules::no_promise --show-output"),
+        "generated programs with new seeds",
+        &format!("SIM_SECONDS=600 {ALL_FEATURES} --lib -- sim::programs::no_program --show-output"),
     );
     if robustness::build(run) {
         // Choose the seed here, so that it appears in the command for reproducing a failure.

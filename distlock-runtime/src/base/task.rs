@@ -5,6 +5,8 @@
 //!
 //! Each task is a boxed future with no output, so that Tokio's task code is only compiled once.
 
+mod park;
+
 use std::collections::VecDeque;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::Timeout;
 use uuid::Uuid;
 
+pub(crate) use self::park::park_on;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 
@@ -63,6 +66,23 @@ pub(crate) fn spawn_with_output<T: Send + 'static>(
     let (sender, output) = oneshot::channel();
     runtime.spawn(boxed(boxed(work).map(|output| _ = sender.send(output))));
     output
+}
+
+/// Runs `job` on Tokio's blocking thread pool. If that is impossible, `job` is dropped.
+pub(crate) fn spawn_blocking(job: Box<dyn FnOnce() + Send>) {
+    #[cfg(test)]
+    if crate::sim::now().is_some() {
+        return spawn(crate::sim::threads::run(job));
+    }
+
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn_blocking(job);
+    } else {
+        // We are outside a Tokio runtime, so start a runtime to use its blocking pool.
+        let _ = start("distlock-blocking", async {
+            let _ = tokio::task::spawn_blocking(job).await;
+        });
+    }
 }
 
 /// A set of tasks that are cancelled when the set is dropped, like Tokio's `JoinSet`.

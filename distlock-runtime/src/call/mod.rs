@@ -49,7 +49,7 @@ pub(crate) use self::nested::frames::HeldLocks;
 #[cfg(feature = "test-util")]
 pub(crate) use self::nested::frames::held;
 #[cfg(test)]
-pub(crate) use self::nested::frames::innermost;
+pub(crate) use self::nested::frames::{innermost, leases};
 #[cfg(feature = "idempotent")]
 pub use self::outcome::replay::track_replay;
 pub use self::outcome::{

@@ -2,7 +2,6 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::Span;
 
@@ -90,20 +89,11 @@ impl Lease {
             Ok(locks.in_scope(|| scope::sync_scope(manager, || span.in_scope(work))))
         };
 
-        let job = move || {
+        // If the job can't run, `sender` is dropped and the future returns `ShuttingDown`.
+        task::spawn_blocking(Box::new(move || {
             // The send fails only if the caller has dropped the future.
             let _ = sender.send(catch_unwind(AssertUnwindSafe(locked)));
-        };
-
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn_blocking(job);
-        } else {
-            // We are outside a Tokio runtime, so start a runtime to use its blocking pool. If the
-            // runtime can't start, `sender` is dropped and the future returns `ShuttingDown`.
-            let _ = task::start("distlock-blocking", async {
-                let _ = tokio::task::spawn_blocking(job).await;
-            });
-        }
+        }));
 
         async {
             receiver

@@ -22,8 +22,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::sleep;
 
+use super::from_environment;
 use super::link::{Link, Server};
-use super::schedules::from_environment;
 use super::{Process, age, run};
 use crate::JobOutcome::{self, Failed, Interrupted, Skipped, Succeeded};
 use crate::{JobRun, JobRunStatus, JobStatus, LockError, LockManager, Schedule};

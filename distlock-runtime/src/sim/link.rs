@@ -66,6 +66,10 @@ pub(super) struct Server {
     pub(super) fault: OnceLock<PlannedFault>,
     /// Extra latency for each request and each reply.
     pub(super) latency: OnceLock<Duration>,
+    /// Extra latency for single requests, by sequence number.
+    pub(super) delays: Mutex<BTreeMap<usize, Duration>>,
+    /// The error with which the server rejects every result, while it still renews locks.
+    pub(super) save_error: Mutex<Option<StoreError>>,
     /// The server is unreachable until this time.
     cut: Mutex<Option<Instant>>,
     /// The number of in-flight requests for each token.
@@ -117,6 +121,8 @@ impl Server {
             answered: watch::Sender::default(),
             fault: OnceLock::new(),
             latency: OnceLock::new(),
+            delays: Mutex::default(),
+            save_error: Mutex::default(),
             cut: Mutex::default(),
             on_their_way: Mutex::default(),
         })
@@ -132,6 +138,14 @@ impl Server {
             .lock()
             .unwrap()
             .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Fails if `lock` carries a result, and the server is rejecting results.
+    fn accept_save(&self, lock: &Lock<'_>) -> Result<(), StoreError> {
+        match (&lock.save, &*self.save_error.lock().unwrap()) {
+            (Some(_), Some(error)) => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 
     /// Runs one store operation, using the server's clock.
@@ -172,7 +186,8 @@ impl Link {
     ) -> Result<T, StoreError> {
         let number = self.server.requests.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
-        let (there, back) = (self.delay(), self.delay());
+        let extra = self.server.delays.lock().unwrap().remove(&number);
+        let (there, back) = (self.delay() + extra.unwrap_or_default(), self.delay());
         let (request_is_lost, answer_is_lost) =
             (fastrand::f64() < self.lost, fastrand::f64() < self.lost);
         let server = self.server.clone();
@@ -415,6 +430,7 @@ impl Store for Link {
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()> {
         Box::pin(async move {
             let renew = |server: &Server, lock: &OwnedLock| {
+                server.accept_save(&lock.get())?;
                 let renewed = Mutex::new(None);
                 let answer = |_, answer| *renewed.lock().unwrap() = Some(answer);
                 server.step(|store| now(store.renew(&[lock.get()], &answer)));
@@ -492,7 +508,10 @@ impl Store for Link {
             let (all, timeout) = (sent.clone(), locks[0].timeout);
             let answers = self.ask_in_batch(Kind::Releases, timeout, move |server| {
                 all.iter()
-                    .map(|lock| release(server, lock))
+                    .map(|lock| {
+                        server.accept_save(&lock.get())?;
+                        Ok(release(server, lock))
+                    })
                     .collect::<Vec<_>>()
             });
             match answers.await {
@@ -501,7 +520,7 @@ impl Store for Link {
                     answers
                         .into_iter()
                         .enumerate()
-                        .for_each(|(index, released)| answer(index, Ok(released)));
+                        .for_each(|(index, released)| answer(index, released));
                 }
                 Err(error) => (0..locks.len()).for_each(|index| answer(index, Err(error.clone()))),
             }

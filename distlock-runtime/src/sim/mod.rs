@@ -11,10 +11,11 @@ mod jobs;
 mod at_most_once;
 #[cfg(feature = "idempotent")]
 mod each_request;
-mod judge;
 mod link;
-mod schedules;
+#[cfg(feature = "idempotent")]
+mod programs;
 mod scenarios;
+pub(crate) mod threads;
 mod tokens;
 
 use std::cell::{Cell, RefCell};
@@ -27,6 +28,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::base::clock::Time;
+
+/// The path that the attributes use instead of `::distlock`, which would name a copy of this crate
+/// that isn't simulated.
+#[cfg(feature = "idempotent")]
+mod facade {
+    pub(crate) use crate::private as __private;
+}
 
 /// A simulated process with two threads: one for the application and one for the watchdog.
 pub(crate) struct Process {
@@ -73,6 +81,12 @@ pub(crate) fn run<F: Future>(seed: u64, world: impl FnOnce() -> F) -> F::Output 
         WORLD.set(None);
         ended
     })
+}
+
+/// Reads a number from the environment.
+#[cfg(feature = "idempotent")]
+fn from_environment(name: &str, otherwise: u64) -> u64 {
+    std::env::var(name).map_or(otherwise, |value| value.parse().unwrap())
 }
 
 /// Returns the time since the simulation started.
@@ -172,6 +186,13 @@ impl Process {
     /// Crashes the process. None of its state is dropped until the simulation ends.
     pub(crate) fn crash(&self) {
         self.freeze(Duration::from_secs(1 << 30));
+    }
+
+    /// Returns whether the process has crashed, as opposed to being frozen for a while.
+    #[cfg(feature = "idempotent")]
+    fn is_stopped(&self) -> bool {
+        let thaw = *self.thaws[WATCHDOG].lock().unwrap();
+        thaw.is_some_and(|thaw| thaw > Instant::now() + Duration::from_secs(1 << 29))
     }
 
     /// Crashes the process after this many polls of its tasks. Each poll is one atomic step of the

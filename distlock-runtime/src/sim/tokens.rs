@@ -16,7 +16,7 @@ use crate::lease::{Lease, ON_WATCH, WeakLease};
 use crate::store::Lock;
 
 #[derive(Default)]
-struct Tokens {
+pub(super) struct Tokens {
     /// The latest lease for each key and token, and the process whose clock measures that lease.
     /// An earlier lease has either handed its lock over or been merged into this one.
     leases: BTreeMap<(String, String), (WeakLease, Arc<Process>)>,
@@ -31,14 +31,25 @@ thread_local! {
 
 /// Runs `simulation`, and panics if it has broken a rule.
 pub(super) fn checked<T>(seed: u64, simulation: impl FnOnce() -> T) -> T {
-    TOKENS.set(Some(Tokens::default()));
-    ON_WATCH.set(note_lease);
+    replace(Some(Tokens::default()));
     let output = simulation();
 
     if let Some(violation) = TOKENS.take().unwrap().violation {
         panic!("seed {seed}, {violation}");
     }
     output
+}
+
+/// Replaces this thread's record of tokens, and returns the previous one.
+pub(super) fn replace(tokens: Option<Tokens>) -> Option<Tokens> {
+    ON_WATCH.set(note_lease);
+    TOKENS.replace(tokens)
+}
+
+/// Returns the first violation so far, which then no longer fails the simulation.
+#[cfg(feature = "idempotent")]
+pub(super) fn take_violation() -> Option<String> {
+    TOKENS.with_borrow_mut(|tokens| tokens.as_mut()?.violation.take())
 }
 
 /// Records a lease that the watchdog has created.

@@ -40,6 +40,9 @@ const SLOW_SIMULATIONS: &[&str] = &[
     "sim::jobs::traps::attempts_are_counted_across_all_replicas",
     "sim::jobs::traps::at_most_one_run_queues_behind_a_slow_run",
     "sim::jobs::turns::",
+    "sim::programs::every_flaw_of_the_store_is_detected",
+    "sim::programs::every_function_starts_in_some_program",
+    "sim::programs::no_program_breaks_a_promise",
     "sim::scenarios::leases::renewals_stop_even_if_the_watchdogs_release_queue_is_full",
     "sim::scenarios::marks::no_lock_is_lost_during_a_burst_of_calls",
     "sim::scenarios::marks::an_hour_long_call_rewrites_its_at_most_once_marker_only_a_few_times",
@@ -47,7 +50,6 @@ const SLOW_SIMULATIONS: &[&str] = &[
     "sim::scenarios::outages::new_calls_do_not_wait_behind_the_backlog_from_an_outage",
     "sim::scenarios::outages::overload_does_not_reduce_throughput_or_lose_locks",
     "sim::scenarios::pauses::a_failed_renewal_backs_off_even_if_the_watchdog_wakes_often",
-    "sim::schedules::every_injected_bug_is_detected",
 ];
 
 /// The behavior tests that spend the most time waiting.

@@ -144,7 +144,7 @@ pub(in crate::call) fn is_working(engine: u64) -> bool {
 }
 
 /// Returns the leases of the calling task, from the outermost to the innermost.
-pub(in crate::call) fn leases() -> Vec<Lease> {
+pub(crate) fn leases() -> Vec<Lease> {
     read(|frames| frames.iter().filter_map(Frame::own_lease).collect())
 }
 

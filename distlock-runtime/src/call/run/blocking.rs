@@ -11,9 +11,8 @@
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Condvar};
-use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::sync::Arc;
+use std::task::Context;
 
 use tokio::runtime::Handle;
 use tokio::task::unconstrained;
@@ -21,8 +20,7 @@ use tokio::task::unconstrained;
 use super::Function;
 use super::lifecycle::{Body, Ended, Prepared, release, with_steps};
 use crate::base::erased::boxed;
-use crate::base::sync::Mutex;
-use crate::base::task::IoThread;
+use crate::base::task::{IoThread, park_on};
 use crate::call::acquire::acquire;
 use crate::call::acquire::claim::NoLock;
 use crate::call::engine::Engine;
@@ -31,13 +29,6 @@ use crate::call::release::guard::LockGuard;
 use crate::request::Acquisition;
 use crate::types::error::invalid;
 use crate::{Lease, LockError};
-
-/// The maximum time between two polls.
-///
-/// A custom store that calls `yield_now` inside a task relies on the scheduler to wake it. A
-/// blocking call also blocks the scheduler, so without this limit the store would never be polled
-/// again.
-const MAX_PARK: Duration = Duration::from_millis(250);
 
 /// Runs `body` under a lock on the current thread.
 ///
@@ -140,48 +131,6 @@ impl Engine {
     }
 }
 
-/// Polls a future to completion, parking the thread between polls.
-fn park_on<F: Future>(future: F) -> F::Output {
-    let mut future = pin!(future);
-    let parker = Arc::new(Parker::default());
-    let waker = Waker::from(parker.clone());
-
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => parker.park(),
-        }
-    }
-}
-
-/// A waker that blocks a thread on a condition variable.
-///
-/// We can't use `thread::park`, because it would consume an `unpark` meant for the application's
-/// code.
-#[derive(Default)]
-struct Parker {
-    is_woken: Mutex<bool>,
-    changed: Condvar,
-}
-
-impl Parker {
-    fn park(&self) {
-        let woken = self
-            .changed
-            .wait_timeout_while(self.is_woken.lock(), MAX_PARK, |is_woken| !*is_woken);
-        if let Ok((mut is_woken, _)) = woken {
-            *is_woken = false;
-        }
-    }
-}
-
-impl Wake for Parker {
-    fn wake(self: Arc<Self>) {
-        *self.is_woken.lock() = true;
-        self.changed.notify_one();
-    }
-}
-
 /// A guard that holds a lock in synchronous code.
 ///
 /// Dropping the guard blocks until the store confirms the release, so the lock is released even if
@@ -232,7 +181,7 @@ impl BlockingGuard {
     ///
     /// Returns the same errors as `LockGuard::suspend`.
     #[cfg(feature = "idempotent")]
-    pub fn suspend(mut self, duration: Duration) -> Result<crate::Ticket, LockError> {
+    pub fn suspend(mut self, duration: std::time::Duration) -> Result<crate::Ticket, LockError> {
         let released = || self.lease.lost_error(crate::LostReason::Released);
         let guard = self.guard.take().ok_or_else(released)?;
         guard.engine().clone().block_on(guard.suspend(duration))?

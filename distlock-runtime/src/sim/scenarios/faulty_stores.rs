@@ -242,11 +242,11 @@ fn a_multi_key_lease_expires_if_only_some_of_its_locks_are_renewed() {
 
 #[cfg(feature = "idempotent")]
 #[test]
-fn a_nested_call_returns_after_one_ttl_if_the_store_rejects_its_result() {
+fn a_nested_call_returns_after_one_command_timeout_if_the_store_rejects_its_result() {
     with(Fault::RefusesResults, async |locks| {
         let nested = locks.lock("k").idempotent(ms(3_600_000)).run(work(ms(0)));
         locks.lock("k").run(nested).await.unwrap();
-        assert_eq!(age().as_secs(), 30);
+        assert_eq!(age().as_secs(), 3);
     });
 }
 

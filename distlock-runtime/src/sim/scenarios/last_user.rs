@@ -14,7 +14,7 @@ use super::slow_store::{SlowStore, with_slow_store};
 use super::*;
 use crate::Lease;
 use crate::call::HeldLocks;
-use crate::private::{self, Call, Options, Returned, Site, by_outcome};
+use crate::sim::facade;
 use crate::store::{Acquired, Lock, Store};
 
 const KEEP: Duration = ms(600_000);
@@ -28,24 +28,14 @@ async fn pay(locks: &LockManager, receipt: u32) -> Result<u32, LockError> {
     request.run(async { Ok(receipt) }).await
 }
 
-/// Like `pay`, for a function that has a second lock attribute below its idempotent one. This is
-/// what the attributes expand to.
+/// Like `pay`, for a function that has a second lock attribute below its idempotent one.
+#[distlock::distributed_lock(key = "k", global, idempotent = KEEP, name = "pay", manager = locks, crate = facade)]
+#[distlock::distributed_lock(key = "inner", global, manager = locks, crate = facade)]
 async fn pay_with_inner_lock(
     locks: &LockManager,
     function: impl Future<Output = Result<u32, LockError>>,
 ) -> Result<u32, LockError> {
-    static SITE: Site = Site {
-        function: "pay",
-        classes: &["k"],
-    };
-    let keys = private::keys([private::key_of("k")]);
-    let options = Options::new().idempotent(KEEP);
-    let mut call = Call::new(Some(locks.clone()), keys, options, &SITE);
-
-    let saving = || Returned::<Result<u32, LockError>>::new().saving();
-    let function = call.lease().saving(function, saving());
-    let inner = locks.lock("inner").run(function);
-    private::run(call, inner, by_outcome().saving(saving())).await
+    function.await
 }
 
 /// Drops a call after its function has run `first` and returned, while the call is releasing its
@@ -223,6 +213,7 @@ fn a_save_is_retried_after_the_subscriber_panics() {
         });
 
         assert_eq!(outer.await.unwrap(), 1);
+        sleep(ms(1_000)).await;
         assert!(store.has_result("k"));
     });
 }

@@ -228,8 +228,9 @@ fn a_nested_calls_result_is_saved_after_an_outage_ends() {
     with_slow_store(async |locks, store| {
         let pay = || locks.lock("k").idempotent(ms(600_000));
         let nested = pay().run(take_down(&locks, &store).map(Ok::<(), LockError>));
-        assert!(locks.lock("k").run(nested).await.unwrap_err().is_lost());
-        sleep(ms(5_000)).await;
+        locks.lock("k").run(nested).await.unwrap();
+        // The outer lease expires during the outage.
+        sleep(ms(35_000)).await;
         store.pause(false);
         sleep(ms(5_000)).await;
         pay().run(hang()).await.unwrap();

@@ -109,18 +109,22 @@ fn a_nested_calls_result_is_replayed_even_if_the_call_is_dropped_while_saving() 
 }
 
 #[test]
-fn a_nested_call_keeps_waiting_for_its_result_to_be_saved_after_the_command_timeout() {
+fn a_nested_call_returns_while_its_lock_stays_held_for_its_unsaved_result() {
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             lose_saves(&store);
-            let mut nested = pin!(pay(locks.lock("k"), 1));
-            timeout(ms(40_000), &mut nested).await.unwrap_err();
-
-            store.lose_all(|_, _| false);
-            nested.await
+            let first = timeout(ms(3_100), pay(locks.lock("k"), 1)).await.unwrap()?;
+            assert_eq!((first, pay(locks.lock("k"), 2).await?), (1, 1));
+            Ok::<_, LockError>(Lease::current().unwrap())
         });
+        let lease = outer.await.unwrap();
 
-        assert_eq!(outer.await.unwrap(), 1);
+        sleep(ms(40_000)).await;
+        assert!(lease.is_held() && !store.has_result("k"));
+
+        store.lose_all(|_, _| false);
+        sleep(ms(40_000)).await;
+        assert!(!lease.is_held() && store.has_result("k"));
     });
 }
 

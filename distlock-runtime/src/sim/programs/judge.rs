@@ -1,0 +1,263 @@
+//! Judges a history by the manual, while it happens.
+//!
+//! The judge sees only what an application can see: starts, effects, return values and errors, the
+//! leases that `lease = ..` would provide, and what `status` reports. It checks the step before any
+//! harm, such as a start without a valid lease, because that fails much more often than the harm.
+//!
+//! This file keeps the record of calls and faults. Each submodule checks one group of promises.
+
+mod calls;
+mod exclusion;
+mod attempts;
+mod releases;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) use self::releases::Activity;
+use super::interpret::{Call, Scope};
+use super::manual::{Excuse, Promise};
+use super::program::{Arguments, Ending, Fault, Function, Program};
+use crate::request::key_only;
+use crate::sim::link::{Server, now};
+use crate::sim::{APPLICATION, Process, age, here};
+use crate::store::Store;
+use crate::{Lease, LockError, LockStatus, LostReason};
+
+/// What the judge has found in one history.
+#[derive(Default, PartialEq)]
+pub(super) struct Verdict {
+    /// The first promise that was broken, and how.
+    pub(super) violation: Option<(Promise, String)>,
+    /// The events up to the violation.
+    pub(super) log: Vec<String>,
+    pub(super) calls: usize,
+    /// The name of the function, for each call that started it.
+    pub(super) starts: Vec<&'static str>,
+    pub(super) excuses: BTreeMap<Excuse, usize>,
+}
+
+pub(super) struct Judge {
+    server: Arc<Server>,
+    verdict: Verdict,
+    /// Whether the history is over. The remaining tasks are then dropped in no particular order.
+    is_over: bool,
+    calls: Vec<CallRecord>,
+    is_lossy: bool,
+    /// Whether the store sometimes needs 100 ms for a batch.
+    has_batches: bool,
+    /// Each fault so far, and the time by which its direct effect has ended.
+    faults: Vec<(Fault, Duration)>,
+    /// The processes that have begun to shut down.
+    closing: Vec<usize>,
+    holders: exclusion::Holders,
+    attempts: attempts::Attempts,
+    locks: releases::Locks,
+}
+
+pub(super) struct CallRecord {
+    pub(super) function: Arc<Function>,
+    /// The surroundings of the step that made the call.
+    pub(super) scope: Scope,
+    /// The keys of each attribute.
+    pub(super) keys: Vec<Vec<String>>,
+    ending: Ending,
+    /// The lease of each attribute, once the function has started.
+    leases: Vec<SeenLease>,
+    /// When the function returned or panicked.
+    finished: Option<Duration>,
+    /// Whether the caller has stopped waiting for the call.
+    is_abandoned: bool,
+    /// Whether the application has moved the call out of its calling function.
+    is_moved: bool,
+    /// Whether nothing else was running when a task made the call.
+    is_alone: bool,
+}
+
+/// A lease, together with the process whose clock measures it.
+#[derive(Clone)]
+struct SeenLease {
+    lease: Lease,
+    process: Arc<Process>,
+    /// Whether the lease was no longer valid when its function ended.
+    was_lost: bool,
+}
+
+impl SeenLease {
+    fn new(lease: &Lease) -> SeenLease {
+        SeenLease {
+            lease: lease.clone(),
+            process: here(),
+            was_lost: false,
+        }
+    }
+
+    /// Unlike `ensure_held`, this changes nothing, so it can't help the call to notice a loss.
+    fn is_held(&self) -> bool {
+        self.process.enter(APPLICATION, || self.lease.is_held())
+    }
+
+    /// Returns why the lease is no longer valid.
+    fn end(&self) -> Option<LostReason> {
+        if self.is_held() {
+            return None;
+        }
+        match self.process.enter(APPLICATION, || self.lease.ensure_held()) {
+            Err(LockError::Lost { reason, .. }) => Some(reason),
+            _ => None,
+        }
+    }
+
+    fn is_lost(&self) -> bool {
+        self.was_lost || self.end().is_some_and(|end| end != LostReason::Released)
+    }
+}
+
+impl Judge {
+    pub(super) fn new(program: &Program, server: Arc<Server>) -> Judge {
+        Judge {
+            server,
+            verdict: Verdict::default(),
+            is_over: false,
+            calls: Vec::new(),
+            is_lossy: program.is_lossy,
+            has_batches: program.has_batches,
+            faults: Vec::new(),
+            closing: Vec::new(),
+            holders: exclusion::Holders::default(),
+            attempts: attempts::Attempts::default(),
+            locks: releases::Locks::default(),
+        }
+    }
+
+    /// Ends the history. `misused_token` is a violation that the simulated store has seen.
+    pub(super) fn conclude(
+        &mut self,
+        misused_token: Option<String>,
+        has_panicked: bool,
+    ) -> Verdict {
+        if let Some(misuse) = misused_token {
+            self.broke(Promise::OwnLocksOnly, format_args!("{misuse}"));
+        }
+        if has_panicked {
+            let promise = Promise::NoFailureWithoutCause;
+            self.broke(promise, format_args!("distlock has panicked"));
+        }
+
+        self.is_over = true;
+        self.verdict.calls = self.calls.len();
+        std::mem::take(&mut self.verdict)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.calls.clear();
+    }
+
+    pub(super) fn call(&self, call: Call) -> &CallRecord {
+        &self.calls[call.0]
+    }
+
+    /// Returns the function and the arguments of each distinct call that a task has made.
+    pub(super) fn requests(&self) -> Vec<(usize, Arguments)> {
+        let mut requests = Vec::new();
+        for call in self.calls.iter().filter(|it| it.scope.caller.is_none()) {
+            let mut functions = call.scope.program.functions.iter();
+            let function = functions.position(|it| Arc::ptr_eq(it, &call.function));
+            let request = (function.unwrap(), call.scope.arguments);
+            if !requests.contains(&request) {
+                requests.push(request);
+            }
+        }
+        requests
+    }
+
+    pub(super) fn injected(&mut self, fault: Fault) {
+        self.note(format_args!("{fault:?}"));
+        let end = match fault {
+            Fault::Freeze { time, .. }
+            | Fault::BlockRuntime { time, .. }
+            | Fault::Outage { time }
+            | Fault::RejectResults { time, .. } => age() + time,
+            // These faults take effect at a later time, which the application can't see.
+            Fault::Crash { .. } | Fault::CrashSoon { .. } | Fault::LateRequest { .. } => {
+                Duration::MAX
+            }
+        };
+        self.faults.push((fault, end));
+    }
+
+    pub(super) fn shutdown_began(&mut self) {
+        self.note(format_args!("a shutdown begins"));
+        self.closing.push(here().name);
+    }
+
+    pub(super) fn note(&mut self, event: fmt::Arguments<'_>) {
+        if self.verdict.violation.is_none() && !self.is_over {
+            let (time, process) = (age().as_secs_f64(), here().name);
+            let line = format!("{time:9.3} s, process {process}: {event}");
+            self.verdict.log.push(line);
+        }
+    }
+
+    fn broke(&mut self, promise: Promise, how: fmt::Arguments<'_>) {
+        self.note(how);
+        self.verdict
+            .violation
+            .get_or_insert((promise, how.to_string()));
+    }
+
+    /// Records a violation, unless one of `excuses` applies.
+    fn broke_unless(
+        &mut self,
+        promise: Promise,
+        excuses: &[(Excuse, bool)],
+        how: fmt::Arguments<'_>,
+    ) {
+        match excuses.iter().find(|(_, applies)| *applies) {
+            Some((excuse, _)) => *self.verdict.excuses.entry(*excuse).or_default() += 1,
+            None => self.broke(promise, how),
+        }
+    }
+
+    /// Returns `call` and the calls that enclose it, from the inside out.
+    fn lineage(&self, call: Call) -> impl Iterator<Item = Call> {
+        std::iter::successors(Some(call), |call| self.call(*call).scope.caller)
+    }
+
+    /// Like [`lineage`](Self::lineage), but stops at a call that has left its caller's task. These
+    /// are the calls for which distlock is doing the work of `call`.
+    fn employers(&self, call: Option<Call>) -> Vec<Call> {
+        let next = |call: &Call| {
+            let record = self.call(*call);
+            record.scope.caller.filter(|_| !record.is_moved)
+        };
+        std::iter::successors(call, next).collect()
+    }
+
+    /// Returns whether any fault or shutdown has happened.
+    pub(super) fn is_disturbed(&self) -> bool {
+        self.is_lossy || !self.faults.is_empty() || !self.closing.is_empty()
+    }
+
+    /// Returns whether `process` may have been unable to reach the store since `time`.
+    fn was_cut_off(&self, process: usize, time: Duration) -> bool {
+        let cuts_off = |(fault, end): &(Fault, Duration)| match fault {
+            Fault::Freeze { process: it, .. } => *it == process && *end >= time,
+            Fault::Outage { .. } | Fault::LateRequest { .. } => *end >= time,
+            _ => false,
+        };
+        self.is_lossy || self.faults.iter().any(cuts_off)
+    }
+
+    fn status(&self, key: &str) -> LockStatus {
+        let lock = key_only(key, Duration::ZERO);
+        self.server.step(|store| now(store.status(lock))).unwrap()
+    }
+}
+
+/// Returns the shortest real time that can appear to be `time` on a process's clock.
+fn at_least(time: Duration) -> Duration {
+    time.mul_f64(0.99).saturating_sub(Duration::from_millis(3))
+}

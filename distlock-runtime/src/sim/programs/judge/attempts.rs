@@ -1,0 +1,263 @@
+//! Checks that finished or interrupted work runs again only when the manual allows it.
+//!
+//! Each idempotent attribute of a function that starts makes an [`Attempt`] on its key. The attempt
+//! lasts as long as any work that distlock does for the call, including detached nested calls. When
+//! a new attempt starts, each earlier one on the same key needs an excuse.
+
+mod lookups;
+mod commands;
+
+use std::time::Duration;
+
+use self::commands::CommandRecord;
+use super::{Judge, SeenLease, at_least};
+use crate::LockError;
+use crate::sim::age;
+use crate::sim::programs::interpret::Call;
+use crate::sim::programs::manual::{Excuse, Promise};
+use crate::sim::programs::program::{Command, Ending, Level};
+
+#[derive(Default)]
+pub(super) struct Attempts {
+    all: Vec<Attempt>,
+    commands: Vec<CommandRecord>,
+}
+
+#[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
+struct Attempt {
+    key: String,
+    call: Call,
+    level: Level,
+    started: Duration,
+    last_active: Duration,
+    has_effect: bool,
+    /// Whether any of its work ran after its lease had ended.
+    has_outlived_lease: bool,
+    /// The earliest time at which a result that `recover` found for this attempt can expire.
+    recovered_until: Option<Duration>,
+    /// Whether a lookup that began after `settle` has found nothing.
+    is_ruled_out: bool,
+    /// Whether a lookup has found nothing, whenever it began.
+    was_missed: bool,
+    /// Whether a later attempt has started, or an operator has declared that this one is over.
+    is_replaced: bool,
+    /// Whether the key has had a result since the attempt started, which ends its mark.
+    has_seen_result: bool,
+    /// Whether a function without marks has started on the key before this attempt was over. Its
+    /// result then takes the place of this attempt's.
+    was_overtaken: bool,
+}
+
+impl Attempt {
+    /// Returns the promise that an unexcused rerun breaks, which is `otherwise` unless it follows a
+    /// lookup.
+    fn broken_by_rerun(&self, otherwise: Promise) -> Promise {
+        if self.was_missed {
+            Promise::SettleFollowsAllWork
+        } else {
+            otherwise
+        }
+    }
+}
+
+impl Judge {
+    pub(super) fn begin_attempts(&mut self, call: Call) {
+        for (key, level) in self.result_keys(call) {
+            if self.status(&key).result.is_some() {
+                let how = format_args!("{call:?} starts although `{key}` has a result");
+                self.broke(Promise::WorkIsNotRepeated, how);
+            }
+
+            for index in 0..self.attempts.all.len() {
+                let earlier = &self.attempts.all[index];
+                if earlier.key == key && earlier.call != call && !earlier.is_replaced {
+                    self.check_repetition(index, call, &level);
+                }
+            }
+
+            self.attempts.all.push(Attempt {
+                key,
+                call,
+                level,
+                started: age(),
+                last_active: age(),
+                has_effect: false,
+                has_outlived_lease: false,
+                recovered_until: None,
+                is_ruled_out: false,
+                was_missed: false,
+                is_replaced: false,
+                has_seen_result: false,
+                was_overtaken: false,
+            });
+        }
+    }
+
+    /// Checks that `call` may start under `level`, after the attempt at `index`.
+    fn check_repetition(&mut self, index: usize, call: Call, level: &Level) {
+        let earlier = self.attempts.all[index].clone();
+        let Attempt { key, call: old, .. } = &earlier;
+        let record = self.call(*old);
+        let has_marks = earlier.level.keep_mark().is_some() && level.keep_mark().is_some();
+        let success = record
+            .finished
+            .filter(|_| record.ending == Ending::Succeeds);
+        let is_unsaved = self.is_disturbed() || record.leases.iter().any(SeenLease::is_lost);
+        let doubt = self.excuses_for_doubt(&earlier, has_marks);
+
+        if let Some(finished) = success {
+            let end = finished + at_least(earlier.level.keep().unwrap_or_default());
+            let is_forgotten = self.had_command(&earlier, &[Command::Forget]);
+            let is_decided = doubt.iter().any(|(_, applies)| *applies);
+            let excuses = [
+                (Excuse::ResultExpired, age() >= end || is_forgotten),
+                (Excuse::NotSaved, is_unsaved && is_decided),
+            ];
+            let promise = earlier.broken_by_rerun(Promise::WorkIsNotRepeated);
+            self.broke_unless(
+                promise,
+                &excuses,
+                format_args!("{call:?} repeats {old:?} on `{key}`"),
+            );
+        } else if earlier.level.keep_mark().is_some() {
+            let promise = earlier.broken_by_rerun(Promise::DoubtBlocksWork);
+            let how = format_args!("{call:?} starts while {old:?} leaves `{key}` in doubt");
+            self.broke_unless(promise, &doubt, how);
+        }
+
+        let is_open = self.is_disturbed() || self.is_busy(earlier.call);
+        let earlier = &mut self.attempts.all[index];
+        earlier.was_overtaken |= !has_marks && is_open;
+        earlier.is_replaced = has_marks || earlier.level.keep_mark().is_none();
+        earlier.has_seen_result |= !has_marks;
+    }
+
+    /// Lists the reasons why an attempt without a saved result may no longer block its key.
+    fn excuses_for_doubt(&self, attempt: &Attempt, has_marks: bool) -> [(Excuse, bool); 6] {
+        let decisions = [Command::Forget, Command::ForgetDoubt, Command::Resolve];
+        let is_cut_off = self.is_cut_off(attempt);
+        let end = if is_cut_off {
+            attempt.started
+        } else {
+            attempt.last_active
+        };
+        let keep = attempt.level.keep_mark().unwrap_or_default();
+
+        [
+            (Excuse::NoMark, !has_marks || attempt.was_overtaken),
+            (Excuse::Definite, self.is_definite(attempt)),
+            (
+                Excuse::Determined,
+                attempt.is_ruled_out || self.had_command(attempt, &decisions),
+            ),
+            (
+                Excuse::ResultExpired,
+                attempt.recovered_until.is_some_and(|end| age() >= end),
+            ),
+            (Excuse::DoubtExpired, age() >= end + at_least(keep)),
+            (Excuse::CutOff, is_cut_off && attempt.was_missed),
+        ]
+    }
+
+    fn is_definite(&self, attempt: &Attempt) -> bool {
+        let record = self.call(attempt.call);
+        let has_declined = record.finished.is_some() && record.ending == Ending::Declines;
+        has_declined && attempt.level.has("definite")
+    }
+
+    /// Returns whether an attempt may have been unable to tell the store that it is still running.
+    fn is_cut_off(&self, attempt: &Attempt) -> bool {
+        let process = self.call(attempt.call).scope.node.process.name;
+        attempt.has_outlived_lease && self.was_cut_off(process, attempt.started)
+    }
+
+    /// Records that a step of `call` is running, which is work for each enclosing attempt too.
+    pub(super) fn continue_attempts(&mut self, calls: &[Call]) {
+        for index in 0..self.attempts.all.len() {
+            let call = self.attempts.all[index].call;
+            if !calls.contains(&call) {
+                continue;
+            }
+
+            let has_lease = self.call(call).leases.iter().all(SeenLease::is_held);
+            let attempt = &mut self.attempts.all[index];
+            attempt.last_active = age();
+            attempt.is_ruled_out = false;
+            attempt.has_outlived_lease |= !has_lease;
+
+            if attempt.is_replaced && attempt.level.keep_mark().is_some() {
+                self.check_overlap(index);
+            }
+        }
+    }
+
+    /// Checks the attempt at `index`, which is still working although it has been replaced.
+    fn check_overlap(&mut self, index: usize) {
+        let attempt = &self.attempts.all[index];
+        let record = self.call(attempt.call);
+        let has_succeeded = record.finished.is_some() && record.ending == Ending::Succeeds;
+        let has_result = has_succeeded
+            || attempt.has_seen_result
+            || self.had_command(attempt, &[Command::Resolve]);
+
+        let excuses = [
+            (Excuse::ResultExpired, has_result),
+            (Excuse::Definite, self.is_definite(attempt)),
+            (Excuse::CutOff, self.is_cut_off(attempt)),
+        ];
+        let (call, key) = (attempt.call, attempt.key.clone());
+        let how = format_args!("{call:?} is still working, but `{key}` treats it as over");
+        self.broke_unless(Promise::SettleFollowsAllWork, &excuses, how);
+    }
+
+    pub(in crate::sim::programs) fn had_effect(&mut self, caller: Option<Call>) {
+        self.note(format_args!("{caller:?} has an effect"));
+        let calls = self.employers(caller);
+        for attempt in &mut self.attempts.all {
+            attempt.has_effect |= calls.contains(&attempt.call);
+        }
+    }
+
+    pub(super) fn check_doubt_error(&mut self, call: Call, error: &LockError) {
+        let (LockError::InDoubt { key, .. }
+        | LockError::DifferentRequest {
+            key,
+            in_doubt: true,
+            ..
+        }) = error
+        else {
+            return;
+        };
+
+        let is_open = |attempt: &Attempt| {
+            let record = self.call(attempt.call);
+            let has_succeeded = record.finished.is_some() && record.ending == Ending::Succeeds;
+            let is_closed = has_succeeded || self.is_definite(attempt);
+            let is_lost = record.leases.iter().any(SeenLease::is_lost);
+
+            let is_marked = attempt.key == *key && attempt.level.keep_mark().is_some();
+            is_marked && !attempt.is_replaced && (!is_closed || is_lost)
+        };
+        if !self.attempts.all.iter().any(is_open) {
+            self.broke_unless(
+                Promise::NoDoubtWithoutAttempt,
+                &[(
+                    Excuse::WronglyInDoubt,
+                    self.is_disturbed() || self.was_revoked(key),
+                )],
+                format_args!("{call:?} finds `{key}` in doubt, but no attempt was interrupted"),
+            );
+        }
+    }
+
+    /// Returns the key and the attribute of each result that `call` saves.
+    fn result_keys(&self, call: Call) -> Vec<(String, Level)> {
+        let record = self.call(call);
+        let levels = record.keys.iter().zip(&record.function.levels);
+        let saving = levels.filter(|(_, level)| level.keep().is_some());
+        saving
+            .map(|(keys, level)| (keys[0].clone(), *level))
+            .collect()
+    }
+}

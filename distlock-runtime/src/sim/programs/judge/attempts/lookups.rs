@@ -1,0 +1,129 @@
+//! Answers each `recover` truthfully, and records what it has proved about earlier attempts.
+
+use std::time::Duration;
+
+use crate::Lease;
+use crate::sim::age;
+use crate::sim::programs::interpret::Call;
+use crate::sim::programs::judge::{Judge, at_least};
+use crate::sim::programs::manual::Promise;
+use crate::sim::programs::program::Level;
+
+pub(in crate::sim::programs) struct Lookup {
+    key: String,
+    began: Duration,
+    /// The call and the attribute whose `recover` this is, unless an operator makes the lookup.
+    of: Option<(Call, Level)>,
+    is_found: bool,
+}
+
+impl Judge {
+    /// Begins the `recover` of the attribute at `index`. `leases` are those of the task.
+    pub(in crate::sim::programs) fn begin_own_lookup(
+        &mut self,
+        call: Call,
+        index: usize,
+        leases: &[Lease],
+    ) -> Lookup {
+        let record = self.call(call);
+        let (key, level) = (record.keys[index][0].clone(), record.function.levels[index]);
+        self.note(format_args!("{call:?} runs `recover` for `{key}`"));
+        self.works_for(Some(call));
+        self.check_permit_of_lookup(call, index, leases);
+
+        Lookup {
+            is_found: self.has_effect(&key),
+            key,
+            began: age(),
+            of: Some((call, level)),
+        }
+    }
+
+    /// Checks that a call doesn't stall a limit while it waits for `settle`. One lookup under the
+    /// permit is needed if the mark has changed in the meantime, which takes a fault.
+    fn check_permit_of_lookup(&mut self, call: Call, index: usize, leases: &[Lease]) {
+        let record = self.call(call);
+        let levels = &record.function.levels;
+        let is_first_gate = levels[..index].iter().all(|it| it.keep_mark().is_none());
+        let (last, keys) = (levels.last().unwrap(), record.keys.last().unwrap());
+
+        let is_permit = |it: &Lease| it.key() == keys[0] && it.key() != record.keys[index][0];
+        let is_distinct = record.keys.iter().filter(|it| it[0] == keys[0]).count() == 1;
+        let has_permit = last.has("permits") && is_distinct && leases.last().is_some_and(is_permit);
+        if has_permit && is_first_gate && !self.is_disturbed() {
+            let how = format_args!("{call:?} holds a permit while it recovers");
+            self.broke(Promise::NoPermitForRecovery, how);
+        }
+    }
+
+    pub(in crate::sim::programs) fn begin_operator_lookup(
+        &mut self,
+        key: &str,
+        is_blind: bool,
+    ) -> Lookup {
+        Lookup {
+            key: key.to_owned(),
+            began: age(),
+            of: None,
+            is_found: !is_blind && self.has_effect(key),
+        }
+    }
+
+    fn has_effect(&self, key: &str) -> bool {
+        let mut attempts = self.attempts.all.iter();
+        attempts.any(|it| it.key == key && it.has_effect && !it.is_replaced)
+    }
+
+    /// Returns whether the lookup has found an effect.
+    pub(in crate::sim::programs) fn end_lookup(&mut self, lookup: &Lookup) -> bool {
+        let Lookup { key, is_found, .. } = lookup;
+        self.note(format_args!(
+            "a lookup for `{key}` finds something: {is_found}"
+        ));
+        if *is_found {
+            self.record_recovery(lookup);
+            return true;
+        }
+
+        for attempt in self.attempts.all.iter_mut().filter(|it| it.key == *key) {
+            let level = lookup.of.map_or(attempt.level, |(_, level)| level);
+            let settled = attempt.last_active + at_least(level.settle);
+            attempt.is_ruled_out |= level.has("recover") && lookup.began >= settled;
+            attempt.was_missed = true;
+        }
+        false
+    }
+
+    /// Records that a result may be saved for the earlier attempts of the lookup's request.
+    fn record_recovery(&mut self, lookup: &Lookup) {
+        let own = lookup.of.map(|(call, _)| self.result_keys(call));
+        for attempt in &mut self.attempts.all {
+            let level = match &own {
+                Some(own) => own
+                    .iter()
+                    .find(|(key, _)| *key == attempt.key)
+                    .map(|it| it.1),
+                None => (attempt.key == lookup.key).then_some(attempt.level),
+            };
+            let Some(level) = level else { continue };
+
+            let record = &self.calls[attempt.call.0];
+            let is_same_request = lookup.of.is_none_or(|(call, _)| {
+                let new = &self.calls[call.0];
+                let is_same_amount = new.scope.arguments.amount == record.scope.arguments.amount;
+                let is_same_function = new.function.row.name == record.function.row.name;
+                is_same_function && (is_same_amount || !level.compares_amount())
+            });
+
+            if is_same_request {
+                let end = age() + at_least(level.keep().unwrap_or_default());
+                attempt.recovered_until = Some(attempt.recovered_until.unwrap_or(end).min(end));
+                attempt.has_seen_result = true;
+            } else if attempt.key == lookup.key && !self.is_lossy && self.faults.is_empty() {
+                // The operator's lookup was wrong, so the key is in doubt again.
+                attempt.is_ruled_out = false;
+                attempt.was_missed = false;
+            }
+        }
+    }
+}

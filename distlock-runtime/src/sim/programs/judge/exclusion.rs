@@ -1,0 +1,233 @@
+//! Checks mutual exclusion, rate limits, fencing tokens and tickets.
+//!
+//! A lease never becomes valid again, so it is enough to compare each new holder with the others.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Judge, SeenLease, at_least};
+use crate::sim::age;
+use crate::sim::programs::interpret::Call;
+use crate::sim::programs::manual::{Excuse, Promise};
+use crate::store::LockMode;
+use crate::{FencingToken, Lease, LostReason};
+
+#[derive(Default)]
+pub(super) struct Holders {
+    all: Vec<Holder>,
+    fencing_tokens: BTreeMap<String, FencingToken>,
+    tickets: Vec<Ticket>,
+}
+
+/// A function or a guard that has started to use a key.
+#[derive(Clone)]
+struct Holder {
+    key: String,
+    mode: LockMode,
+    lease: SeenLease,
+    call: Option<Call>,
+    /// The outermost call that locks the key, if this is a call. Its nested calls share its lock.
+    outermost: Option<Call>,
+    min_hold_end: Duration,
+}
+
+struct Ticket {
+    key: String,
+    text: String,
+    /// The earliest time at which the suspension can end by itself.
+    end: Duration,
+    is_taken_up: bool,
+    is_used: bool,
+}
+
+impl Judge {
+    pub(super) fn check_exclusion_of_call(&mut self, call: Call) {
+        let record = self.call(call);
+        let locks = |it: &Call, key| self.call(*it).keys.iter().flatten().any(|own| own == key);
+
+        let mut holders = Vec::new();
+        for (index, level) in record.function.levels.iter().enumerate() {
+            let min_hold = level.given("min_hold", level.min_hold).unwrap_or_default();
+            holders.extend(record.keys[index].iter().map(|key| Holder {
+                key: key.clone(),
+                mode: level.mode(),
+                lease: record.leases[index].clone(),
+                call: Some(call),
+                outermost: self.lineage(call).filter(|it| locks(it, key)).last(),
+                min_hold_end: age() + at_least(min_hold),
+            }));
+        }
+
+        for holder in holders {
+            self.admit(holder);
+        }
+    }
+
+    pub(in crate::sim::programs) fn guard_acquired(&mut self, lease: &Lease, mode: LockMode) {
+        self.note(format_args!("a guard holds `{}`", lease.key()));
+        self.admit(Holder {
+            key: lease.key().to_owned(),
+            mode,
+            lease: SeenLease::new(lease),
+            call: None,
+            outermost: None,
+            min_hold_end: Duration::ZERO,
+        });
+    }
+
+    fn admit(&mut self, new: Holder) {
+        if !new.lease.is_held() {
+            return;
+        }
+
+        let encloses = |old: &Holder| match (old.call, new.call) {
+            (Some(old), Some(new)) => self.lineage(new).any(|it| it == old),
+            _ => false,
+        };
+        let others = self.holders.all.iter();
+        let others = others.filter(|old| old.key == new.key && !encloses(old));
+        let (holding, limiting): (Vec<_>, Vec<_>) = others
+            .filter(|old| old.lease.is_held() || age() < old.min_hold_end)
+            .cloned()
+            .partition(|old| old.lease.is_held());
+
+        let key = &new.key;
+        if let Some(old) = conflict(&new, holding.iter()) {
+            let promise = if old.shares_lock_with(&new) {
+                Promise::NestedExclusion
+            } else {
+                Promise::Exclusion
+            };
+            self.broke(promise, format_args!("`{key}` has too many holders"));
+        } else if conflict(&new, holding.iter().chain(&limiting)).is_some() {
+            let kept = |old: &&Holder| !old.has_lost_its_limit();
+            let is_lost = conflict(&new, holding.iter().chain(limiting.iter().filter(kept)));
+            self.broke_unless(
+                Promise::RateLimit,
+                &[(
+                    Excuse::LimitAfterLoss,
+                    is_lost.is_none() && self.is_disturbed(),
+                )],
+                format_args!("`{key}` is used again before `min_hold` has passed"),
+            );
+        }
+
+        self.check_suspensions(key);
+        self.check_fencing_token(&new);
+        self.holders.all.push(new);
+    }
+
+    fn check_fencing_token(&mut self, new: &Holder) {
+        let is_first_use = |old: &Holder| old.key != new.key || !old.shares_lock_with(new);
+        let token = new.lease.lease.fencing_token();
+        let Some(token) = token.filter(|_| self.holders.all.iter().all(is_first_use)) else {
+            return;
+        };
+
+        let last = self.holders.fencing_tokens.insert(new.key.clone(), token);
+        if last >= Some(token) {
+            let how = format_args!("the fencing token of `{}` hasn't risen", new.key);
+            self.broke(Promise::FencingTokensRise, how);
+        }
+    }
+}
+
+/// # Tickets
+impl Judge {
+    pub(in crate::sim::programs) fn suspended(
+        &mut self,
+        key: &str,
+        text: String,
+        at: Duration,
+        time: Duration,
+    ) {
+        self.note(format_args!("`{key}` is suspended for {time:?}"));
+        self.holders.tickets.push(Ticket {
+            key: key.to_owned(),
+            text,
+            end: at + at_least(time),
+            is_taken_up: false,
+            is_used: false,
+        });
+    }
+
+    pub(in crate::sim::programs) fn extended(&mut self, text: &str, at: Duration, time: Duration) {
+        self.note(format_args!("a ticket is extended for {time:?}"));
+        let ticket = self.ticket(text);
+        ticket.end = ticket.end.max(at + at_least(time));
+    }
+
+    /// Returns the key and the text of the latest ticket.
+    pub(in crate::sim::programs) fn latest_ticket(&self) -> Option<(String, String)> {
+        let ticket = self.holders.tickets.last()?;
+        Some((ticket.key.clone(), ticket.text.clone()))
+    }
+
+    /// Like [`latest_ticket`](Self::latest_ticket), for a call that tries to resume it.
+    pub(in crate::sim::programs) fn take_up_ticket(&mut self) -> Option<(String, String)> {
+        self.holders.tickets.last_mut()?.is_taken_up = true;
+        self.latest_ticket()
+    }
+
+    pub(in crate::sim::programs) fn resumed(&mut self, lease: &Lease, text: &str) {
+        if std::mem::replace(&mut self.ticket(text).is_used, true) {
+            let how = format_args!("a ticket for `{}` works twice", lease.key());
+            self.broke(Promise::TicketWorksOnce, how);
+        }
+        self.guard_acquired(lease, LockMode::Exclusive);
+    }
+
+    fn ticket(&mut self, text: &str) -> &mut Ticket {
+        let mut tickets = self.holders.tickets.iter_mut();
+        tickets.find(|ticket| ticket.text == text).unwrap()
+    }
+
+    fn check_suspensions(&mut self, key: &str) {
+        let is_valid = |it: &&Ticket| it.key == key && !it.is_used && age() < it.end;
+        let Some(ticket) = self.holders.tickets.iter().rfind(is_valid) else {
+            return;
+        };
+
+        let excuses = [
+            (Excuse::TicketUsedUp, ticket.is_taken_up),
+            (Excuse::Revoked, self.was_revoked(key)),
+        ];
+        let how = format_args!("`{key}` is acquired while it is suspended");
+        self.broke_unless(Promise::SuspendedLockStays, &excuses, how);
+    }
+}
+
+impl Holder {
+    fn shares_lock_with(&self, other: &Holder) -> bool {
+        self.outermost.is_some() && self.outermost == other.outermost
+    }
+
+    /// Returns whether the lock was lost in a way that can end it before its `min_hold`.
+    fn has_lost_its_limit(&self) -> bool {
+        matches!(
+            self.lease.end(),
+            Some(LostReason::Expired | LostReason::Gone)
+        )
+    }
+}
+
+/// Returns one of `others` if they can't all hold their lock together with `new`.
+fn conflict<'a>(new: &Holder, others: impl Iterator<Item = &'a Holder>) -> Option<&'a Holder> {
+    let mut permits: Vec<&Holder> = Vec::new();
+    for old in others {
+        match (old.mode, new.mode) {
+            (LockMode::Read, LockMode::Read) => {}
+            (LockMode::Permits(_), LockMode::Permits(limit)) => {
+                let is_counted = permits.iter().any(|it| it.shares_lock_with(old));
+                if !is_counted && !old.shares_lock_with(new) {
+                    permits.push(old);
+                }
+                if permits.len() >= limit as usize {
+                    return Some(old);
+                }
+            }
+            _ => return Some(old),
+        }
+    }
+    None
+}

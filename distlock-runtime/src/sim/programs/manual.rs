@@ -1,0 +1,115 @@
+//! The sentences of the manual by which a history is judged.
+//!
+//! A [`Promise`] is something that must hold. An [`Excuse`] is a case in which the manual says that
+//! a promise may not hold. A test checks that the manual still contains each sentence.
+
+macro_rules! sentences {
+    ($(#[$doc:meta])* $kind:ident { $($name:ident: $page:expr, $text:literal;)* }) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(super) enum $kind { $($name),* }
+
+        impl $kind {
+            pub(super) const ALL: &[$kind] = &[$($kind::$name),*];
+
+            /// Returns the page and the sentence.
+            pub(super) fn source(self) -> (&'static str, &'static str) {
+                match self { $($kind::$name => ($page, $text)),* }
+            }
+        }
+    };
+}
+
+const GUARANTEES: &str = "docs/guarantees.md";
+const ATTRIBUTE: &str = "distlock-macros/src/attribute.md";
+const ONCE: &str = "distlock-macros/src/once.md";
+const LIMITS: &str = "docs/reference/limits.md";
+
+sentences! {
+    /// Something that the manual promises.
+    Promise {
+        StartsWithLease: GUARANTEES, "Your function starts only while its process holds a valid lease.";
+        CancelledOnLoss: GUARANTEES, "Your function is cancelled if the lock is lost.";
+        Exclusion: ATTRIBUTE, "Calls with the same key exclude each other";
+        NestedExclusion: LIMITS, "Two concurrent nested calls, such as those in a `join!`, can't \
+            hold the lock at the same time unless both are readers.";
+        RateLimit: "docs/recipes/shared-locks.md", "distlock holds each permit for at least \
+            `min_hold` after the function starts, even if the call fails or is dropped.";
+        NoPermitForRecovery: ATTRIBUTE, "`recover` runs under all locks, except for the permits at the bottom.";
+        FencingTokensRise: "docs/concepts/fencing-tokens.md", "The token is a number that increases each time \
+            the lock is acquired.";
+        OwnLocksOnly: GUARANTEES, "distlock never renews or releases another call's lock.";
+        Released: GUARANTEES, "The lock is released when your function ends";
+        LocksCoverDetachedWork: ATTRIBUTE, "the tracing span, the lock manager and the locks of the \
+            functions that called it";
+        FinishesOnDrop: ATTRIBUTE, "With `on_drop = finish`, dropping the call doesn't cancel a \
+            function that has already started.";
+        DroppedCallDoesNotStart: ATTRIBUTE, "If you drop such a call, it is cancelled and **the \
+            function never runs**.";
+        TicketWorksOnce: GUARANTEES, "resumes its lock at most once";
+        SuspendedLockStays: GUARANTEES, "the lock stays held for the time that you passed to \
+            `suspend` or `extend`";
+        WorkIsNotRepeated: ATTRIBUTE, "calls with the same key return that value without acquiring \
+            the lock or running the function";
+        OnlyResultsAreSaved: GUARANTEES, "A value from `or_else` is never saved";
+        ReplayMatchesRequest: ATTRIBUTE, "To receive a saved result, a call must have the same \
+            `name`, keys and `fingerprint` as the call that saved it.";
+        ReplayIsReported: "docs/concepts/idempotency.md", "Wrap the call in `track_replay` to \
+            detect a replay";
+        ResultIsReturned: GUARANTEES, "If the store doesn't confirm a result within \
+            `command_timeout`, the call normally returns the result anyway.";
+        DoubtBlocksWork: GUARANTEES, "Interrupted work doesn't run again until your `recover` \
+            function or";
+        SettleFollowsAllWork: ONCE, "until `settle` has passed since the interrupted attempt ended";
+        NoDoubtWithoutAttempt: "docs/concepts/idempotency.md", "A key is *in doubt* when an attempt \
+            started but left no result";
+        LossIsDescribed: GUARANTEES, "The error says that the work may have been done only if the \
+            function had started.";
+        ShutdownRejectsCalls: "docs/recipes/graceful-shutdown.md", "New and waiting calls return \
+            the retryable `LockError::ShuttingDown`";
+        NoFailureWithoutCause: ATTRIBUTE, "If a call can't acquire the lock or loses it, the call \
+            returns a `LockError`";
+    }
+}
+
+sentences! {
+    /// A case in which the manual allows a promise not to hold.
+    Excuse {
+        NotCancellable: GUARANTEES, "distlock doesn't cancel functions that use";
+        Abandoned: GUARANTEES, "If the holder crashes or can't reach the store, the lock expires \
+            after `ttl`.";
+        LimitAfterLoss: "docs/recipes/shared-locks.md", "Calls can also exceed the limit after a \
+            pause or a failover.";
+        LockIsLost: ATTRIBUTE, "By default, losing the lock cancels the function at its next `.await`.";
+        Revoked: GUARANTEES, "A suspended lock has no holder to stop, so revoking it releases it.";
+        TicketUsedUp: GUARANTEES, "**A key is put in doubt, or a ticket is used up**, although the \
+            function never started.";
+        ResultExpired: GUARANTEES, "The result expires, or you delete it with `forget`";
+        NotSaved: GUARANTEES, "The lease expires before the result is saved, and another call \
+            acquires the lock";
+        NoMark: GUARANTEES, "A function without `at_most_once` uses the same key";
+        Definite: GUARANTEES, "The key is in doubt, unless the error is `definite`";
+        DoubtExpired: GUARANTEES, "Nobody resolves an in-doubt key within `keep_doubt`";
+        Determined: GUARANTEES, "has determined what happened.";
+        CutOff: GUARANTEES, "A retry assumes that the function has stopped, although it is still \
+            running";
+        WronglyInDoubt: GUARANTEES, "In rare cases, such as a crash just after saving a result, a \
+            successful call's key appears to be in doubt";
+        Paused: GUARANTEES, "**A process is paused** for longer than its lease";
+    }
+}
+
+#[test]
+fn the_manual_contains_every_quoted_sentence() {
+    let promises = Promise::ALL.iter().map(|it| it.source());
+    let excuses = Excuse::ALL.iter().map(|it| it.source());
+
+    let is_missing = |(page, sentence): &(&str, &str)| {
+        let path = format!("{}/../{page}", env!("CARGO_MANIFEST_DIR"));
+        let text = std::fs::read_to_string(path).unwrap();
+        let words: Vec<_> = text.split_whitespace().collect();
+        !words.join(" ").contains(sentence)
+    };
+    let missing: Vec<_> = promises.chain(excuses).filter(is_missing).collect();
+    assert!(missing.is_empty(), "not in the manual: {missing:#?}");
+}
