@@ -337,6 +337,15 @@ impl Txn {
 }
 
 impl TimeToLive {
+    /// Returns an upper bound for the lease's remaining time, which etcd rounds down.
+    ///
+    /// Returns `None` for a lease that is gone, because its result has just been replaced or has
+    /// expired. Guessing a short time would make a new mark look old.
+    pub(super) fn at_most(&self) -> Option<Duration> {
+        let seconds = u64::try_from(self.seconds).ok()?;
+        Some(Duration::from_secs(seconds + 1))
+    }
+
     /// Returns a lower bound on the time since the lease was granted. A leader election resets this
     /// age.
     pub(super) fn age(&self) -> Duration {
@@ -369,5 +378,20 @@ impl TxnAnswer {
     /// Returns the store's revision after the transaction.
     pub(super) fn revision(&self) -> i64 {
         self.header.as_ref().map_or(0, |header| header.revision)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remaining_time_of_a_missing_lease_is_unknown() {
+        let reply = |seconds| TimeToLive {
+            seconds,
+            ..TimeToLive::default()
+        };
+        assert_eq!(reply(0).at_most(), Some(Duration::from_secs(1)));
+        assert_eq!(reply(-1).at_most(), None);
     }
 }

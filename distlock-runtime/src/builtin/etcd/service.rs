@@ -380,12 +380,7 @@ impl Service for Etcd {
             .client
             .call("/etcdserverpb.Lease/LeaseTimeToLive", &lease, lock.timeout)
             .await?;
-
-        // etcd rounds the remaining time of a lease down, so add a second. It reports -1 for a
-        // lease that is gone, because the result has just been replaced or has expired. The time is
-        // then unknown, and guessing a short one would make a new mark look old.
-        let seconds = u64::try_from(left.seconds).ok().filter(|_| lease != 0);
-        let remaining = seconds.map(|seconds| Duration::from_secs(seconds + 1));
+        let remaining = left.at_most().filter(|_| lease != 0);
         Ok(Some(SavedResult::lasting(remaining)))
     }
 

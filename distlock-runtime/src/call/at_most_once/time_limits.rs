@@ -6,20 +6,26 @@ use std::time::Duration;
 use super::attempt::MarkedAttempt;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
+use crate::call::engine::Engine;
 use crate::call::nested::frames;
 use crate::store::StoreError;
 use crate::types::options::Settings;
 use crate::{Lease, LockError, LostReason};
 
-/// Restarts `max_hold` before the function runs again, because `recover` has used up part of that
-/// time.
+/// Restarts each attribute's `max_hold` before the function runs again, because `recover` has used
+/// up part of that time.
 ///
 /// An outer call's `max_hold` can't be restarted, and neither can a `ttl` that isn't renewed.
 /// Returns an error if either leaves less time than this call has already spent holding the lock.
 pub(super) fn make_time_for_rerun(attempt: &MarkedAttempt) -> Result<(), LockError> {
     let lease = &attempt.lease;
-    if !lease.is_nested() && lease.settings().watchdog {
-        attempt.slot.engine.watchdog.restart_hold(lease);
+    for lease in lease.stacked().iter().chain([lease]) {
+        if let Some(engine) = Engine::of(lease.request())
+            && !lease.is_nested()
+            && lease.settings().watchdog
+        {
+            engine.watchdog.restart_hold(lease);
+        }
     }
 
     let in_call = lease.request().context.asked.age();

@@ -8,6 +8,17 @@ use crate::base::clock::Time;
 use crate::base::task;
 use crate::call::engine::Engine;
 use crate::lease::Lease;
+use crate::{LockError, LostReason};
+
+/// Checks that the lease is valid, and can last for a `min_hold` that starts now. A lease that isn't
+/// renewed may have spent that time waiting for a lower attribute's lock.
+pub(in crate::call) fn ensure_possible(lease: &Lease) -> Result<(), LockError> {
+    let settings = lease.settings();
+    if !settings.watchdog && settings.min_hold > Some(lease.remaining()) {
+        lease.lose(LostReason::Expired, 0);
+    }
+    lease.ensure_held()
+}
 
 /// Prevents the lease's locks from being released until `min_hold` has elapsed, measured from now.
 pub(in crate::call) fn begin(lease: &Lease) {

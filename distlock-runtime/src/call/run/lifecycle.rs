@@ -373,6 +373,11 @@ impl Drop for Running {
             return;
         }
 
+        // Nothing was interrupted if the call was still waiting for a lower attribute's lock.
+        if self.level.as_ref().is_some_and(|it| !it.has_started()) {
+            return;
+        }
+
         #[cfg(feature = "idempotent")]
         if let Some(attempt) = &guard.attempt {
             return attempt.report_drop();

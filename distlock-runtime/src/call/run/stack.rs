@@ -176,7 +176,7 @@ impl Level {
     /// `on_lost = finish`.
     pub(in crate::call) fn start(&self) -> Result<(), LockError> {
         self.all_held()
-            .try_for_each(|held| held.lease.ensure_held())?;
+            .try_for_each(|held| min_hold::ensure_possible(&held.lease))?;
         self.all_held()
             .for_each(|held| min_hold::begin(&held.lease));
 
