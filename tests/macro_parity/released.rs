@@ -38,6 +38,7 @@ const RELEASES: &[(&str, &str)] = &[
     ("b5014a9", "tests/macro_parity/accepted"),
     ("6471892", "tests/macro_parity/accepted"),
     ("bf06062", "tests/macro_parity/accepted"),
+    ("c8a4123", "tests/macro_parity/accepted"),
 ];
 
 #[test]

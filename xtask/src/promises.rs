@@ -14,7 +14,7 @@ use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The most recent commit that we treat as a release.
-pub(crate) const RELEASED: &str = "bf06062";
+pub(crate) const RELEASED: &str = "c8a4123";
 
 const CHECK: &str = "check --package distlock --package distlock-cli --all-features";
 
