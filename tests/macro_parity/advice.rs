@@ -55,6 +55,30 @@ fn a_borrowed_transaction_parameter_triggers_a_warning() {
 }
 
 #[test]
+fn one_attributes_lease_covers_the_locks_of_the_others_but_not_their_results() {
+    let (upper, transaction) = (lock("lease = lease"), "tx: &mut Tx<'_>");
+    let lower = r#"#[distributed_lock(key = "seat", global)]"#;
+    assert_eq!(said(&format!("{upper} {lower}"), transaction), "");
+
+    let lower = r#"#[distributed_lock(key = "seat", global, idempotent = "1h")]"#;
+    assert!(said(&format!("{upper} {lower}"), transaction).contains("after a rollback"));
+}
+
+#[test]
+fn a_recover_that_uses_the_callers_transaction_without_the_lease_triggers_a_warning() {
+    let with_recover = |arguments: &str| {
+        let find = "async fn find(_: impl Sized) -> Result<Option<()>, LockError> { Ok(None) }";
+        let options = format!(r#"lease = lease, recover = find({arguments}), settle = "1m""#);
+        format!(r#"{find} #[once(key = "k", global, skip(tx), {options})]"#)
+    };
+
+    let transaction = "tx: &mut Tx<'_>";
+    assert_warns(&with_recover("&*tx"), transaction, "Pass the lease");
+    assert_eq!(said(&with_recover("(&*tx, &lease)"), transaction), "");
+    assert_eq!(said(&with_recover("7"), transaction), "");
+}
+
+#[test]
 fn combining_retry_with_wait_triggers_a_warning() {
     assert_warns(&lock(r#"wait = "5s", retry = 3"#), "", "Remove `retry`");
     assert_warns(&lock(r#"wait = "5s", retry = 0"#), "", "Remove `retry`");

@@ -1,6 +1,8 @@
 //! Tests `at_most_once` the way an application would: with simulated crashes, on Tokio's paused
 //! clock.
 
+mod detached;
+mod one_call;
 mod shapes;
 mod stacked;
 mod stores;

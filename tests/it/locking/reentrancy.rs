@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use distlock::test_util::TestStore;
-use distlock::{Lease, LockError, LockManager, distributed_lock};
+use distlock::{Lease, LockError, LockManager, Mode, distributed_lock};
 use harness::eventually::soon;
 
 #[distributed_lock(key = key, lease = lease)]
@@ -12,6 +12,20 @@ async fn under<T>(
     work: impl AsyncFnOnce(Lease) -> Result<T, LockError>,
 ) -> Result<T, LockError> {
     work(lease).await
+}
+
+#[tokio::test]
+async fn a_nested_reader_cannot_upgrade_by_also_locking_another_key_of_the_outer_call() {
+    let locks = LockManager::in_memory();
+    let both = || locks.lock_all(["prices", "stock"]);
+    let writer = both().run(async { Ok::<_, LockError>(()) });
+    let reader = locks.lock("prices").mode(Mode::Read).run(writer);
+
+    let error = both().run(reader).await.unwrap_err();
+    assert!(
+        matches!(error, LockError::UpgradeNotSupported { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -44,7 +58,7 @@ async fn a_read_lock_does_not_stop_a_nested_call_from_reentering_an_outer_write_
     let innermost = locks
         .lock_all(["a", "b"])
         .run(async { Ok::<_, LockError>(7) });
-    let reader = locks.lock("a").mode(distlock::Mode::Read).run(innermost);
+    let reader = locks.lock("a").mode(Mode::Read).run(innermost);
     assert_eq!(locks.lock_all(["a", "b"]).run(reader).await.unwrap(), 7);
 }
 

@@ -2,6 +2,7 @@
 
 mod batches;
 mod callers_transaction;
+mod combined_locks;
 pub(crate) mod connecting;
 mod contention;
 mod fast_paths;

@@ -2,8 +2,10 @@
 //! or renamed.
 
 use distlock::{LockError, LockManager, distributed_lock};
+use tracing::Level;
 
 use super::with_record;
+use crate::events::{capture_logs, logs_containing};
 use crate::fixture::LONG;
 
 #[distributed_lock(key = "k", global, idempotent = "1h", name = name)]
@@ -37,6 +39,36 @@ async fn replays(members: &str, call: impl Future<Output = Result<u32, LockError
         Err(LockError::DifferentRequest { .. }) => false,
         other => panic!("{other:?}"),
     }
+}
+
+#[tokio::test]
+async fn an_unnamed_request_shares_a_result_with_a_named_one_unless_the_name_is_ours() {
+    capture_logs();
+    let run = async |locks: &LockManager, name: Option<&str>, value: u32| {
+        let request = name.into_iter().fold(
+            locks.lock("k").idempotent(LONG),
+            distlock::IdempotentRequest::name,
+        );
+        request.run(async { Ok::<_, LockError>(value) }).await
+    };
+
+    for name in [
+        "added name",
+        "distlock run",
+        "distlock http",
+        "distlock job",
+    ] {
+        for names in [[None, Some(name)], [Some(name), None]] {
+            let locks = LockManager::in_memory();
+            run(&locks, names[0], 1).await.unwrap();
+            match run(&locks, names[1], 2).await {
+                Ok(1) => assert_eq!(name, "added name"),
+                Err(LockError::DifferentRequest { .. }) => assert_ne!(name, "added name"),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert!(!logs_containing(Level::WARN, "a request without a name").is_empty());
 }
 
 #[tokio::test]

@@ -1,0 +1,227 @@
+//! Tests that a stack of attributes is one call, with one start and one result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use distlock::store::{Lock, Store};
+use distlock::test_util::TestStore;
+use distlock::{Lease, LockError, distributed_lock, once, track_replay};
+use tokio::time::{Instant, sleep};
+
+use super::{PayError, Provider, SECOND, start};
+
+#[once(key = "mail", global, idempotent = "1m", skip(work))]
+#[distributed_lock(key = "mailer", global, max_hold = "5s", or_else = |_| Ok(0))]
+async fn mail(work: Duration) -> Result<u32, LockError> {
+    sleep(work).await;
+    Ok(7)
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_fallback_for_a_busy_lower_lock_is_not_saved() {
+    let (_, locks, _) = start().await;
+    let mailer = locks.lock("mailer").acquire().await.unwrap();
+    assert_eq!(locks.scope(mail(SECOND)).await.unwrap(), 0);
+
+    mailer.release().await.unwrap();
+    assert_eq!(locks.scope(mail(SECOND)).await.unwrap(), 7);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_fallback_leaves_an_interrupted_attempt_in_doubt() {
+    let (_, locks, _) = start().await;
+    assert_eq!(locks.scope(mail(10 * SECOND)).await.unwrap(), 0);
+
+    let mailer = locks.lock("mailer").wait(SECOND).acquire().await.unwrap();
+    assert_eq!(locks.scope(mail(SECOND)).await.unwrap(), 0);
+    mailer.release().await.unwrap();
+
+    sleep(120 * SECOND).await;
+    let error = locks.scope(mail(SECOND)).await.unwrap_err();
+    assert!(matches!(error, LockError::InDoubt { .. }), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_function_without_a_return_value_runs_after_a_lower_fallback() {
+    #[once(key = "mail", global, skip(runs), or_else = |_| ())]
+    #[distributed_lock(key = "mailer", global, or_else = |_| ())]
+    async fn notify(runs: Arc<AtomicU32>) {
+        runs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    let (_, locks, _) = start().await;
+    let runs = Arc::<AtomicU32>::default();
+    let mailer = locks.lock("mailer").acquire().await.unwrap();
+    locks.scope(notify(runs.clone())).await;
+    mailer.release().await.unwrap();
+
+    locks.scope(notify(runs.clone())).await;
+    locks.scope(notify(runs.clone())).await;
+    assert_eq!(runs.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn on_lost_finish_does_not_protect_the_wait_for_a_lower_lock() {
+    #[distributed_lock(key = "order", max_hold = "1m", on_lost = finish)]
+    #[distributed_lock(key = "exports", permits = 1, wait = "5m")]
+    async fn export() -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let (_, locks, _) = start().await;
+    let _permit = locks.lock("exports").permits(1).acquire().await.unwrap();
+    let began = Instant::now();
+    let error = locks.scope(export()).await.unwrap_err();
+
+    assert!(error.is_lost() && began.elapsed() < 61 * SECOND, "{error}");
+    assert!(!error.to_string().contains("may have been done"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn min_hold_counts_from_the_start_of_the_function() {
+    #[distributed_lock(key = "limit", permits = 1, min_hold = "10s", wait = "1m")]
+    #[distributed_lock(key = "account", wait = "1m")]
+    async fn send() -> Result<Instant, LockError> {
+        Ok(Instant::now())
+    }
+
+    let (_, locks, _) = start().await;
+    let account = locks.lock("account").acquire().await.unwrap();
+    let release = async {
+        sleep(15 * SECOND).await;
+        drop(account);
+    };
+    let (first, ()) = tokio::join!(locks.scope(send()), release);
+
+    let second = locks.scope(send()).await.unwrap();
+    assert!(second - first.unwrap() >= 10 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_neither_stalls_nor_exceeds_a_rate_limit() {
+    #[once(key = "voucher:<id>", skip(provider, fails), recover = provider.find(), settle = "20s")]
+    #[distributed_lock(key = "mail", global, permits = 1, min_hold = "2s", wait = "1m")]
+    async fn send(provider: Arc<Provider>, id: u32, fails: bool) -> Result<u32, PayError> {
+        let _ = (provider, id);
+        if fails { Err(PayError::Timeout) } else { Ok(0) }
+    }
+
+    let (_, locks, provider) = start().await;
+    let began = Instant::now();
+    let end_of = async |id, fails| {
+        let sent = locks.scope(send(provider.clone(), id, fails)).await;
+        assert_eq!(sent.is_err(), fails);
+        began.elapsed()
+    };
+    end_of(1, true).await;
+
+    let later = async |id, delay| {
+        sleep(delay).await;
+        end_of(id, false).await
+    };
+    let (retry, during, rival) = tokio::join!(
+        end_of(1, false),
+        later(2, 5 * SECOND),
+        later(3, 19 * SECOND)
+    );
+    assert!(during < 6 * SECOND, "{during:?}");
+    assert!(retry >= rival + 2 * SECOND, "{retry:?} {rival:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn recover_runs_under_a_lower_exclusive_lock() {
+    #[once(key = "order", recover = find(), settle = "1s")]
+    #[distributed_lock(key = "account")]
+    #[distributed_lock(key = "provider", permits = 1)]
+    async fn pay() -> Result<String, LockError> {
+        Err(LockError::NotInstalled)
+    }
+    fn find() -> impl Future<Output = Result<Option<String>, LockError>> {
+        std::future::ready(Ok(Lease::current().map(|lease| lease.key().to_owned())))
+    }
+
+    let (_, locks, _) = start().await;
+    locks.scope(pay()).await.unwrap_err();
+    assert_eq!(locks.scope(pay()).await.unwrap(), "account");
+    assert_eq!(locks.doubt("order").await.unwrap(), None);
+}
+
+#[once(key = "ship", global, idempotent = "1m", skip(request, fails))]
+#[distributed_lock(key = "request:<request>", idempotent = "1h", skip(fails))]
+async fn ship(request: u32, fails: bool) -> Result<u32, PayError> {
+    if fails {
+        Err(PayError::Timeout)
+    } else {
+        Ok(request)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_replay_leaves_another_requests_doubt_alone() {
+    let (_, locks, _) = start().await;
+    locks.scope(ship(1, false)).await.unwrap();
+    sleep(120 * SECOND).await;
+    locks.scope(ship(2, true)).await.unwrap_err();
+
+    let (shipped, is_replay) = track_replay(locks.scope(ship(1, false))).await;
+    assert_eq!((shipped.unwrap(), is_replay), (1, true));
+
+    sleep(120 * SECOND).await;
+    let retry = locks.scope(ship(2, false)).await;
+    assert!(matches!(
+        retry,
+        Err(PayError::Lock(LockError::InDoubt { .. }))
+    ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_replay_is_saved_under_an_upper_key_that_is_not_in_doubt() {
+    let (_, locks, _) = start().await;
+    locks.scope(ship(1, false)).await.unwrap();
+    sleep(120 * SECOND).await;
+
+    assert_eq!(locks.scope(ship(1, false)).await.unwrap(), 1);
+    assert_eq!(locks.scope(ship(2, false)).await.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lower_replay_completes_an_attempt_that_crashed_between_its_saves() {
+    #[once(key = "ship", global, skip(store, mark))]
+    #[distributed_lock(key = "request", global, idempotent = "1h")]
+    async fn ship(store: &TestStore, mark: &mut Option<String>) -> Result<u32, LockError> {
+        *mark = store.result(Lock::new(MARK, "", SECOND)).await.unwrap();
+        Ok(7)
+    }
+    const MARK: &str = "ship%distlock.mark";
+
+    // Undo the upper attribute's save, which also deleted the mark.
+    let (store, locks, _) = start().await;
+    let mut mark = None;
+    locks.scope(ship(&store, &mut mark)).await.unwrap();
+    store.forget(Lock::new("ship", "", SECOND)).await.unwrap();
+    let (lock, text) = (Lock::new(MARK, "", SECOND), mark.unwrap());
+    let restored = store.replace_result(lock, None, &text, 600 * SECOND).await;
+    assert_eq!(restored.unwrap(), None);
+    assert!(locks.doubt("ship").await.unwrap().is_some());
+
+    assert_eq!(locks.scope(ship(&store, &mut None)).await.unwrap(), 7);
+    assert!(locks.status("ship").await.unwrap().result.is_some());
+    assert_eq!(store.result(lock).await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rerun_restarts_the_max_hold_of_every_attribute() {
+    #[once(key = "order", global, skip(provider, work), recover = provider.find(), settle = "20s")]
+    #[distributed_lock(key = "account", global, max_hold = "30s")]
+    async fn pay(provider: Arc<Provider>, work: Duration) -> Result<u32, PayError> {
+        sleep(work).await;
+        provider.charge().await
+    }
+
+    let (_, locks, provider) = start().await;
+    let pay = |work| locks.scope(pay(provider.clone(), work));
+    pay(60 * SECOND).await.unwrap_err();
+    sleep(SECOND).await;
+    assert_eq!(pay(20 * SECOND).await.unwrap(), 1);
+}
