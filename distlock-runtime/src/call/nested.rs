@@ -41,6 +41,9 @@ pub(super) struct NestedCall<'a> {
     request: &'a Arc<Request>,
     /// Each key that the task already holds, with the innermost lease that covers it.
     held: Vec<(&'a Key, Lease)>,
+    /// The innermost lease that covers all of the call's keys. If there is such a lease, its lock
+    /// mode determines whether the call can reenter.
+    covering: Option<Lease>,
     /// The permits that lock out sibling calls.
     locks: Vec<OwnedSemaphorePermit>,
     started: Time,
@@ -67,10 +70,14 @@ impl<'a> NestedCall<'a> {
 
         let started = Time::now();
         let until = started.saturating_add(request.settings.nested_wait_budget());
+        let covering = frames::find(engine.number, |lease| {
+            request.keys.iter().all(|key| lease.has_key(key))
+        });
 
         Some(NestedCall {
             request,
             held,
+            covering,
             locks: Vec::new(),
             started,
             until,
@@ -98,11 +105,12 @@ impl<'a> NestedCall<'a> {
         }
     }
 
-    /// Checks that each held key can be reentered. A key's innermost lease has passed this check
-    /// against all the leases around it, so it is the only one to compare with.
+    /// Checks that each held key can be reentered.
     fn check(&self) -> Result<(), LockError> {
-        let mut held = self.held.iter();
-        held.try_for_each(|(key, outer)| check_reentry(key, outer, self.request))
+        self.held.iter().try_for_each(|(key, outer)| {
+            let mode = self.covering.as_ref().unwrap_or(outer).settings().mode;
+            check_reentry(key, outer, mode, self.request)
+        })
     }
 
     /// Waits until no other call nested in the same function is using the keys in a conflicting
@@ -140,6 +148,10 @@ impl<'a> NestedCall<'a> {
                 return Err(refused.into_no_lock(engine, request, self.started));
             };
 
+            // Permits are returned in order, so a sibling that gets `taken` finds the others free.
+            if request.settings.mode != LockMode::Read {
+                self.locks.extend(exclude_readers(key, outer)?);
+            }
             self.locks.push(taken);
         }
 
@@ -261,10 +273,37 @@ fn warn_of_ignored_max_hold(lease: &Lease) {
     }
 }
 
-/// Checks that a call can reenter the lease that holds `key`. A call that can't reenter must fail
-/// rather than wait for the lock, because its task would be waiting for itself.
-fn check_reentry(key: &Key, outer: &Lease, request: &Request) -> Result<(), LockError> {
-    let suits = match (outer.settings().mode, request.settings.mode) {
+/// Locks out the siblings of each reader between a call and the lease that lets it write `key`.
+///
+/// This fails instead of waiting, because two readers that both want to write would wait forever.
+fn exclude_readers(key: &Key, mut lease: &Lease) -> Result<Vec<OwnedSemaphorePermit>, LockError> {
+    let refusal = || LockError::UpgradeNotSupported {
+        key: key.to_string(),
+    };
+
+    let mut taken = Vec::new();
+    while lease.settings().mode == LockMode::Read {
+        lease = lease.outer_of(key).ok_or_else(refusal)?;
+        let (lock, all) = lease
+            .nested_lock(key, LockMode::Exclusive)
+            .ok_or_else(refusal)?;
+
+        // The enclosing reader has one permit itself.
+        let others = lock.clone().try_acquire_many_owned(all - 1);
+        taken.push(others.map_err(|_| refusal())?);
+    }
+    Ok(taken)
+}
+
+/// Checks that a call can reenter `outer`, when its task holds `key` in `mode`. A call that can't
+/// reenter must fail rather than wait for the lock, because its task would be waiting for itself.
+fn check_reentry(
+    key: &Key,
+    outer: &Lease,
+    mode: LockMode,
+    request: &Request,
+) -> Result<(), LockError> {
+    let suits = match (mode, request.settings.mode) {
         (LockMode::Exclusive, _) | (LockMode::Read, LockMode::Read) => true,
         // A nested call can't ask for a lower `permits` limit than the outer call, because the
         // semaphore might already have more holders than the lower limit allows.

@@ -92,13 +92,14 @@ impl Lease {
             .collect()
     }
 
+    /// Returns the lease through which this one holds `key`, or `None` if this is a root.
+    pub(crate) fn outer_of(&self, key: &Key) -> Option<&Lease> {
+        self.0.outer.iter().find(|outer| outer.has_key(key))
+    }
+
     /// Returns the root lease that holds `key`.
     pub(crate) fn root_of(&self, key: &Key) -> &Lease {
-        self.0
-            .outer
-            .iter()
-            .find(|outer| outer.has_key(key))
-            .map_or(self, |outer| outer.root_of(key))
+        self.outer_of(key).map_or(self, |outer| outer.root_of(key))
     }
 
     /// Identifies the outer call whose nested calls have to take turns in holding `key` in their
@@ -108,7 +109,7 @@ impl Lease {
     /// this call must not wait for.
     #[cfg(feature = "postgres")]
     pub(crate) fn transaction_scope(&self, key: &Key) -> Option<u64> {
-        let outer = self.0.outer.iter().find(|outer| outer.has_key(key))?;
+        let outer = self.outer_of(key)?;
         let wider = outer.transaction_scope(key);
         wider
             .filter(|_| !outer.is_held_in_transaction())
@@ -123,7 +124,6 @@ impl Lease {
 
     /// Returns the leases of the function's other attributes. One that no longer exists is
     /// represented by a lease that has ended.
-    #[cfg(any(feature = "idempotent", feature = "postgres"))]
     pub(crate) fn stacked(&self) -> Vec<Lease> {
         let upgrade = |lease: &super::WeakLease| lease.upgrade().unwrap_or_else(Lease::none);
         self.0.stacked.lock().iter().map(upgrade).collect()

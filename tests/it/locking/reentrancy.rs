@@ -15,13 +15,21 @@ async fn under<T>(
 }
 
 #[tokio::test]
-async fn a_nested_reader_cannot_upgrade_by_also_locking_another_key_of_the_outer_call() {
+async fn a_nested_reader_cannot_write_while_another_reader_is_running() {
     let locks = LockManager::in_memory();
     let both = || locks.lock_all(["prices", "stock"]);
-    let writer = both().run(async { Ok::<_, LockError>(()) });
-    let reader = locks.lock("prices").mode(Mode::Read).run(writer);
+    let read = || locks.lock("prices").mode(Mode::Read);
+    let reader = read().run(pending::<Result<(), LockError>>());
+    let writer = read().run(both().run(async { Ok::<_, LockError>(()) }));
 
-    let error = both().run(reader).await.unwrap_err();
+    let calls = both().run(async {
+        tokio::select! {
+            biased;
+            read = reader => read,
+            written = writer => written,
+        }
+    });
+    let error = calls.await.unwrap_err();
     assert!(
         matches!(error, LockError::UpgradeNotSupported { .. }),
         "{error}"
