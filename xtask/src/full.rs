@@ -325,7 +325,7 @@ fn simulation(run: &Run) {
     test_selection(
         run,
         "generated programs",
-        &format!("SIM_COUNT=50000 {ALL_FEATURES} --lib -- sim::programs::no_program"),
+        &format!("SIM_COUNT=50000 {ALL_FEATURES} --lib -- sim::programs::search::no_program"),
     );
     test_selection(
         run,
@@ -339,7 +339,9 @@ pub(crate) fn new_seeds(run: &Run) {
     test_selection(
         run,
         "generated programs with new seeds",
-        &format!("SIM_SECONDS=600 {ALL_FEATURES} --lib -- sim::programs::no_program --show-output"),
+        &format!(
+            "SIM_SECONDS=600 {ALL_FEATURES} --lib -- sim::programs::search::no_program --show-output"
+        ),
     );
     if robustness::build(run) {
         // Choose the seed here, so that it appears in the command for reproducing a failure.

@@ -1,7 +1,7 @@
 //! Makes a call through `LockRequest`, with the options of a function's only attribute.
 
-use super::interpret::{Call, Error, Returned};
 use super::program::Level;
+use super::{Call, Error, Returned};
 use crate::{IdempotentRequest, LockRequest, Mode, OnDrop, OnLost, Release};
 
 pub(super) async fn call(call: Call, amount: usize) -> Returned {

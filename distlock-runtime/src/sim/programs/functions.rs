@@ -4,7 +4,7 @@
 //! running program, and every body interprets that program's steps. One compiled function therefore
 //! serves many programs.
 
-use super::interpret::{Call, Returned};
+use super::{Call, Returned};
 use crate::store::Boxed;
 
 /// A compiled function.

@@ -8,38 +8,20 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join;
-use serde::{Deserialize, Serialize, Serializer};
+use serde::{Serialize, Serializer};
 use tokio::time::{sleep, timeout};
 
 use super::functions::Entry;
-use super::judge::{Activity, Judge};
-use super::program::{Arguments, Ending, Function, Invocation, Level, Program, Step, Steps};
-use super::world::{Node, World, judge};
-use super::{builder, manual_locks, operator};
+use super::judge::Judge;
+use super::program::{Ending, Function, Invocation, Level, Step, Steps};
+use super::world::{Activity, World, judge};
+use super::{Call, Error, Returned, Scope, Value, builder, manual_locks, operator};
 use crate::base::task;
 use crate::manager::scope;
 use crate::sim::here;
 use crate::sim::threads::block_on;
 use crate::store::Boxed;
 use crate::{Lease, LockError, LockManager, finish_on_drop, track_replay};
-
-pub(super) type Returned = Result<Value, Error>;
-
-/// A result, which says who made it.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Value {
-    Function(usize),
-    Recover(usize),
-    Fallback(usize),
-    Operator,
-}
-
-#[derive(Debug)]
-pub(super) enum Error {
-    Failed,
-    Declined,
-    Lock(LockError),
-}
 
 impl From<LockError> for Error {
     fn from(error: LockError) -> Error {
@@ -49,21 +31,6 @@ impl From<LockError> for Error {
 
 /// The payload of the panics that a program asks for.
 pub(super) struct IntendedPanic;
-
-/// The surroundings of a list of steps.
-#[derive(Clone)]
-pub(super) struct Scope {
-    pub(super) program: Arc<Program>,
-    pub(super) node: Arc<Node>,
-    pub(super) arguments: Arguments,
-    /// The call whose function these steps belong to.
-    pub(super) caller: Option<Call>,
-    pub(super) is_blocking: bool,
-    /// Whether the task began after its lock manager had begun to shut down.
-    pub(super) began_in_shutdown: bool,
-    /// Whether this is one of the final retries, which run one at a time.
-    pub(super) is_retry: bool,
-}
 
 impl Scope {
     /// Runs `steps` in a new task of this process, which inherits no locks.
@@ -207,10 +174,6 @@ async fn on_thread(work: impl FnOnce() + Send + 'static) -> Result<(), LockError
     drop(finished.await);
     Ok(())
 }
-
-/// The number of a call. It is the parameter through which a compiled function finds its program.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Call(pub(super) usize);
 
 /// The number isn't part of the request, so it mustn't change the fingerprint.
 impl Serialize for Call {

@@ -16,10 +16,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) use self::releases::Activity;
-use super::interpret::{Call, Scope};
+pub(super) use self::releases::Kind;
 use super::manual::{Excuse, Promise};
 use super::program::{Arguments, Ending, Fault, Function, Program};
+use super::{Call, Scope};
 use crate::request::key_only;
 use crate::sim::link::{Server, now};
 use crate::sim::{APPLICATION, Process, age, here};

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::interpret::Scope;
-use super::judge::{Activity, Judge};
+use super::Scope;
+use super::judge::Judge;
 use super::program::{Guard, GuardEnd};
-use super::world::judge;
+use super::world::{Activity, judge};
 use crate::store::LockMode;
 use crate::{Lease, LockError, Mode};
 

@@ -1,9 +1,8 @@
 //! The steps that an operator takes.
 
-use super::interpret::{Error, Value};
-use super::judge::Activity;
 use super::program::Command;
-use super::world::judge;
+use super::world::{Activity, judge};
+use super::{Error, Value};
 use crate::{LockError, LockManager, Recovery};
 
 pub(super) async fn run(locks: &LockManager, command: Command, key: &str) {

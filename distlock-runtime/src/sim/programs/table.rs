@@ -14,7 +14,7 @@ use std::sync::LazyLock;
 use distlock::{distributed_lock, once};
 
 use super::functions::{Attribute, Entry, Row, argument, arguments, entry, function, rows};
-use super::interpret::{Call, Error, Returned};
+use super::{Call, Error, Returned};
 use crate::sim::facade;
 use crate::sim::threads::block_on;
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::interpret::Scope;
-use super::judge::{Activity, Judge, Verdict};
+use super::Scope;
+use super::judge::{Judge, Kind, Verdict};
 use super::program::{Arguments, Ending, Fault, Invocation, PROCESSES, Program, Step, TTL};
+use super::{Call, Node};
 use crate::LockManager;
 use crate::sim::link::{Flaw, Link, Server};
 use crate::sim::{self, APPLICATION, Process, age, beside, tokens};
@@ -31,12 +32,6 @@ thread_local! {
 /// The state that all threads of one history share.
 pub(super) struct World {
     judge: Mutex<Judge>,
-}
-
-/// A process and its lock manager.
-pub(super) struct Node {
-    pub(super) process: Arc<Process>,
-    pub(super) locks: LockManager,
 }
 
 /// Calls `look` with the judge of the current history.
@@ -220,4 +215,40 @@ fn watch_for_panics() {
         }));
     });
     HAS_PANICKED.set(false);
+}
+
+/// Tells the judge that something is going on, until this value is dropped.
+pub(super) struct Activity {
+    world: Arc<World>,
+    number: usize,
+}
+
+impl Activity {
+    pub(super) fn begin(caller: Option<Call>) -> Activity {
+        Activity::new(Kind::Work(caller))
+    }
+
+    pub(super) fn of_caller(call: Call) -> Activity {
+        Activity::new(Kind::Caller(call))
+    }
+
+    pub(super) fn of_function(call: Call) -> Activity {
+        Activity::new(Kind::Function(call))
+    }
+
+    pub(super) fn on_key(key: &str) -> Activity {
+        Activity::new(Kind::Key(key.to_owned()))
+    }
+
+    fn new(kind: Kind) -> Activity {
+        let world = World::current();
+        let number = world.judge(|it| it.activity_began(kind));
+        Activity { world, number }
+    }
+}
+
+impl Drop for Activity {
+    fn drop(&mut self) {
+        self.world.judge(|it| it.activity_ended(self.number));
+    }
 }

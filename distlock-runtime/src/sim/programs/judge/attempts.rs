@@ -13,7 +13,7 @@ use self::commands::CommandRecord;
 use super::{Judge, SeenLease, at_least};
 use crate::LockError;
 use crate::sim::age;
-use crate::sim::programs::interpret::Call;
+use crate::sim::programs::Call;
 use crate::sim::programs::manual::{Excuse, Promise};
 use crate::sim::programs::program::{Command, Ending, Level};
 

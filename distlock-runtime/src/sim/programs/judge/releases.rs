@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use super::{Judge, SeenLease};
 use crate::LostReason;
-use crate::sim::programs::interpret::Call;
+use crate::sim::programs::Call;
 use crate::sim::programs::manual::{Excuse, Promise};
-use crate::sim::programs::world::World;
 use crate::sim::{Process, age, here};
 
 /// How long a release may take on a healthy network, and on one that loses messages.
@@ -27,8 +26,9 @@ pub(super) struct Locks {
     needed: BTreeMap<String, Duration>,
 }
 
+/// What an activity is.
 #[derive(Clone)]
-enum Kind {
+pub(in crate::sim::programs) enum Kind {
     /// Work for a call, or a task outside of any call.
     Work(Option<Call>),
     Caller(Call),
@@ -37,48 +37,16 @@ enum Kind {
     Key(String),
 }
 
-/// Tells the judge that something is going on, until this value is dropped.
-pub(in crate::sim::programs) struct Activity {
-    world: Arc<World>,
-    number: usize,
-}
-
-impl Activity {
-    pub(in crate::sim::programs) fn begin(caller: Option<Call>) -> Activity {
-        Activity::new(Kind::Work(caller))
-    }
-
-    pub(in crate::sim::programs) fn of_caller(call: Call) -> Activity {
-        Activity::new(Kind::Caller(call))
-    }
-
-    pub(in crate::sim::programs) fn of_function(call: Call) -> Activity {
-        Activity::new(Kind::Function(call))
-    }
-
-    pub(in crate::sim::programs) fn on_key(key: &str) -> Activity {
-        Activity::new(Kind::Key(key.to_owned()))
-    }
-
-    fn new(kind: Kind) -> Activity {
-        let world = World::current();
-        let number = world.judge(|it| {
-            it.locks.activities += 1;
-            it.locks.live.insert(it.locks.activities, (here(), kind));
-            it.locks.activities
-        });
-        Activity { world, number }
-    }
-}
-
-impl Drop for Activity {
-    fn drop(&mut self) {
-        self.world.judge(|it| it.activity_ended(self.number));
-    }
-}
-
 impl Judge {
-    fn activity_ended(&mut self, number: usize) {
+    pub(in crate::sim::programs) fn activity_began(&mut self, kind: Kind) -> usize {
+        self.locks.activities += 1;
+        self.locks
+            .live
+            .insert(self.locks.activities, (here(), kind));
+        self.locks.activities
+    }
+
+    pub(in crate::sim::programs) fn activity_ended(&mut self, number: usize) {
         let Some((_, kind)) = self.locks.live.remove(&number).filter(|_| !self.is_over) else {
             return;
         };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::Lease;
 use crate::sim::age;
-use crate::sim::programs::interpret::Call;
+use crate::sim::programs::Call;
 use crate::sim::programs::judge::{Judge, at_least};
 use crate::sim::programs::manual::Promise;
 use crate::sim::programs::program::Level;
