@@ -73,6 +73,13 @@ impl Lease {
         // Retain the locks before spawning. Otherwise, the call could finish and release them
         // before the closure starts.
         let own = self.retain();
+        for other in self
+            .stacked()
+            .iter()
+            .filter(|it| it.settings().at_most_once)
+        {
+            locks.add(other);
+        }
         let outer = locks.retain();
         locks.add(self);
 

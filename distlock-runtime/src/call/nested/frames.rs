@@ -105,8 +105,9 @@ impl HeldLocks {
         let mut lent = (work, self.retain());
 
         // Keep lost leases, so that a call for one of their keys fails instead of acquiring the
-        // lock again.
-        self.0.retain(|lease| !lease.has_ended());
+        // lock again. Also keep those whose attempt `work` retains, so that it can pass that on.
+        self.0
+            .retain(|lease| !lease.has_ended() || lease.retained_attempt().is_some());
 
         poll_fn(move |cx| {
             let (work, _retentions) = &mut lent;

@@ -1,8 +1,8 @@
 //! Tests that an attempt lasts as long as any work that distlock keeps running for it.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
-use distlock::{LockError, Recovery, distributed_lock, once};
+use distlock::{LockError, LockManager, Recovery, distributed_lock, once};
 use tokio::time::{sleep, timeout};
 
 use super::{DAY, PayError, Provider, SECOND, start};
@@ -93,4 +93,52 @@ async fn a_reopened_doubt_lasts_for_keep_doubt() {
 
     sleep(30 * DAY).await;
     assert!(locks.doubt("pay").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn detached_work_passes_a_nested_attempt_on_to_the_work_that_it_detaches() {
+    #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s")]
+    async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
+        first(provider).await
+    }
+
+    #[distributed_lock(key = "first", global, on_drop = finish)]
+    async fn first(provider: Arc<Provider>) -> Result<u32, PayError> {
+        let waited = timeout(5 * SECOND, second(provider)).await;
+        waited.unwrap_or(Err(PayError::Timeout))
+    }
+
+    #[distributed_lock(key = "second", global, on_drop = finish)]
+    async fn second(provider: Arc<Provider>) -> Result<u32, PayError> {
+        sleep(8 * SECOND).await;
+        let waited = timeout(SECOND, debit(provider)).await;
+        waited.unwrap_or(Err(PayError::Timeout))
+    }
+
+    let (_, locks, provider) = start().await;
+    let outer = locks.lock("pay").ttl(2 * SECOND).max_hold(3 * SECOND);
+    let paying = outer.run(pay(provider.clone()));
+    locks.scope(paying).await.unwrap_err();
+
+    sleep(14 * SECOND).await;
+    assert_eq!(provider.charges(), 0);
+    assert!(locks.doubt("pay").await.unwrap().unwrap().ended.is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocking_work_on_a_lower_attributes_lease_is_part_of_the_attempt() {
+    #[once(key = "pay", global, skip(go_on), release = confirmed)]
+    #[distributed_lock(key = "api", global, permits = 5, lease = lease)]
+    async fn pay(go_on: mpsc::Receiver<()>) -> Result<u32, PayError> {
+        let start = async move { drop(lease.spawn_blocking(move || go_on.recv())) };
+        tokio::spawn(start).await.unwrap();
+        Err(PayError::Timeout)
+    }
+
+    let locks = LockManager::in_memory();
+    let (finish, go_on) = mpsc::channel();
+    locks.scope(pay(go_on)).await.unwrap_err();
+    assert!(locks.status("pay").await.unwrap().is_held());
+
+    finish.send(()).unwrap();
 }
