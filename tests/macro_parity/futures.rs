@@ -222,8 +222,15 @@ fn unwound(id: u8) -> impl Future<Output = Result<u8, LockError>> {
     async move { Ok(id) }
 }
 
+#[distributed_lock(key = "upper:<id>")]
+#[distributed_lock(key = "lower:<id>")]
+async fn unwound_twice(id: u8) -> Result<u8, LockError> {
+    Ok(id)
+}
+
 #[test]
 fn the_attribute_keeps_a_future_unwind_safe() {
+    is_unwind_safe(&unwound_twice(1));
     is_unwind_safe(&sent_if_its_argument_is(1));
     is_unwind_safe(&unwound(1));
 }

@@ -211,7 +211,7 @@ mod stacked {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flawed_attribute_order_lets_calls_exceed_the_rate_limit() {
-        assert!(peak(limit_first).await > 2);
+    async fn the_rate_limit_is_enforced_when_it_is_the_outermost_attribute() {
+        assert_eq!(peak(limit_first).await, 2);
     }
 }

@@ -10,6 +10,7 @@ mod scheduled;
 mod warnings;
 
 pub use std::boxed::Box;
+use std::panic::UnwindSafe;
 
 pub use core::format_args;
 pub use core::option::Option;
@@ -110,6 +111,10 @@ pub struct Call {
     identity: Result<Identity, LockError>,
     level: Option<Level>,
 }
+
+/// The same reasoning applies as for a call's future, which holds these types for lower attributes.
+impl UnwindSafe for Call {}
+impl UnwindSafe for LeaseSource {}
 
 impl Call {
     /// Creates a call from the attribute's arguments. Any errors are reported when the call runs.

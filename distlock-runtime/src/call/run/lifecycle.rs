@@ -309,7 +309,15 @@ where
 /// Polls the gates of a call whose attribute defers its permit, until they need that permit. Returns
 /// `true` if they have ended the call instead.
 fn poll_deferred(level: &Level, mut body: Pin<&mut dyn Body>, cx: &mut Context<'_>) -> Poll<bool> {
-    if level.defers() && body.as_mut().poll(cx).is_ready() {
+    if !level.defers() {
+        return Poll::Ready(false);
+    }
+
+    // `recover` is work in progress, so a shutdown must not reject the calls inside it.
+    let innermost = level.innermost_lease().filter(|_| level.is_last());
+    let polling = innermost.map(|lease| Polling::begin(lease, false));
+    if body.as_mut().poll(cx).is_ready() {
+        drop(polling);
         level.body_returned(|lease| body.as_mut().result_to_save(lease));
         return Poll::Ready(true);
     }

@@ -35,7 +35,7 @@ use crate::lease::Lease;
 pub(crate) struct Level {
     stack: Arc<Stack>,
     /// The attribute's position, counted from the top.
-    index: usize,
+    index: u32,
     is_deferred: bool,
 }
 
@@ -107,15 +107,24 @@ impl Level {
     }
 
     pub(crate) fn held(&self) -> Option<&Held> {
-        self.stack.held.get(self.index)?.get()
+        self.stack.held.get(self.index())?.get()
     }
 
     pub(crate) fn lease(&self) -> Option<&Lease> {
         Some(&self.held()?.lease)
     }
 
+    /// Returns the lease of the lowest attribute that holds its locks.
+    pub(super) fn innermost_lease(&self) -> Option<&Lease> {
+        Some(&self.all_held().last()?.lease)
+    }
+
+    fn index(&self) -> usize {
+        self.index as usize
+    }
+
     pub(super) fn is_last(&self) -> bool {
-        self.index + 1 == self.stack.held.len()
+        self.index() + 1 == self.stack.held.len()
     }
 
     /// Returns the attributes that hold their locks, from the top down.
@@ -140,7 +149,7 @@ impl Level {
         if self.is_last() && progress.stage == Stage::Acquiring {
             progress.stage = Stage::Recovering;
         }
-        progress.stage != Stage::AcquiringPermits || self.all_held().count() < self.index
+        progress.stage != Stage::AcquiringPermits || self.all_held().count() < self.index()
     }
 
     /// Records that this attribute holds its locks. If it is the last one and there are no gates,
@@ -152,11 +161,11 @@ impl Level {
             unreadable: guard.unreadable.take(),
             result: Mutex::default(),
         };
-        let cell = self.stack.held.get(self.index);
+        let cell = self.stack.held.get(self.index());
         let is_first = cell.is_some_and(|cell| cell.set(held).is_ok());
         debug_assert!(is_first, "an attribute acquires its locks only once");
 
-        for upper in self.all_held().take(self.index) {
+        for upper in self.all_held().take(self.index()) {
             upper.lease.stack_on(guard.lease());
         }
 
@@ -248,7 +257,7 @@ impl Level {
             return;
         }
 
-        for held in self.all_held().take(self.index + 1) {
+        for held in self.all_held().take(self.index() + 1) {
             let result = serialize(&held.lease);
             *held.result.lock() = result;
 

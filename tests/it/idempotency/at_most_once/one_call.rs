@@ -225,3 +225,31 @@ async fn a_rerun_restarts_the_max_hold_of_every_attribute() {
     sleep(SECOND).await;
     assert_eq!(pay(20 * SECOND).await.unwrap(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_lets_recover_make_locked_calls_while_its_permit_is_deferred() {
+    #[distributed_lock(key = "ledger", global)]
+    async fn look(provider: Arc<Provider>) -> Result<Option<u32>, PayError> {
+        provider.find().await
+    }
+
+    #[once(
+        key = "pay", global, skip(provider), settle = "1s",
+        recover = async { sleep(SECOND).await; look(provider.clone()).await },
+    )]
+    #[distributed_lock(key = "api", global, permits = 2)]
+    async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
+        provider.charge().await.and(Err(PayError::Timeout))
+    }
+
+    let (_, locks, provider) = start().await;
+    locks.scope(pay(provider.clone())).await.unwrap_err();
+    sleep(2 * SECOND).await;
+
+    let shutdown = async {
+        sleep(SECOND / 2).await;
+        locks.shutdown(10 * SECOND).await
+    };
+    let (recovered, _) = tokio::join!(locks.scope(pay(provider.clone())), shutdown);
+    assert_eq!(recovered.unwrap(), 1);
+}
