@@ -248,8 +248,8 @@ async fn a_shutdown_lets_recover_make_locked_calls_while_its_permit_is_deferred(
 
     let shutdown = async {
         sleep(SECOND / 2).await;
-        locks.shutdown(10 * SECOND).await
+        locks.shutdown(10 * SECOND).await;
     };
-    let (recovered, _) = tokio::join!(locks.scope(pay(provider.clone())), shutdown);
+    let (recovered, ()) = tokio::join!(locks.scope(pay(provider.clone())), shutdown);
     assert_eq!(recovered.unwrap(), 1);
 }
