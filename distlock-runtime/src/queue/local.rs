@@ -48,7 +48,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::runtime::{self, Handle};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::StoreWait;
 use crate::FencingToken;
@@ -94,9 +94,9 @@ pub(crate) struct LocalQueue {
     front: Arc<Semaphore>,
     /// The slot for the hand-over from the previous caller at the front to its successor.
     hand_over: Mutex<Option<HandOver>>,
-    /// Broadcasts the result of an idempotent call to the current waiters. The channel is created
-    /// when a caller first waits for a result.
-    result: OnceLock<watch::Sender<Arc<str>>>,
+    /// Broadcasts the result of an idempotent call to the current waiters. It is created when a
+    /// caller first waits for a result. Unlike a `watch` channel, it wakes them in a fixed order.
+    result: OnceLock<Box<(Mutex<Arc<str>>, Notify)>>,
     /// Held by the caller that polls the store for a result.
     pub(crate) result_poller: tokio::sync::Mutex<()>,
     /// The number of [`LocalWaiter`]s.
@@ -225,17 +225,17 @@ impl LocalQueue {
     /// Sends the result of an idempotent call to all callers that are waiting in
     /// [`next_result`](Self::next_result).
     pub(crate) fn publish(&self, result: Arc<str>) {
-        if let Some(waiting) = self.result.get() {
-            waiting.send_replace(result);
+        if let Some((latest, published)) = self.result.get().map(Box::as_ref) {
+            *latest.lock() = result;
+            published.notify_waiters();
         }
     }
 
     /// Waits for the next result that is published.
     pub(crate) async fn next_result(&self) -> Arc<str> {
-        let mut result = self.result.get_or_init(watch::Sender::default).subscribe();
-        // This can't fail, because the queue owns the sender and so keeps the channel open.
-        let _ = result.changed().await;
-        result.borrow().clone()
+        let (latest, published) = &**self.result.get_or_init(Box::default);
+        published.notified().await;
+        latest.lock().clone()
     }
 
     /// Returns the number of callers that are waiting to reach the front.

@@ -110,6 +110,10 @@ impl SeenLease {
         }
     }
 
+    fn held_for(&self) -> Duration {
+        self.process.enter(APPLICATION, || self.lease.hold_age())
+    }
+
     fn is_lost(&self) -> bool {
         self.was_lost || self.end().is_some_and(|end| end != LostReason::Released)
     }

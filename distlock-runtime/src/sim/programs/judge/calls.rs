@@ -188,7 +188,10 @@ impl Judge {
         if !is_own {
             // The function that a moved call has left can release their lock at any moment.
             let is_moved = self.lineage(call).any(|it| self.call(it).is_moved);
-            let is_lost = is_lost || is_moved || self.is_disturbed();
+            // `max_hold` can also run out while the release is on its way to the store.
+            let is_overdue = levels(record)
+                .any(|(level, it)| level.has("max_hold") && it.held_for() >= level.max_hold);
+            let is_lost = is_lost || is_moved || is_overdue || self.is_disturbed();
             let how = format_args!("{call:?} doesn't return its function's result");
             self.broke_unless(
                 Promise::ResultIsReturned,
