@@ -358,13 +358,10 @@ impl Lease {
     pub(crate) fn check(&self) -> Result<(), LostReason> {
         match (self.0.state.phase(), &*self.0.outer) {
             // A nested call that ended after a loss must pass that loss on to its detached work.
-            (Phase::Ended, outer) => outer
-                .iter()
-                .try_for_each(Lease::check)
-                .and(Err(LostReason::Released)),
+            (Phase::Ended, _) => self.check_outer().and(Err(LostReason::Released)),
             (Phase::Lost(reason), _) => Err(reason),
             (Phase::Until(deadline), []) => self.check_at(deadline, Time::now()),
-            (Phase::Until(_), outer) => outer.iter().try_for_each(Lease::check),
+            (Phase::Until(_), _) => self.check_outer(),
         }
     }
 

@@ -10,11 +10,11 @@ use tokio::sync::Semaphore;
 
 use super::Lease;
 use super::phase::Phase;
-use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::request::Request;
 use crate::store::LockMode;
 use crate::types::key::Key;
+use crate::{FencingToken, LostReason};
 
 /// The number of permits in the semaphore that serves as a key's read-write lock. Tokio's `RwLock`
 /// uses the same number.
@@ -59,6 +59,14 @@ impl Lease {
 
     pub(crate) fn is_nested(&self) -> bool {
         !self.0.outer.is_empty()
+    }
+
+    /// Checks the outer leases. A loss is reported rather than a release, because losing one of them
+    /// is what releases the others.
+    pub(super) fn check_outer(&self) -> Result<(), LostReason> {
+        let ends = self.0.outer.iter().filter_map(|outer| outer.check().err());
+        ends.min_by_key(|end| *end == LostReason::Released)
+            .map_or(Ok(()), Err)
     }
 
     /// Returns whether `self` and `other` are the same lease.

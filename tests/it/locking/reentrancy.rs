@@ -3,7 +3,7 @@
 use std::future::pending;
 
 use distlock::test_util::TestStore;
-use distlock::{Lease, LockError, LockManager, Mode, distributed_lock};
+use distlock::{Lease, LockError, LockManager, LostReason, Mode, distributed_lock};
 use harness::eventually::soon;
 
 #[distributed_lock(key = key, lease = lease)]
@@ -112,4 +112,24 @@ fn seven_nested_calls_with_large_arguments_run_on_an_ordinary_stack() {
     let locks = LockManager::in_memory();
     let call = runtime.spawn(async move { locks.scope(outermost([1; 512])).await });
     assert_eq!(runtime.block_on(call).unwrap().unwrap(), 8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_nested_lease_reports_the_outer_loss_after_its_own_keys_are_released() {
+    let locks = LockManager::in_memory();
+    let mut lease = None;
+    let nested = locks.lock_all(["a", "b"]).run(async {
+        lease = Lease::current();
+        pending::<Result<(), LockError>>().await
+    });
+
+    let second = std::time::Duration::from_secs(1);
+    let outer = locks.lock("a").max_hold(3 * second).run(nested);
+    outer.await.unwrap_err();
+    tokio::time::sleep(second).await;
+
+    let Err(LockError::Lost { reason, .. }) = lease.unwrap().ensure_held() else {
+        panic!("the lease is still held");
+    };
+    assert_eq!(reason, LostReason::HeldTooLong);
 }
