@@ -12,7 +12,7 @@ async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
     debit(provider).await
 }
 
-#[distributed_lock(key = "account", global, wait = "30s", on_drop = finish)]
+#[distributed_lock(key = "account", global, permits = 5, on_drop = finish)]
 async fn debit(provider: Arc<Provider>) -> Result<u32, PayError> {
     sleep(11 * SECOND).await;
     provider.charge().await
