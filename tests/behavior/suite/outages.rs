@@ -209,7 +209,7 @@ async fn result_is_saved_even_if_the_outage_is_longer_than_the_ttl(cx: &Context)
     let nested = Call::of(|work| lock("nested").run(pay(locks.lock("nested"), work)).boxed()).await;
     cx.servers().begin(Outage::Silence).await;
     assert_eq!(plain.finish().await.unwrap(), 7);
-    lost(nested.finish().await);
+    assert_eq!(nested.finish().await.unwrap(), 7);
     until("the locks to expire", async || {
         cx.entries().await.is_empty()
     })
