@@ -32,7 +32,7 @@ impl MarkedAttempt {
     }
 
     /// Returns whether this attempt's key may save the result in `record`, which a lower attribute
-    /// has replayed. That is the case unless another attempt than the record's has left a mark.
+    /// has replayed. It may, unless a different attempt has left a mark or the mark can't be read.
     pub(crate) async fn accepts_replay(&self, record: &str) -> bool {
         let Ok(text) = self.slot.read().await else {
             return false;

@@ -30,7 +30,7 @@ use crate::call::release::guard::LockGuard;
 use crate::call::release::min_hold;
 use crate::lease::Lease;
 
-/// One attribute's view of the stack.
+/// A handle to a function's [`Stack`], for one of its attributes.
 #[derive(Clone)]
 pub(crate) struct Level {
     stack: Arc<Stack>,
@@ -68,7 +68,7 @@ enum Stage {
     Running,
     /// An attribute has replayed a result, which the one above it is about to receive.
     Replayed,
-    /// What the call saves is decided. The attributes only have to release their locks.
+    /// The call has its outcome, and the attributes only have to save it and release their locks.
     Ended,
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Locks {
     needed: BTreeMap<String, Duration>,
 }
 
-/// What an activity is.
+/// The kind of an activity, which determines the locks that it needs.
 #[derive(Clone)]
 pub(in crate::sim::programs) enum Kind {
     /// Work for a call, or a task outside of any call.
