@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 #[cfg(feature = "idempotent")]
 use serde_json::{Value, json};
+use tokio_postgres::error::SqlState;
 
 use super::locks::Covered;
 use crate::base::sync::Mutex;
@@ -110,7 +111,7 @@ impl Statement {
         let causes = successors(Some(&*error as &(dyn Error + 'static)), |error| {
             (*error).source()
         });
-        let texts: Vec<String> = causes.map(ToString::to_string).collect();
+        let texts: Vec<String> = causes.clone().map(ToString::to_string).collect();
         let says = |message: &str| texts.iter().any(|text| text.contains(message));
 
         let covered = Covered::by(&self.lease);
@@ -122,8 +123,12 @@ impl Statement {
             return lost(lease);
         }
 
+        // The server does translate this message, so prefer its code where the driver has one.
+        let mut codes = causes.filter_map(|it| it.downcast_ref::<tokio_postgres::Error>()?.code());
+        let has_timed_out =
+            codes.any(|code| *code == SqlState::LOCK_NOT_AVAILABLE) || says("lock timeout");
         if let Some(nested) = covered.leases().iter().find(|it| it.is_nested())
-            && says("lock timeout")
+            && has_timed_out
         {
             let holder = "the open transaction of another nested call".to_owned();
             return LockError::busy(nested.key(), holder, nested.remaining());
