@@ -15,7 +15,9 @@ use super::Lease;
 use super::retention::Retained;
 use crate::LostReason;
 use crate::base::clock::Time;
-use crate::request::Mark;
+use crate::request::{Mark, Request};
+use crate::types::key::Keys;
+use crate::types::options::Settings;
 
 /// The part of a lease that only at-most-once calls use.
 #[derive(Default)]
@@ -27,6 +29,8 @@ pub(super) struct MarkState {
     doubt: Option<crate::Doubt>,
     /// When `max_hold` was restarted for a rerun after `recover`.
     hold_restarted: Option<Time>,
+    /// The requests of the lower attributes that acquire their permits after `recover`.
+    deferred: Vec<Arc<Request>>,
     /// The work that keeps this call's attempt going although its lock is lost.
     pub(super) retained: Weak<Retained>,
 }
@@ -107,6 +111,29 @@ impl Lease {
     ) -> Option<crate::store::MarkChange> {
         let marks = self.root_of(key).marks();
         marks.iter().rev().find_map(|mark| mark.deletion(key))
+    }
+
+    /// Returns whether an at-most-once attempt is running on `key`, under the same lock as this lease.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn has_running_attempt(&self, key: &crate::types::key::Key) -> bool {
+        let marks = self.root_of(key).marks();
+        marks.iter().any(|mark| mark.is_running_on(key))
+    }
+
+    /// Records that a lower attribute will make `request` for its permit once `recover` has run.
+    pub(crate) fn add_deferred(&self, request: Arc<Request>) {
+        self.mark_state().lock().deferred.push(request);
+    }
+
+    /// Returns the settings of the lower attribute that has deferred its permit for one of `keys`.
+    pub(crate) fn deferred_for(&self, engine: u64, keys: &Keys) -> Option<Settings> {
+        let shares_a_key = |request: &&Arc<Request>| {
+            let is_wanted = |key| keys.iter().any(|wanted| wanted == key);
+            request.engine == engine && request.keys.iter().any(is_wanted)
+        };
+
+        let state = self.0.mark_state.get()?.lock();
+        Some(state.deferred.iter().find(shares_a_key)?.settings)
     }
 
     /// Registers `mark`, so that this lease's renewals check it for as long as it exists.

@@ -36,6 +36,10 @@ pub(crate) trait Mark: fmt::Debug + Send + Sync {
     /// command timeout. Returns `None` if there is nothing to wait for.
     fn closing(&self) -> Option<Boxed<'_, ()>>;
 
+    /// Returns whether the mark belongs to `key`, and its attempt may still be working.
+    #[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
+    fn is_running_on(&self, key: &Key) -> bool;
+
     /// Returns the change that deletes the mark, if the mark belongs to `key` and its contents are
     /// known.
     #[cfg_attr(not(feature = "postgres"), allow(dead_code))]

@@ -360,6 +360,10 @@ impl Mark for MarkedAttempt {
         }))
     }
 
+    fn is_running_on(&self, key: &Key) -> bool {
+        key.as_str() == self.slot.key() && self.is_running()
+    }
+
     fn deletion(&self, key: &Key) -> Option<MarkChange> {
         if key.as_str() != self.slot.key() {
             return None;

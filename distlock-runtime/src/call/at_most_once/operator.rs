@@ -248,6 +248,13 @@ impl Engine {
         let result =
             to_json(result, request.max_result_bytes).map_err(|why| invalid("result", why))?;
 
+        // Holding the lock normally proves that no attempt is running, but the attempt's own work
+        // reenters that lock. Deleting the mark would then cancel the attempt.
+        if lease.has_running_attempt(key) {
+            let holder = format!("{}, whose attempt is still running", self.owner);
+            return Err(LockError::busy(key.as_str(), holder, lease.remaining()));
+        }
+
         let slot = MarkSlot::of(self.clone(), request.clone());
         let resolving = async {
             let Some(mark) = mark_to_resolve(&slot).await? else {

@@ -296,6 +296,10 @@ where
     {
         let call = prepare().inspect_err(|_| this.phase.set(CallPhase::Done))?;
 
+        if let Some(level) = &call.level {
+            level.announce(&call.acquisition.request);
+        }
+
         *this.spans = call.acquisition.request.spans();
         *this.level = call.level;
         this.phase.set(CallPhase::Acquiring {

@@ -29,6 +29,7 @@ use crate::call::at_most_once::{MarkedAttempt, UnreadableResult};
 use crate::call::release::guard::LockGuard;
 use crate::call::release::min_hold;
 use crate::lease::Lease;
+use crate::request::Request;
 
 /// A handle to a function's [`Stack`], for one of its attributes.
 #[derive(Clone)]
@@ -139,6 +140,15 @@ impl Level {
 
 /// # Before the function
 impl Level {
+    /// Lets the calls inside `recover` find this attribute's `request`, if it is deferred.
+    pub(super) fn announce(&self, request: &Arc<Request>) {
+        if self.is_deferred
+            && let Some(lease) = self.innermost_lease()
+        {
+            lease.add_deferred(request.clone());
+        }
+    }
+
     /// Returns whether this attribute has to poll its body before it may acquire its permit.
     pub(super) fn defers(&self) -> bool {
         if !self.is_deferred {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use distlock::store::{Lock, Store};
 use distlock::test_util::TestStore;
-use distlock::{Lease, LockError, distributed_lock, once, track_replay};
+use distlock::{Lease, LockError, LockManager, distributed_lock, once, track_replay};
 use tokio::time::{Instant, sleep};
 
 use super::{PayError, Provider, SECOND, start};
@@ -252,4 +252,64 @@ async fn a_shutdown_lets_recover_make_locked_calls_while_its_permit_is_deferred(
     };
     let (recovered, ()) = tokio::join!(locks.scope(pay(provider.clone())), shutdown);
     assert_eq!(recovered.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_from_recover_waits_for_the_deferred_limit_as_its_attribute_would() {
+    #[distributed_lock(key = "api", global, permits = 1)]
+    async fn look(provider: Arc<Provider>) -> Result<Option<u32>, PayError> {
+        provider.find().await
+    }
+
+    #[once(key = "pay", global, skip(provider), recover = look(provider.clone()), settle = "1s")]
+    #[distributed_lock(key = "api", global, permits = 1, wait = "10s")]
+    async fn pay(provider: Arc<Provider>) -> Result<u32, PayError> {
+        provider.charge().await.and(Err(PayError::Timeout))
+    }
+
+    let (_, locks, provider) = start().await;
+    locks.scope(pay(provider.clone())).await.unwrap_err();
+    let permit = locks.lock("api").permits(1).acquire().await.unwrap();
+    locks.scope(look(provider.clone())).await.unwrap_err();
+
+    let release = async {
+        sleep(5 * SECOND).await;
+        permit.release().await.unwrap();
+    };
+    let (recovered, ()) = tokio::join!(locks.scope(pay(provider.clone())), release);
+    assert_eq!(recovered.unwrap(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_running_attempt_cannot_resolve_its_own_key() {
+    #[once(key = "pay", global, ttl = "3s", skip(locks))]
+    async fn pay(locks: LockManager) -> Result<u32, LockError> {
+        let error = locks.resolve("pay", &1).await.unwrap_err();
+        assert!(matches!(error, LockError::Busy { .. }), "{error}");
+
+        sleep(600 * SECOND).await;
+        Ok(2)
+    }
+
+    let (_, locks, _) = start().await;
+    assert_eq!(locks.scope(pay(locks.clone())).await.unwrap(), 2);
+    assert_eq!(locks.scope(pay(locks.clone())).await.unwrap(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_locked_function_can_resolve_the_nested_attempt_that_it_has_dropped() {
+    #[distributed_lock(key = "pay", global, idempotent = "1h", at_most_once)]
+    async fn pay() -> Result<u32, LockError> {
+        sleep(10 * SECOND).await;
+        Ok(1)
+    }
+
+    let (_, locks, _) = start().await;
+    let resolving = locks.lock("pay").run(async {
+        tokio::time::timeout(SECOND, pay()).await.unwrap_err();
+        sleep(SECOND).await;
+        locks.resolve("pay", &2).await
+    });
+    assert!(locks.scope(resolving).await.unwrap());
+    assert_eq!(locks.scope(pay()).await.unwrap(), 2);
 }
