@@ -7,45 +7,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::choices::Choices;
-use super::functions::Attribute;
+use super::functions::{Attribute, Row};
 use super::program::{
     Arguments, Command, Ending, FOREVER, Fault, Function, Guard, GuardEnd, Invocation, Level,
     PROCESSES, Parameter, Program, Step, Steps, TTL, Task, Template,
 };
 use super::table::ROWS;
+use super::theme::{Feature, Theme};
 use crate::Backoff;
 use crate::store::LockMode;
 
 const FUNCTIONS: usize = 3;
 
-/// Generates the program for `choices`. `seed` selects its features.
+/// Generates the program for `choices`. `seed` selects its theme.
 pub(super) fn program(seed: u64, choices: &mut Choices) -> Program {
     let mut generator = Generator {
         choices,
-        features: fastrand::Rng::with_seed(!seed).u64(..),
+        theme: Theme::of(seed),
         functions: Vec::new(),
     };
     generator.program()
-}
-
-#[derive(Clone, Copy)]
-enum Feature {
-    Nesting,
-    Joins,
-    Timeouts,
-    FinishOnDrop,
-    Spawns,
-    Moves,
-    Closures,
-    Guards,
-    Tickets,
-    Operator,
-    Shutdowns,
-    Failures,
-    Faults,
-    Crowds,
-    LongWork,
-    Parameters,
 }
 
 /// Where a list of steps runs.
@@ -59,8 +40,7 @@ struct Place {
 
 struct Generator<'a> {
     choices: &'a mut Choices,
-    /// One bit for each [`Feature`]. Features affect only the probabilities, so a replay ignores them.
-    features: u64,
+    theme: Theme,
     functions: Vec<Arc<Function>>,
 }
 
@@ -89,7 +69,9 @@ impl Generator<'_> {
     }
 
     fn function(&mut self) -> Function {
-        let row = &ROWS[self.choices.below(ROWS.len())];
+        let is_accepted = |row: &&Row| self.theme.accepts(self.functions.len(), row);
+        let rows: Vec<_> = ROWS.iter().filter(is_accepted).collect();
+        let row = self.choices.one_of(&rows);
 
         // Always make the choices for three levels, so that shrinking the row shifts no other choice.
         let attribute = |index: usize| row.attributes.get(index).unwrap_or(&row.attributes[0]);
@@ -334,9 +316,9 @@ impl Generator<'_> {
         Duration::from_millis(self.choices.one_of(values))
     }
 
-    /// Returns `weight` if this program uses `feature`, and otherwise zero.
+    /// Scales `weight` by how much this program uses `feature`.
     fn weight(&self, feature: Feature, weight: u32) -> u32 {
-        weight * u32::from(self.features >> feature as u32 & 1 == 1)
+        weight * self.theme.factor(feature)
     }
 
     /// Generates at most `max` elements. `percents` has the probability of each next element, and

@@ -11,6 +11,7 @@
 
 mod program;
 mod generate;
+mod theme;
 mod choices;
 mod table;
 mod functions;

@@ -1,0 +1,79 @@
+//! Chooses which features and functions a seed's program favours.
+//!
+//! Most seeds use a random half of the features. Some faults need five or six particular steps in a
+//! row, which that almost never produces. A quarter of the seeds therefore concentrate on one theme.
+
+use super::functions::Row;
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Feature {
+    Nesting,
+    Joins,
+    Timeouts,
+    FinishOnDrop,
+    Spawns,
+    Moves,
+    Closures,
+    Guards,
+    Tickets,
+    Operator,
+    Shutdowns,
+    Failures,
+    Faults,
+    Crowds,
+    LongWork,
+    Parameters,
+}
+
+pub(super) enum Theme {
+    /// Any function, and the features whose bits are set.
+    Random(u64),
+    /// Readers and writers that are nested in each other.
+    NestedModes,
+    /// Attempts that outlive the function that started them.
+    MovedAttempts,
+    /// Keys in doubt, for which operators and `recover` give different answers.
+    Doubts,
+}
+
+impl Theme {
+    pub(super) fn of(seed: u64) -> Theme {
+        match seed % 12 {
+            4 => Theme::NestedModes,
+            7 => Theme::MovedAttempts,
+            11 => Theme::Doubts,
+            _ => Theme::Random(fastrand::Rng::with_seed(!seed).u64(..)),
+        }
+    }
+
+    /// Returns the factor for the weights of `feature`, which is zero if the program doesn't use it.
+    pub(super) fn factor(&self, feature: Feature) -> u32 {
+        use Feature::{Crowds, Failures, Joins, LongWork, Moves, Nesting, Operator};
+
+        match (self, feature) {
+            (Theme::Random(bits), _) => u32::from(bits >> feature as u32 & 1 == 1),
+            (Theme::NestedModes, Joins) | (Theme::MovedAttempts, Moves) => 6,
+            (Theme::MovedAttempts, LongWork) | (Theme::Doubts, Failures) => 3,
+            (Theme::NestedModes, Nesting) | (Theme::Doubts, Operator | Crowds) => 1,
+            _ => 0,
+        }
+    }
+
+    /// Returns whether `row` can be the program's function at `index`. A function can only call
+    /// those before it.
+    pub(super) fn accepts(&self, index: usize, row: &Row) -> bool {
+        let top = &row.attributes[0];
+        let is_simple = row.attributes.len() == 1 && !row.is_blocking();
+        let is_plain = ["once", "idempotent", "permits", "min_hold"];
+        let is_plain = is_simple && !is_plain.into_iter().any(|word| top.has(word));
+
+        match self {
+            Theme::Random(_) => true,
+            Theme::NestedModes if index == 1 => is_plain && top.has("mode=read"),
+            Theme::NestedModes => is_plain && top.has("keys") && !top.has("mode=read"),
+            Theme::MovedAttempts if index == 0 => is_simple && top.has("recover"),
+            Theme::MovedAttempts => is_plain,
+            Theme::Doubts => is_simple && top.has("recover") && top.has("idempotent"),
+        }
+    }
+}
