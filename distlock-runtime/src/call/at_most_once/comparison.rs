@@ -7,6 +7,7 @@ use crate::LockError;
 use crate::call::Purpose;
 use crate::call::saved::{Difference, SavedCall};
 use crate::types::error::IN_DOUBT;
+use crate::types::options::Options;
 
 impl MarkedAttempt {
     /// Returns `true` if `mark` belongs to this call's request, and `false` if the mark can't be
@@ -53,7 +54,16 @@ impl MarkedAttempt {
     /// `LockManager::recover` missed. Operators can then see the key again, and a call without
     /// `recover` can't repeat the work. Does nothing if `mark.is_checked` is false.
     pub(super) async fn reopen_doubt(&self, mark: &StoredMark) {
-        let Some(unchecked) = mark.unchecked(self.mark.keep) else {
+        // A checked mark no longer has its attempt's `keep_doubt`. Another function's value says
+        // nothing about it, so assume the longest one in that case.
+        let difference =
+            SavedCall::parse(&mark.text).and_then(|it| it.difference(self.lease.request()));
+        let keep = match difference {
+            Ok(Some(difference)) if difference.is_other_function => Options::MAX_KEEP,
+            _ => self.mark.keep,
+        };
+
+        let Some(unchecked) = mark.unchecked(keep) else {
             return;
         };
         self.report(

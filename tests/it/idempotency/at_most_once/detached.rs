@@ -73,8 +73,9 @@ async fn a_moved_attempt_keeps_its_mark_alive_after_the_outer_lock_is_released()
     assert_eq!(provider.charges(), 1);
 }
 
+#[rstest::rstest]
 #[tokio::test(start_paused = true)]
-async fn a_reopened_doubt_lasts_for_keep_doubt() {
+async fn a_reopened_doubt_lasts_for_keep_doubt(#[values(false, true)] is_other_function: bool) {
     #[once(key = "pay", global, skip(provider), recover = provider.find(), settle = "1s")]
     async fn pay_cents(provider: Arc<Provider>, cents: u32) -> Result<u32, PayError> {
         let _ = cents;
@@ -89,7 +90,17 @@ async fn a_reopened_doubt_lasts_for_keep_doubt() {
     let doubt = locks.doubt("pay").await.unwrap().unwrap();
     let missed = locks.recover(&doubt, async { Ok::<Option<u32>, LockError>(None) });
     assert!(matches!(missed.await, Ok(Recovery::NotDone)));
-    pay(900).await.unwrap_err();
+    if is_other_function {
+        let refund = locks
+            .lock("pay")
+            .idempotent(DAY)
+            .name("refund")
+            .at_most_once();
+        let refund = refund.recover(SECOND, || provider.find());
+        refund.run(provider.charge()).await.unwrap_err();
+    } else {
+        pay(900).await.unwrap_err();
+    }
 
     sleep(30 * DAY).await;
     assert!(locks.doubt("pay").await.unwrap().is_some());
