@@ -70,8 +70,8 @@ pub(super) struct CallRecord {
     finished: Option<Duration>,
     /// Whether the caller has stopped waiting for the call.
     is_abandoned: bool,
-    /// Whether the application has moved the call out of its calling function.
-    is_moved: bool,
+    /// When the application moved the call out of its calling function, if it did.
+    moved: Option<Duration>,
     /// Whether nothing else was running when a task made the call.
     is_alone: bool,
 }
@@ -235,7 +235,7 @@ impl Judge {
     fn employers(&self, call: Option<Call>) -> Vec<Call> {
         let next = |call: &Call| {
             let record = self.call(*call);
-            record.scope.caller.filter(|_| !record.is_moved)
+            record.scope.caller.filter(|_| record.moved.is_none())
         };
         std::iter::successors(call, next).collect()
     }

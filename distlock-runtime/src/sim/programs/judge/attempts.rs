@@ -242,13 +242,27 @@ impl Judge {
         if !self.attempts.all.iter().any(is_open) {
             self.broke_unless(
                 Promise::NoDoubtWithoutAttempt,
-                &[(
-                    Excuse::WronglyInDoubt,
-                    self.is_disturbed() || self.was_revoked(key),
-                )],
+                &[
+                    (
+                        Excuse::WronglyInDoubt,
+                        self.is_disturbed() || self.was_revoked(key),
+                    ),
+                    (Excuse::TicketUsedUp, self.may_have_late_mark(key)),
+                ],
                 format_args!("{call:?} finds `{key}` in doubt, but no attempt was interrupted"),
             );
         }
+    }
+
+    /// Returns whether a call has just been moved out of the function that held `key`, before it could
+    /// start. Its mark can then arrive after the release, and is cleared a moment later.
+    fn may_have_late_mark(&self, key: &str) -> bool {
+        self.calls.iter().any(|record| {
+            let is_recent = |moved: Duration| age() < moved + Duration::from_secs(1);
+            let marks_key = (record.keys.iter().zip(&record.function.levels))
+                .any(|(keys, level)| keys[0] == key && level.keep_mark().is_some());
+            marks_key && record.leases.is_empty() && record.moved.is_some_and(is_recent)
+        })
     }
 
     /// Returns the key and the attribute of each result that `call` saves.

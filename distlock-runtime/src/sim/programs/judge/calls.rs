@@ -38,7 +38,7 @@ impl Judge {
             leases: Vec::new(),
             finished: None,
             is_abandoned: false,
-            is_moved: false,
+            moved: None,
             is_alone: scope.is_retry && caller.is_none() && self.is_alone(),
         });
         call
@@ -50,7 +50,7 @@ impl Judge {
 
     pub(in crate::sim::programs) fn moved(&mut self, call: Call) {
         self.note(format_args!("{call:?} moves to a new task"));
-        self.calls[call.0].is_moved = true;
+        self.calls[call.0].moved = Some(age());
     }
 
     /// Checks the start of a function, and returns what its body needs. `leases` are those of the
@@ -187,7 +187,7 @@ impl Judge {
 
         if !is_own {
             // The function that a moved call has left can release their lock at any moment.
-            let is_moved = self.lineage(call).any(|it| self.call(it).is_moved);
+            let is_moved = self.lineage(call).any(|it| self.call(it).moved.is_some());
             // `max_hold` can also run out while the release is on its way to the store.
             let is_overdue = levels(record)
                 .any(|(level, it)| level.has("max_hold") && it.held_for() >= level.max_hold);
@@ -254,7 +254,7 @@ impl Judge {
         self.lineage(call).map(|it| self.call(it)).any(|record| {
             let mut keys = record.keys.iter().flatten();
             let is_dropped = record.is_abandoned && record.leases.is_empty();
-            record.is_moved
+            record.moved.is_some()
                 || is_dropped
                 || record.function.levels.iter().any(is_limited)
                 || keys.any(|key| self.was_revoked(key))

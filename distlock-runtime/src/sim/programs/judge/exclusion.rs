@@ -100,7 +100,8 @@ impl Judge {
             };
             self.broke(promise, format_args!("`{key}` has too many holders"));
         } else if conflict(&new, holding.iter().chain(&limiting)).is_some() {
-            let kept = |old: &&Holder| !old.has_lost_its_limit();
+            // A revoked lock can't be renewed, so it may expire early if its function starts late.
+            let kept = |old: &&Holder| !old.has_lost_its_limit() && !self.was_revoked(key);
             let is_lost = conflict(&new, holding.iter().chain(limiting.iter().filter(kept)));
             self.broke_unless(
                 Promise::RateLimit,

@@ -66,7 +66,7 @@ impl Judge {
         self.continue_attempts(&calls);
 
         // A moved call can share a lock with a caller that no longer waits for it.
-        if calls.iter().any(|call| self.call(*call).is_moved) {
+        if calls.iter().any(|call| self.call(*call).moved.is_some()) {
             return;
         }
         let leases = calls.iter().flat_map(|call| &self.call(*call).leases);

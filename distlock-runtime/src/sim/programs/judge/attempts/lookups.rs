@@ -40,7 +40,8 @@ impl Judge {
     }
 
     /// Checks that a call doesn't stall a limit while it waits for `settle`. One lookup under the
-    /// permit is needed if the mark has changed in the meantime, which takes a fault.
+    /// permit is needed if the mark has changed in the meantime, which takes a fault or its
+    /// expiry.
     fn check_permit_of_lookup(&mut self, call: Call, index: usize, leases: &[Lease]) {
         let record = self.call(call);
         let levels = &record.function.levels;
@@ -50,7 +51,12 @@ impl Judge {
         let is_permit = |it: &Lease| it.key() == keys[0] && it.key() != record.keys[index][0];
         let is_distinct = record.keys.iter().filter(|it| it[0] == keys[0]).count() == 1;
         let has_permit = last.has("permits") && is_distinct && leases.last().is_some_and(is_permit);
-        if has_permit && is_first_gate && !self.is_disturbed() {
+        let may_have_expired = self.attempts.all.iter().any(|it| {
+            let end = it.last_active + at_least(it.level.keep_mark().unwrap_or_default());
+            it.key == record.keys[index][0] && !it.is_replaced && age() >= end
+        });
+
+        if has_permit && is_first_gate && !may_have_expired && !self.is_disturbed() {
             let how = format_args!("{call:?} holds a permit while it recovers");
             self.broke(Promise::NoPermitForRecovery, how);
         }
