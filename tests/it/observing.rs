@@ -19,6 +19,7 @@ mod metered;
 mod job_alerts;
 #[cfg(feature = "metrics")]
 mod job_model;
+pub(crate) mod panics;
 mod slow;
 #[cfg(feature = "metrics")]
 mod versions;

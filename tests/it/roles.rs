@@ -39,6 +39,11 @@ const ROLES: &[(&str, Role)] = &[
     ),
     #[cfg(feature = "loggers")]
     ("observing: serve", crate::observing::service::serve),
+    #[cfg(feature = "redis")]
+    (
+        "observing: wait with a broken logger",
+        crate::observing::panics::wait_with_a_broken_logger,
+    ),
     #[cfg(feature = "postgres")]
     ("postgres: pay orders", postgres::payments::pay_orders),
     #[cfg(feature = "postgres")]

@@ -6,6 +6,8 @@
 pub(crate) mod text;
 pub(crate) mod log_once;
 pub(crate) mod gauge;
+pub(crate) mod turns;
+pub(crate) mod unpolled;
 pub(crate) mod task;
 pub(crate) mod clock;
 pub(crate) mod erased;

@@ -9,6 +9,7 @@ mod park;
 
 use std::collections::VecDeque;
 use std::mem::ManuallyDrop;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
@@ -27,6 +28,9 @@ use crate::base::sync::Mutex;
 
 /// The name of the thread that renews the leases.
 pub(crate) const WATCHDOG: &str = "distlock-watchdog";
+
+/// The pause before a task restarts after a panic, in case it panics every time.
+const RESTART_PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns whether the current thread is a watchdog thread.
 pub(crate) fn is_watchdog() -> bool {
@@ -66,6 +70,21 @@ pub(crate) fn spawn_with_output<T: Send + 'static>(
     let (sender, output) = oneshot::channel();
     runtime.spawn(boxed(boxed(work).map(|output| _ = sender.send(output))));
     output
+}
+
+/// Runs `work`, and returns `true` after a short pause if it panics.
+///
+/// Background tasks call the application's logger and wakers, either of which may panic. A task that
+/// must keep running therefore restarts its work with `while panics(work()).await {}`.
+pub(crate) fn panics<'a>(work: impl Future<Output = ()> + Send + 'a) -> BoxFuture<'a, bool> {
+    async fn run(work: BoxFuture<'_, ()>) -> bool {
+        let has_panicked = AssertUnwindSafe(work).catch_unwind().await.is_err();
+        if has_panicked {
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
+        has_panicked
+    }
+    boxed(run(boxed(work)))
 }
 
 /// Runs `job` on Tokio's blocking thread pool. If that is impossible, `job` is dropped.

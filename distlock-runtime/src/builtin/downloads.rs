@@ -4,23 +4,23 @@
 //! The reply to an acquisition never contains a long result. It only reports that one exists, and a
 //! second request downloads it.
 //!
-//! The limit is a FIFO semaphore with one permit per byte. A future that is no longer polled could
-//! hold its permits forever, so a waiting read checks for progress after each timeout:
+//! The limit is a FIFO semaphore with one permit per byte. A waiting read checks on the others:
 //!
-//! - If another read has completed, it keeps waiting.
-//! - If other reads have only failed, the store is probably down, so the waiting read fails too.
-//! - If nothing has happened, stalled futures hold the permits. The waiting read replaces the
-//!   semaphore, and all waiting reads queue again.
+//! - If one was woken a while ago and hasn't been polled since, it could keep its permits forever.
+//!   The waiting read replaces the semaphore, and all waiting reads queue again.
+//! - If other reads have only failed for a whole timeout, the store is probably down, so the waiting
+//!   read fails too.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
 
 use super::Result;
 use crate::base::sync::Mutex;
+use crate::base::unpolled::Unpolled;
 use crate::store::StoreError;
 
 /// The maximum number of bytes in flight. A result larger than this acquires all the permits.
@@ -30,27 +30,35 @@ const MAX_BYTES: u32 = 1 << 20;
 /// out first.
 const MARGIN: Duration = Duration::from_millis(100);
 
+/// How long a read may be ready without being polled, before the others stop waiting for it.
+const MAX_UNPOLLED: Duration = Duration::from_millis(100);
+
 /// The limiter for reads of long results.
+#[derive(Default)]
 pub(crate) struct Downloads(Mutex<Budget>);
 
-/// The semaphore, and the counters by which waiting reads detect progress.
-#[derive(Clone)]
+/// The current queue, and the counters by which waiting reads detect an outage.
+#[derive(Clone, Default)]
 struct Budget {
-    bytes: Arc<Semaphore>,
+    queue: Arc<Queue>,
     completed: u64,
     failed: u64,
     /// The timeout of the last read that was admitted.
     timeout: Duration,
 }
 
-impl Default for Downloads {
-    fn default() -> Downloads {
-        Downloads(Mutex::new(Budget {
-            bytes: all_bytes(),
-            completed: 0,
-            failed: 0,
-            timeout: Duration::ZERO,
-        }))
+struct Queue {
+    bytes: Semaphore,
+    /// Watches the reads that hold or wait for permits.
+    unpolled: Unpolled,
+}
+
+impl Default for Queue {
+    fn default() -> Queue {
+        Queue {
+            bytes: Semaphore::new(MAX_BYTES as usize),
+            unpolled: Unpolled::default(),
+        }
     }
 }
 
@@ -63,20 +71,18 @@ impl Downloads {
         time: Duration,
         read: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let _permit = loop {
-            if let Some(permit) = self
-                .admit(
-                    u32::try_from(bytes).unwrap_or(MAX_BYTES).min(MAX_BYTES),
-                    time,
-                )
-                .await?
-            {
-                break permit;
+        let bytes = u32::try_from(bytes).unwrap_or(MAX_BYTES).min(MAX_BYTES);
+        let mut read = pin!(read);
+
+        let answer = loop {
+            let queue = self.0.lock().queue.clone();
+            let admitting = pin!(self.admit(&queue, bytes, time));
+            if let Some(_permit) = queue.unpolled.watch(admitting).await? {
+                self.0.lock().timeout = time;
+                break queue.unpolled.watch(read.as_mut()).await;
             }
         };
 
-        self.0.lock().timeout = time;
-        let answer = read.await;
         if answer.is_ok() {
             self.0.lock().completed += 1;
         } else {
@@ -87,47 +93,57 @@ impl Downloads {
         answer.map_err(StoreError::nothing_done)
     }
 
-    /// Waits for `bytes` permits, as long as other reads keep completing. Returns `None` if the
-    /// semaphore was replaced, in which case the caller has to queue again.
-    async fn admit(&self, bytes: u32, time: Duration) -> Result<Option<OwnedSemaphorePermit>> {
-        let queue = self.0.lock().bytes.clone();
-        let mut turn = pin!(queue.clone().acquire_many_owned(bytes));
+    /// Waits for `bytes` permits, unless the other reads are failing. Returns `None` if `queue` was
+    /// replaced, in which case the caller has to queue again.
+    async fn admit<'a>(
+        &self,
+        queue: &'a Arc<Queue>,
+        bytes: u32,
+        time: Duration,
+    ) -> Result<Option<SemaphorePermit<'a>>> {
+        let mut turn = pin!(queue.bytes.acquire_many(bytes));
         loop {
             let before = self.0.lock().clone();
-            if let Ok(permit) = timeout(time.max(before.timeout) + MARGIN, turn.as_mut()).await {
-                return Ok(permit.ok());
+            let until = Instant::now() + time.max(before.timeout) + MARGIN;
+
+            while Instant::now() < until {
+                let next_check = until.min(Instant::now() + MAX_UNPOLLED);
+                if let Ok(permit) = timeout_at(next_check, turn.as_mut()).await {
+                    return Ok(permit.ok());
+                }
+                if queue.unpolled.longest() >= MAX_UNPOLLED {
+                    self.replace(queue);
+                    return Ok(None);
+                }
             }
 
-            let mut budget = self.0.lock();
-            // Keep waiting if another read has completed. Also continue if another queued read has
-            // closed the semaphore, because the next iteration then returns `None`.
-            if budget.completed > before.completed || queue.is_closed() {
-                continue;
-            }
-            if budget.failed > before.failed {
+            let budget = self.0.lock();
+            if budget.completed == before.completed && budget.failed > before.failed {
                 return Err(StoreError::transient(
                     "failed to read the saved result because the read is queued behind other \
                      reads that are failing",
                 ));
             }
-
-            // No read completed or failed, so the permits must be held by futures that aren't being
-            // polled. Replace the semaphore.
-            budget.bytes = all_bytes();
-            queue.close();
         }
     }
-}
 
-fn all_bytes() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(MAX_BYTES as usize))
+    fn replace(&self, stuck: &Arc<Queue>) {
+        let mut budget = self.0.lock();
+        if Arc::ptr_eq(&budget.queue, stuck) {
+            budget.queue = Arc::default();
+        }
+
+        // Closing the semaphore wakes other tasks, so unlock the mutex first.
+        drop(budget);
+        stuck.bytes.close();
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
     use futures_util::future::try_join_all;
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
 
@@ -160,7 +176,7 @@ mod tests {
         for _ in 0..2 {
             read(&downloads, 1 << 20).await.unwrap();
         }
-        assert_eq!(begin.elapsed(), 5 * SECOND + MARGIN);
+        assert_eq!(begin.elapsed(), 3 * SECOND + MAX_UNPOLLED);
     }
 
     #[tokio::test(start_paused = true)]

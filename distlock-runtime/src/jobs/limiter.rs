@@ -244,14 +244,17 @@ impl StepLimiter {
         let runtime = self.locks.engine.watchdog.ensure_running()?;
         if !std::mem::replace(&mut self.steps.lock().has_expiry_task, true) {
             // Use the watchdog's runtime, so that the task doesn't depend on any one job's runtime.
-            task::spawn_on(runtime, self.clone().expire_permits());
+            let limiter = self.clone();
+            task::spawn_on(runtime, async move {
+                while task::panics(limiter.expire_permits()).await {}
+            });
         }
         Ok(())
     }
 
     /// Expires old permits so that they stop counting against the limit. Runs until no step is
     /// waiting.
-    async fn expire_permits(self: Arc<Self>) {
+    async fn expire_permits(self: &Arc<Self>) {
         let mut is_needed = true;
         while is_needed {
             let max_age = self.steps.lock().limit.max_step_time();

@@ -27,6 +27,7 @@ use crate::base::clock::{self, Time};
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::base::task;
+use crate::base::turns::Turns;
 use crate::call::Purpose;
 use crate::types::reserved::TRIGGERS_KEY;
 use crate::{LockError, LockManager, events};
@@ -37,6 +38,10 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 /// The poll interval in tests that use virtual time. It is long because a test might skip ahead by
 /// a year. An announcement on the test's thread causes an immediate poll.
 const VIRTUAL_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// How long an announcement waits for another one's write. Writing concurrently is safe, but the writes
+/// then make each other retry.
+const MAX_TURN: Duration = Duration::from_secs(1);
 
 thread_local! {
     /// Notified after each announcement on this thread.
@@ -53,7 +58,7 @@ pub(super) struct Announcements {
     /// The announcements that have yet to be written, keyed by a random ID.
     unwritten: Mutex<BTreeMap<u64, Announcement>>,
     /// Held while writing the list. The next writer sends all pending entries in one batch.
-    writer: tokio::sync::Mutex<()>,
+    writer: Turns,
 }
 
 /// One job's subscription to its announcements.
@@ -73,7 +78,7 @@ impl Announcements {
             jobs: Mutex::default(),
             watcher: OnceLock::new(),
             unwritten: Mutex::default(),
-            writer: tokio::sync::Mutex::default(),
+            writer: Turns::default(),
         })
     }
 
@@ -86,8 +91,9 @@ impl Announcements {
         // written.
         let _entry = Unwritten(self, number);
 
-        // While we wait for this lock, its holder may write our entry as part of its own batch.
-        let _writer = self.writer.lock().await;
+        // While we wait for our turn, another caller may write our entry as part of its own batch.
+        let timer = self.locks.engine.watchdog.ensure_running()?;
+        let _turn = self.writer.take(MAX_TURN, timer).await;
         if !self.unwritten.lock().contains_key(&number) {
             return Ok(());
         }
@@ -150,10 +156,10 @@ impl Subscription {
         // Use the watchdog's runtime, so that the task doesn't depend on any one job's runtime.
         self.announcements.watcher.get_or_init(|| {
             let announcements = Arc::downgrade(&self.announcements);
-            task::spawn_on(
-                runtime,
-                watch(announcements, locks.clone(), record, interval),
-            );
+            let locks = locks.clone();
+            task::spawn_on(runtime, async move {
+                while task::panics(watch(&announcements, &locks, &record, interval)).await {}
+            });
         });
         Ok(())
     }
@@ -176,9 +182,9 @@ impl Drop for Subscription {
 
 /// Polls the list until the lock manager has no more jobs, or shuts down.
 async fn watch(
-    announcements: Weak<Announcements>,
-    locks: LockManager,
-    record: SharedValue<List>,
+    announcements: &Weak<Announcements>,
+    locks: &LockManager,
+    record: &SharedValue<List>,
     interval: Duration,
 ) {
     let announced = ANNOUNCED.with(Arc::clone);
@@ -189,7 +195,7 @@ async fn watch(
             // Call `notified` before the read, so that an announcement during the read isn't
             // missed.
             let (sent, is_announced) = (Time::now(), announced.notified());
-            match (read_and_tidy(&record).await, announcements.upgrade()) {
+            match (read_and_tidy(record).await, announcements.upgrade()) {
                 (Ok(list), Some(announcements)) => {
                     announcements.wake(earlier.as_ref(), &list);
                     (earlier, is_refused) = (Some(list), false);

@@ -9,16 +9,19 @@ use super::renewals::Renewals;
 use super::shared::Shared;
 use crate::LostReason;
 use crate::base::task;
-use crate::store::Store;
+use crate::store::{Lost, Store};
 
-/// Starts any work that is due, and then sleeps until there is more. Returns once the lock manager
-/// has been dropped and all cleanups have finished.
+/// Returns once the lock manager has been dropped and all cleanups have finished.
 pub(super) async fn work(shared: Arc<Shared>) {
     task::spawn(run_in_background(
         shared.store.clone(),
         Arc::downgrade(&shared),
     ));
+    while task::panics(start_due_work(&shared)).await {}
+}
 
+/// Starts any work that is due, and then sleeps until there is more.
+async fn start_due_work(shared: &Arc<Shared>) {
     while let Some((work, wakes_at)) = shared.take_due() {
         for (lease, reason) in work.losses {
             // The application's wakers and subscribers may panic. Use a task, so that a panic
@@ -26,8 +29,8 @@ pub(super) async fn work(shared: Arc<Shared>) {
             task::spawn(async move { lease.lose(reason, 0) });
         }
 
-        Renewals::send(&shared, work.renewals, work.now);
-        CleanupTask::spawn(&shared, work.cleanups);
+        Renewals::send(shared, work.renewals, work.now);
+        CleanupTask::spawn(shared, work.cleanups);
 
         // `wake` interrupts this sleep. It is capped at one day, because Tokio's timers can't
         // handle arbitrarily long durations (see `MAX_TIMER`).
@@ -43,5 +46,6 @@ async fn run_in_background(store: Arc<dyn Store>, shared: Weak<Shared>) {
             shared.lose(token, LostReason::Gone);
         }
     };
-    store.run_in_background(Arc::new(lost)).await;
+    let lost: Lost = Arc::new(lost);
+    while task::panics(store.run_in_background(lost.clone())).await {}
 }

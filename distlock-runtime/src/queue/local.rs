@@ -54,6 +54,7 @@ use super::StoreWait;
 use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
+use crate::base::turns::Turns;
 use crate::lease::{Lease, Parked, RenewalState, WeakLease};
 use crate::store::{LockMode, Refusal, StoreError};
 use crate::types::key::Key;
@@ -98,7 +99,7 @@ pub(crate) struct LocalQueue {
     /// caller first waits for a result. Unlike a `watch` channel, it wakes them in a fixed order.
     result: OnceLock<Box<(Mutex<Arc<str>>, Notify)>>,
     /// Held by the caller that polls the store for a result.
-    pub(crate) result_poller: tokio::sync::Mutex<()>,
+    pub(crate) result_poller: Turns,
     /// The number of [`LocalWaiter`]s.
     waiting: AtomicUsize,
     /// The [`Time`] by which the caller at the front will next act, in nanoseconds. This is
@@ -192,7 +193,7 @@ impl LocalQueue {
             front: Arc::new(Semaphore::new(PERMITS as usize)),
             hand_over: Mutex::default(),
             result: OnceLock::new(),
-            result_poller: tokio::sync::Mutex::default(),
+            result_poller: Turns::default(),
             waiting: AtomicUsize::new(0),
             due: AtomicU64::new(u64::MAX),
             held: Mutex::default(),

@@ -4,6 +4,7 @@
 //! cancelled, the next local caller can continue polling the same future, so the process doesn't
 //! lose its position relative to other processes.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -31,6 +32,8 @@ const NOT_ADMITTED: u64 = 0;
 pub(crate) struct StoreWait {
     /// The future that waits for the lock, or `None` once there is nothing to release.
     waiting: Option<Boxed<'static, Waited>>,
+    /// Whether a poll of `waiting` has begun but not returned, which means that it has panicked.
+    has_panicked: bool,
     acquisition: Acquisition,
     /// The [`Time`] at which the last request was sent, in nanoseconds. If the lock is granted, its
     /// lease is measured from this time.
@@ -56,6 +59,7 @@ impl StoreWait {
 
         StoreWait {
             waiting: Some(waiting),
+            has_panicked: false,
             acquisition,
             asked,
             watchdog,
@@ -69,7 +73,14 @@ impl StoreWait {
     /// Dropping the future doesn't give up the place in the queue. Call this method again to resume
     /// waiting.
     pub(crate) async fn answer(&mut self) -> Waited {
-        self.waiting.as_mut()?.await
+        let waiting = self.waiting.as_mut()?;
+        poll_fn(|cx| {
+            self.has_panicked = true;
+            let polled = waiting.as_mut().poll(cx);
+            self.has_panicked = false;
+            polled
+        })
+        .await
     }
 
     /// Returns whether `request` is for the same kind of lock, in which case its call can take over
@@ -106,8 +117,11 @@ impl StoreWait {
 
     /// Tells the watchdog to release the place unless another local caller takes it over in time.
     /// The release also covers any lock that an in-flight request has acquired. Returns `None` if
-    /// the watchdog's schedule is full.
+    /// the watchdog's schedule is full, or if the future has panicked and can't be polled again.
     pub(super) fn park(&self) -> Option<Parked> {
+        if self.has_panicked {
+            return None;
+        }
         self.watchdog.park(&self.acquisition)
     }
 }

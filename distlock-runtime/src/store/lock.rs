@@ -179,11 +179,16 @@ impl<'a> Lock<'a> {
     /// until its next attempt, capped at one second. It is zero if the caller needs no reservation
     /// or will join the queue.
     pub(crate) fn reserved_pause(&self) -> Duration {
-        self.next_try
-            .unwrap_or_default()
-            .min(Duration::from_secs(1))
+        self.next_try.unwrap_or_default().min(MAX_RESERVATION)
     }
 }
+
+/// The longest pause for which a lock is reserved.
+pub(crate) const MAX_RESERVATION: Duration = Duration::from_secs(1);
+
+/// How long a reservation lasts beyond the caller's pause, so that the retry has time to arrive. A
+/// cooldown as long as the pause follows. `reservation.lua` and `schema.sql` repeat this number.
+pub(crate) const RESERVATION_SLACK: Duration = Duration::from_millis(250);
 
 /// The mode of a lock as a store sees it: exclusive, shared by readers, or limited by permits.
 ///

@@ -116,7 +116,7 @@ pub use self::error::StoreError;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::holder_kind::HolderKind;
 pub use self::lock::{Lock, LockMode, Save};
-pub(crate) use self::lock::{WILL_QUEUE, result_tail};
+pub(crate) use self::lock::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE, result_tail};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::marks::{CLEARED_END, is_cleared_mark};
 pub(crate) use self::marks::{CLEARED_MARK, MARK_SUFFIX, MarkChange, is_listed};
@@ -272,6 +272,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// The future runs on the lock manager's runtime for as long as the lock manager exists. If the
     /// store learns that a lock was lost, it should call `lost` with the lock's token. Otherwise,
     /// distlock detects the loss at the next renewal.
+    ///
+    /// If the future panics, distlock calls this method again.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
         boxed(pending())
     }

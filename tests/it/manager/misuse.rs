@@ -392,6 +392,8 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
     let parent = LockManager::in_memory();
     parent.install().unwrap();
     work().unwrap();
+    let held = futures_util::FutureExt::now_or_never(parent.lock("held").acquire());
+    let _held = held.unwrap().unwrap();
     // SAFETY: the child uses only what it creates itself, plus the allocator, which glibc keeps
     // usable after a fork.
     if unsafe { fork() } != 0 {
@@ -399,6 +401,8 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
         return;
     }
     let before = work().is_ok();
+    let shutdown = futures_util::FutureExt::now_or_never(parent.shutdown(Duration::MAX));
+    assert!(shutdown.is_some(), "the child waits for its parent's lock");
     let installs = [(); 2].map(|()| LockManager::in_memory().install().is_ok());
     emit("child", format!("{before} {installs:?} {}", work().is_ok()));
     std::process::exit(0);
@@ -406,7 +410,7 @@ pub(crate) fn fork_and_install(_arguments: &[&str]) {
 
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 #[tokio::test]
-async fn a_forked_child_can_install_its_own_manager_once() {
+async fn a_forked_child_can_shut_down_its_parents_manager_and_install_its_own_once() {
     assert_eq!(
         Child::spawn("misuse: fork", &[""])
             .await

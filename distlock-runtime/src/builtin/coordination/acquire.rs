@@ -4,17 +4,12 @@
 //! acquired are released again. A saved result takes precedence over refusals and errors. If there
 //! is no saved result, the caller receives the first refusal or error, in the order of the keys.
 
-use std::time::Duration;
-
 use super::attempt::OnRefusal;
 use super::registry::CallerState;
 use super::{CoordinatedStore, Entry, Service};
 use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
-use crate::store::{Acquired, Grant, Lock, Refusal, StoreError};
-
-/// How long a reservation lasts beyond the retry delay, so that the retry has time to arrive.
-const REQUEST_TIME: Duration = Duration::from_millis(500);
+use crate::store::{Acquired, Grant, Lock, RESERVATION_SLACK, Refusal, StoreError};
 
 impl<S: Service> CoordinatedStore<S> {
     /// Implements `Store::acquire`. A refusal or error also reports whether a node might remain on
@@ -148,6 +143,6 @@ fn on_refusal(lock: &Lock<'_>) -> OnRefusal {
     if pause.is_zero() {
         return OnRefusal::Leave;
     }
-    let ttl = pause + REQUEST_TIME;
+    let ttl = pause + RESERVATION_SLACK;
     OnRefusal::Reserve(Entry::waiting(lock, ttl, ttl))
 }

@@ -18,7 +18,7 @@
 //! revision has been seen, step 1 increments a counter that is stored next to the base, and the
 //! counter's value becomes the token.
 
-use tokio::time::timeout;
+use tokio::runtime::Handle;
 
 use super::attempt::{MAX_ROUNDS, lost_races};
 use super::held::OnRevoked;
@@ -126,10 +126,10 @@ impl<S: Service> CoordinatedStore<S> {
             }
 
             if new.last.is_some() && turn.is_none() {
-                // We lost a race for the counter, which must be written for every token. Lock the
-                // mutex so that this store's callers take turns instead of racing again. If that
-                // times out, continue without the mutex, because its holder may be stalled.
-                turn = timeout(lock.timeout, self.counter.lock()).await.ok();
+                // We lost a race for the counter, which must be written for every token. Let this
+                // store's callers take turns instead of racing again.
+                let (length, runtime) = (lock.timeout / 4, Handle::current());
+                turn = Some(self.counter.take(length, &runtime).await);
             }
         }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join3, try_join_all};
-use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use super::Service;
@@ -18,6 +17,7 @@ use crate::FencingToken;
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all};
 use crate::base::gauge::Gauge;
+use crate::base::turns::Turns;
 
 use crate::builtin::Result;
 use crate::store::{
@@ -48,7 +48,7 @@ pub(crate) struct CoordinatedStore<S> {
     pub(super) waiters: Gauge,
     /// Makes local callers take turns at the fencing token counter. Otherwise, they would make each
     /// other's compare-and-swap fail.
-    pub(super) counter: Mutex<()>,
+    pub(super) counter: Turns,
 }
 
 impl<S: Service> CoordinatedStore<S> {
@@ -60,7 +60,7 @@ impl<S: Service> CoordinatedStore<S> {
             registry: Registry::default(),
             observations: Observations::default(),
             waiters: Gauge::default(),
-            counter: Mutex::default(),
+            counter: Turns::default(),
         }
     }
 

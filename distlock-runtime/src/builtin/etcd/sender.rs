@@ -38,6 +38,7 @@ use super::messages::{Op, Txn, TxnAnswer};
 use super::{Client, Etcd};
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, join_all};
+use crate::base::task;
 use crate::builtin::Result;
 use crate::store::{Cause, StoreError};
 
@@ -185,6 +186,10 @@ impl Client {
         self: Arc<Self>,
         mut requests: mpsc::UnboundedReceiver<Queued<TxnPart>>,
     ) {
+        while task::panics(self.send_batches(&mut requests)).await {}
+    }
+
+    async fn send_batches(&self, requests: &mut mpsc::UnboundedReceiver<Queued<TxnPart>>) {
         let mut queue = Queue::new();
         let mut in_flight = FuturesUnordered::new();
         // The scope of each request in flight, paired with the ID of its batch.

@@ -52,6 +52,7 @@ use super::sql::{self, Compose, Request};
 use crate::base::clock::Time;
 use crate::base::erased::{boxed, sort_by};
 use crate::base::sync::Mutex;
+use crate::base::task;
 use crate::builtin::Result;
 use crate::store::StoreError;
 
@@ -170,6 +171,10 @@ impl Batcher {
 impl Worker {
     /// Forms and dispatches batches until the [`Batcher`] is dropped.
     async fn run(self: Arc<Self>, mut queue: mpsc::UnboundedReceiver<Queued>) {
+        while task::panics(self.dispatch(&mut queue)).await {}
+    }
+
+    async fn dispatch(self: &Arc<Self>, queue: &mut mpsc::UnboundedReceiver<Queued>) {
         let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize));
         while let Ok(slot) = slots.clone().acquire_owned().await {
             let mut batch = Vec::new();

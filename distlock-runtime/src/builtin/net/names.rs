@@ -38,6 +38,7 @@ use tracing::{debug, info, warn};
 use super::dial::{first_of, handshake, may_be_several_servers, resolve};
 use crate::base::erased::{boxed, sort_by_key};
 use crate::base::sync::{Mutex, when};
+use crate::base::task;
 use crate::builtin::Result;
 use crate::store::{Boxed, Cause, StoreError};
 
@@ -237,7 +238,7 @@ impl Names {
         let (peers, several) = (self.peers.clone(), self.has_several_servers.clone());
         let rounds = boxed(async move {
             while timeout(PERIOD, &mut dropped).await.is_err() {
-                check_all(&peers, &several).await;
+                task::panics(check_all(&peers, &several)).await;
             }
         });
         let watch = move || match runtime::Builder::new_current_thread().enable_all().build() {

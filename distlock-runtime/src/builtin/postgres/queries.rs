@@ -53,10 +53,10 @@ pub(crate) struct Query {
     /// The query's slot among a connection's prepared statements. A query without a slot is planned
     /// each time it runs, so that the plan adapts to the size of the tables.
     pub(crate) index: Option<usize>,
-    pub(crate) text: String,
+    pub(crate) text: Arc<str>,
     /// An equivalent of `text` that is slower to run but faster to plan. We use it behind a pooler,
     /// where the server has to plan every request.
-    pub(crate) pooler_text: Option<String>,
+    pub(crate) pooler_text: Option<Arc<str>>,
     pub(crate) types: &'static [Type],
     /// The form of this query for a batch. It returns one row for each member, with its
     /// `ordinality`.
@@ -70,7 +70,7 @@ impl Query {
     pub(crate) fn new(sql: &str, schema: &str, types: &'static [Type]) -> Query {
         Query {
             index: None,
-            text: expand_sql(sql, schema),
+            text: expand_sql(sql, schema).into(),
             pooler_text: None,
             types,
             batched: None,
@@ -151,6 +151,8 @@ pub(crate) struct Queries {
     pub(crate) release_unmarking: Query,
     /// Releases one reader or permit without a result.
     pub(crate) release_share: Query,
+    /// Releases a suspended lock, whether it is revoked or not, and waits for the flush.
+    pub(crate) release_suspended: Query,
     pub(crate) release_several: Query,
     /// Issues a new fencing token to the holder of an exclusive lock.
     pub(crate) fence: Query,
@@ -213,6 +215,10 @@ impl Queries {
             release_share: builder.release(
                 include_str!("sql/release_share.sql"),
                 include_str!("sql/batch_release_shares.sql"),
+            ),
+            release_suspended: unprepared(
+                include_str!("sql/release_suspended.sql"),
+                &[TEXT, TEXT, TEXT, NUMBER, FLAG],
             ),
             release_several: builder.release_several(),
             fence: builder.fence(),
@@ -311,7 +317,7 @@ impl Builder<'_> {
         let call = with_release(call, &ReleaseArguments::PARAMETERS);
         let sql = include_str!("sql/release_plain.sql");
         Query {
-            pooler_text: Some(expand_sql(&call, self.schema)),
+            pooler_text: Some(expand_sql(&call, self.schema).into()),
             ..self.release(sql, include_str!("sql/batch_release.sql"))
         }
     }

@@ -1,12 +1,13 @@
 //! Implements [`Store`] for PostgreSQL.
 //!
-//! The longer operations are in submodules. `acquire` and `queue` acquire locks, `held` renews and
-//! releases them, `results` handles saved results, and `operator` handles status and revocation.
+//! The longer operations are in submodules. `acquire` and `queue` acquire locks, `held` and
+//! `renewals` renew and release them, `results` handles saved results, and `operator` handles status and revocation.
 //! They send their queries through `requests`.
 
 mod acquire;
 mod queue;
 mod held;
+mod renewals;
 mod results;
 mod operator;
 mod requests;
@@ -71,7 +72,10 @@ impl Store for PostgresStore {
 
     fn migrate(&self) -> Reply<'_, ()> {
         boxed(async {
-            migrate(&self.pools, &self.schema).await?;
+            let (pools, schema) = (self.pools.clone(), self.schema.clone());
+            let migrating = boxed(async move { migrate(&pools, &schema).await });
+            self.pools.in_task(migrating).await?;
+
             boxed(index::add(&self.pools, &self.schema)).await;
             self.checks.run(&self.pools, &self.schema).await
         })
@@ -79,7 +83,10 @@ impl Store for PostgresStore {
 
     fn connect(&self) -> Reply<'_, ()> {
         boxed(async {
-            self.pools.get(Purpose::Other).await?;
+            let pools = self.pools.clone();
+            let connecting = boxed(async move { pools.get(Purpose::Other).await.map(drop) });
+            self.pools.in_task(connecting).await?;
+
             // Only the watchdog runs the checks and starts the cleaning.
             if task::is_watchdog() {
                 self.checks.run(&self.pools, &self.schema).await?;

@@ -41,12 +41,9 @@ use crate::FencingToken;
 use crate::base::clock::{Time, from_unix_millis};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::store::{
-    Acquired, Grant, Holder, HolderKind, Lock, LockMode, LockStatus, Refusal, Renewed, Replacement,
-    Save, SavedResult, StoreError, Waiter, key_is_busy,
+    Acquired, Grant, Holder, HolderKind, Lock, LockMode, LockStatus, RESERVATION_SLACK, Refusal,
+    Renewed, Replacement, Save, SavedResult, StoreError, Waiter, key_is_busy,
 };
-
-/// Extra time that is added to a reservation, in case the retry arrives late.
-const RETRY_SLACK: Duration = Duration::from_millis(250);
 
 /// The token of the cooldown entry, which stays in the queue longer than its reservation. Nobody
 /// can reserve the key while this entry exists, so the callers that the reservation blocked can
@@ -488,8 +485,8 @@ impl Record {
             .any(|holder| holder.mode.is_shared() && !holder.mode.is_like(lock.mode));
         if is_shared && is_unreserved && !pause.is_zero() {
             for (token, time) in [
-                ("reservation", pause + RETRY_SLACK),
-                (COOLDOWN, 2 * pause + RETRY_SLACK),
+                ("reservation", pause + RESERVATION_SLACK),
+                (COOLDOWN, 2 * pause + RESERVATION_SLACK),
             ] {
                 let entry = Lock {
                     token,

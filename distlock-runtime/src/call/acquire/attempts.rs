@@ -14,16 +14,10 @@ use crate::call::engine::RETRY_PAUSE;
 use crate::lease::Lease;
 use crate::queue::{LocalQueue, MAX_SILENCE};
 use crate::request::Acquisition;
-use crate::store::WILL_QUEUE;
+use crate::store::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE};
 
 /// The maximum pause between two attempts of a call with `wait`.
 pub(super) const MAX_PAUSE: Duration = Duration::from_millis(300);
-
-/// How long a polling call asks the store to reserve the lock. This covers a pause and its jitter.
-const MAX_RESERVATION: Duration = Duration::from_secs(1);
-
-/// How long a reservation and its cooldown last beyond twice the pause that the call asked for.
-const RESERVATION_SLACK: Duration = Duration::from_millis(250);
 
 /// The minimum timeout for a first attempt after an idle period, even if the call's `wait` is
 /// shorter. The store's client may have to log in again or rediscover the nodes.

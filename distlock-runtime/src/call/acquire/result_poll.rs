@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 
+use super::acquiring::stretched;
 use super::claim::NoLock;
 use crate::LockError;
 use crate::admission::Lane;
@@ -42,8 +43,7 @@ pub(super) async fn result_for_queue(
 
     let published = pin!(async { NoLock::Done(queue.next_result().await) });
     let polled = pin!(async {
-        let _alone = queue.result_poller.lock().await;
-        let found = boxed(poll_for_result(engine, request)).await;
+        let found = boxed(poll_in_turns(engine, request, queue)).await;
         if let NoLock::Done(result) = &found {
             queue.publish(result.clone());
         }
@@ -53,23 +53,49 @@ pub(super) async fn result_for_queue(
     select(published, polled).await.factor_first().0
 }
 
-/// Polls until there is a saved result, or until a shutdown rejects the caller.
-pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
-    let _counted = engine.result_pollers.count();
-    let mut pause = FIRST_POLL;
-    loop {
-        if let Err(error) = engine.pause(pause).await {
-            return error.into();
-        }
+/// Polls on behalf of the callers in `queue`, whenever it is this caller's turn.
+async fn poll_in_turns(engine: &Engine, request: &Request, queue: &LocalQueue) -> NoLock {
+    let timer = match engine.watchdog.ensure_running() {
+        Ok(timer) => timer,
+        Err(error) => return error.into(),
+    };
 
-        if let Err(no_lock) = look_for_result(engine, request, Lane::Backlog).await {
+    loop {
+        let length = stretched(POLL_INTERVAL, queue.waiting());
+        let turn = queue.result_poller.take(length, timer).await;
+        let continues = |pause| turn.extend(pause + POLL_INTERVAL);
+        if let Err(no_lock) = poll_while(engine, request, &continues).await {
             return no_lock;
         }
+    }
+}
+
+/// Polls until there is a saved result, or until a shutdown rejects the caller.
+pub(super) async fn poll_for_result(engine: &Engine, request: &Request) -> NoLock {
+    loop {
+        if let Err(no_lock) = poll_while(engine, request, &|_| true).await {
+            return no_lock;
+        }
+    }
+}
+
+/// Like [`poll_for_result`], but also stops if `continues` rejects the next pause.
+async fn poll_while(
+    engine: &Engine,
+    request: &Request,
+    continues: &(dyn Fn(Duration) -> bool + Sync),
+) -> Result<(), NoLock> {
+    let _counted = engine.result_pollers.count();
+    let mut pause = FIRST_POLL;
+    while continues(pause) {
+        engine.pause(pause).await?;
+        look_for_result(engine, request, Lane::Backlog).await?;
 
         // The pause grows with the number of pollers, so that their total load stays bounded.
         let pollers = u32::try_from(engine.result_pollers.get()).unwrap_or(u32::MAX);
         pause = POLL_INTERVAL.max((SPACING * pollers).mul_f64(0.5 + fastrand::f64()));
     }
+    Ok(())
 }
 
 /// Looks up the saved result once, and returns it as [`NoLock::Done`].

@@ -112,6 +112,12 @@ impl Engine {
     /// Shuts down, following the steps in the module documentation. Holders have up to `deadline`
     /// to finish.
     pub(crate) async fn shutdown(&self, deadline: Duration) {
+        // In a forked child, the locks and connections belong to the parent, and there is no watchdog
+        // whose timer could end the waits below.
+        if self.watchdog.ensure_not_forked().is_err() {
+            return self.shutdown.reach(Stage::Closed);
+        }
+
         self.shutdown.reach(Stage::Closing);
         self.watchdog.begin_shutdown();
         self.shutdown.changed.notify_waiters();
@@ -139,9 +145,6 @@ impl Engine {
             .await;
         self.watchdog.unsaved.report();
 
-        // A forked child shares its connections with the parent, and must not close them.
-        if self.watchdog.ensure_not_forked().is_ok() {
-            self.wait_for(GRACE, self.store.disconnect()).await;
-        }
+        self.wait_for(GRACE, self.store.disconnect()).await;
     }
 }

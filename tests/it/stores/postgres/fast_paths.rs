@@ -226,6 +226,22 @@ async fn a_stalled_join_queues_behind_a_waiter_that_overtook_it() {
     assert_eq!(database.query(ahead).await.len(), 2);
 }
 
+/// The last place is in the future, so the readers count up to the place that the fast path would take.
+#[tokio::test]
+async fn a_stalled_join_shares_no_place_after_the_clock_was_set_back() {
+    let database = migrated().await;
+    database.run(&rows(("other", FUTURE), &[AHEAD])).await;
+    let in_an_hour = "UPDATE distlock_callers SET place = distlock_fence(0) + 3600000000";
+    database.run(in_an_hour).await;
+
+    let readers = "SELECT distlock_acquire_or_queue(
+        '{k}', ARRAY['reader' || i], '', -1, 1000, '{}', true, 3600000) FROM generate_series(1, 16) i";
+    assert!(!stalled(&database, "join", readers).await);
+
+    let places = database.query("SELECT DISTINCT place FROM distlock_callers");
+    assert_eq!(places.await.len(), 18);
+}
+
 #[tokio::test]
 async fn a_claim_does_not_overtake_the_last_holders_open_transaction() {
     let database = migrated().await;

@@ -1,8 +1,18 @@
 //! Tests the plain SQL statements that are used for calls that aren't batched.
 
+use distlock::store::{Lock, Released, Store};
 use harness::postgres::Database;
 
 use super::{fencing_token, locks};
+use crate::calls::{FOREVER, hold};
+
+/// Records whether each change to a lock waits for the flush.
+const RECORD_COMMITS: &str = "CREATE TABLE commits (id serial, what text);
+    CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        INSERT INTO commits (what) VALUES (TG_OP || ' ' || current_setting('synchronous_commit'));
+        RETURN NULL; END $$;
+    CREATE CONSTRAINT TRIGGER record AFTER INSERT OR UPDATE ON distlock_locks
+        DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record()";
 
 /// The test also runs behind a pooler, where distlock calls stored functions instead of using plain
 /// SQL.
@@ -18,13 +28,7 @@ async fn acquisitions_commit_synchronously_and_releases_do_not(
         database.url()
     };
     let locks = locks(&url).await;
-    let record = "CREATE TABLE commits (id serial, what text);
-        CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            INSERT INTO commits (what) VALUES (TG_OP || ' ' || current_setting('synchronous_commit'));
-            RETURN NULL; END $$;
-        CREATE CONSTRAINT TRIGGER record AFTER INSERT OR UPDATE ON distlock_locks
-            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION record()";
-    database.run(record).await;
+    database.run(RECORD_COMMITS).await;
 
     assert!(fencing_token(&locks).await < fencing_token(&locks).await);
     let commits = "SELECT string_agg(what, ', ' ORDER BY id) FROM commits";
@@ -32,6 +36,31 @@ async fn acquisitions_commit_synchronously_and_releases_do_not(
         database.query(commits).await[0][0].as_deref(),
         Some("INSERT on, UPDATE off, UPDATE on, UPDATE off")
     );
+}
+
+/// A crash would otherwise restore the suspension, for which nobody has a ticket.
+#[tokio::test]
+async fn the_release_of_a_suspended_lock_commits_synchronously() {
+    let database = Database::create().await;
+    let locks = locks(&database.url()).await;
+    let suspend = async |key| {
+        let guard = hold(locks.lock(key)).await;
+        Box::pin(guard.suspend(FOREVER)).await.unwrap();
+        locks.status(key).await.unwrap().holders.remove(0).token
+    };
+    let tokens = [suspend("a").await, suspend("b").await].map(Option::unwrap);
+    suspend("revoked").await;
+    database.run(RECORD_COMMITS).await;
+
+    Box::pin(locks.revoke("revoked")).await.unwrap();
+    let both = [("a", &tokens[0]), ("b", &tokens[1])];
+    let both = both.map(|(key, token)| Lock::new(key, token, FOREVER));
+    let answer = |_, released: Result<Released, _>| assert!(released.unwrap().held);
+    locks.store().release(&both, &answer).await;
+
+    assert!(locks.list("").into_vec().await.unwrap().is_empty());
+    let commits = database.query("SELECT DISTINCT what FROM commits").await;
+    assert_eq!(commits, [[Some("UPDATE on".to_owned())]]);
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ use crate::base::erased::boxed;
 use crate::base::task::spawn_with_output;
 use crate::builtin::Result;
 use crate::builtin::net::reconnect;
-use crate::builtin::postgres::connecting::limits::{LOCK_TIMEOUT, Limits, RENEWAL_LOCK_TIMEOUT};
+use crate::builtin::postgres::connecting::limits::{LOCK_TIMEOUT, Limits};
 use crate::builtin::postgres::connecting::target::Target;
 use crate::builtin::postgres::errors::{is_connection_limit, is_lock_timeout};
 use crate::builtin::postgres::queries::{Query, Rows, Values};
@@ -88,53 +88,11 @@ impl Pools {
         }
     }
 
-    /// Sends a query that is safe to repeat, outside any batch. Retries once if the connection
-    /// turns out to be closed.
-    pub(crate) async fn query(
-        self: &Arc<Self>,
-        purpose: Purpose,
-        query: &Query,
-        values: Values<'_>,
-        time: Duration,
-    ) -> Rows {
-        let limits = match purpose {
-            Purpose::Renewal => Limits {
-                lock_timeout: RENEWAL_LOCK_TIMEOUT,
-                ..Limits::within(time)
-            },
-            Purpose::Other => Limits::within(time),
-        };
-
-        let send = || self.query_alone(purpose, query, values, limits);
-        match send().await {
-            Err(error) if error.is_interrupted() => {
-                send().await.map_err(StoreError::after_unanswered)
-            }
-            rows => rows,
-        }
-    }
-
-    /// Sends a query outside any batch. After a `lock_timeout`, the query is retried until
-    /// `limits.time` has elapsed. Renewals aren't retried here.
-    pub(crate) async fn query_alone(
-        self: &Arc<Self>,
-        purpose: Purpose,
-        query: &Query,
-        values: Values<'_>,
-        limits: Limits,
-    ) -> Rows {
-        let pool = self.pool()?;
-        if pool.runtime.id() == reconnect::runtime()?.id() {
-            return self.query_here(purpose, query, values, limits).await;
-        }
-        boxed(self.forward(&pool.runtime, purpose, query, values, limits)).await
-    }
-
     /// Implements [`query_alone`](Self::query_alone) on the runtime of the pool.
     ///
     /// Queries that are blocked by row locks take turns to retry. This way, they occupy only one
     /// connection between them, and each query holds its other row locks only briefly.
-    pub(crate) async fn query_here(
+    pub(super) async fn query_here(
         &self,
         purpose: Purpose,
         query: &Query,
@@ -166,8 +124,8 @@ impl Pools {
 
     /// Takes a connection from the current runtime's pool, for exclusive use.
     ///
-    /// Lock calls go through [`query_alone`](Self::query_alone) or a batch instead. The pool may be
-    /// shared, and a caller on a blocked runtime would hold a connection that other runtimes need.
+    /// Call this only on the watchdog, in a spawned task, or within [`in_task`](Self::in_task). A
+    /// caller's own future might never be polled again, and would then keep the connection.
     ///
     /// # Errors
     ///

@@ -171,6 +171,7 @@ WITH queue AS (
     WHERE c.key = $1[1] HAVING bool_and(c.state = 'waits'
         AND c.mode = 0
         AND c.expires > clock_timestamp())
+    AND max(c.place) < date_part('epoch', clock_timestamp()) * 1e6
 ), locked AS (
     SELECT l.owner, l.expires
     FROM "public".distlock_locks l
@@ -737,6 +738,10 @@ FROM members
 WHERE (SELECT count(*)
     FROM ended) >= 0
 AND (SELECT set_config('synchronous_commit', 'off', true) || set_config('plan_cache_mode', 'force_generic_plan', true)) IS NOT NULL;
+
+-- release_suspended
+-- Parameters: text, text, text, int8, bool. Planned each time.
+SELECT "public".distlock_release($1, $2, $3, $4, true) OR "public".distlock_release($1, $2 || '.revoked', $3, $4, true);
 
 -- release_several
 -- Parameters: text[], text[], bool[]. Prepared.

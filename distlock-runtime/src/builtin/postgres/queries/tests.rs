@@ -93,9 +93,9 @@ fn named(queries: Queries) -> Vec<(&'static str, Query)> {
     fields! {
         acquire acquire_plain acquire_marking join claim
         ask ask_share renew renew_saving release release_saving
-        release_unmarking release_share release_several fence result download transactions_ended
-        forget poll blocked heartbeat status keys result_keys replace replace_held revoke
-        busy_for transfer
+        release_unmarking release_share release_suspended release_several fence result download
+        transactions_ended forget poll blocked heartbeat status keys result_keys replace
+        replace_held revoke busy_for transfer
     }
 }
 

@@ -7,6 +7,7 @@ use tokio_postgres::config::SslMode;
 
 use super::catalog::Catalog;
 use super::{checks, index};
+use crate::base::erased::boxed;
 use crate::builtin::Result;
 use crate::builtin::net::tls::Trust;
 use crate::builtin::postgres::connecting::limits::Limits;
@@ -28,7 +29,9 @@ pub(crate) async fn diagnose(pools: &Arc<Pools>, schema: &str, time: Duration) -
             "check the settings manually on the server",
         )]
     };
-    let mut findings = of_server(pools, schema, time).await.unwrap_or_else(unknown);
+    let (for_task, schema) = (pools.clone(), schema.to_owned());
+    let checking = boxed(async move { of_server(&for_task, &schema, time).await });
+    let mut findings = pools.in_task(checking).await.unwrap_or_else(unknown);
 
     let hosts = hosts(&pools.target).await;
     findings.extend(hosts.unwrap_or_else(unknown));

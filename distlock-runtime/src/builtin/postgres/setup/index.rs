@@ -134,7 +134,7 @@ async fn prepare(pools: &Arc<Pools>, schema: &str) -> Result<Option<Connection>>
     }
 
     let create = Query {
-        text: create_if_small(schema, SMALL_TABLE_BYTES),
+        text: create_if_small(schema, SMALL_TABLE_BYTES).into(),
         ..Query::new("", schema, &[])
     };
     pools.query(Purpose::Other, &create, &[], TIMEOUT).await?;

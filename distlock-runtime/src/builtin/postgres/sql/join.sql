@@ -7,12 +7,14 @@
 --
 -- We can miss a waiter that has just arrived, and we must not share its place, because a reader and
 -- a writer in one place can block each other. Our place is therefore the time in microseconds at
--- which we locked the row. That is higher than any place that others have counted up to.
+-- which we locked the row. That is higher than any place that others have counted up to, unless the
+-- clock has been set back. The function then handles the request.
 WITH queue AS (
     SELECT max(c.place) AS last_place, (array_agg(c.owner ORDER BY c.place))[1] AS first_owner,
         min(c.expires) AS expires
     FROM public.distlock_callers c WHERE c.key = $1[1]
     HAVING bool_and(c.state = 'waits' AND c.mode = 0 AND c.expires > clock_timestamp())
+        AND max(c.place) < date_part('epoch', clock_timestamp()) * 1e6
 ), locked AS (
     SELECT l.owner, l.expires FROM public.distlock_locks l
     WHERE l.key = $1[1] AND l.token <> $2[1] AND right(l.token, 8) <> '.revoked'

@@ -1,16 +1,8 @@
 //! Renews and releases locks.
 //!
-//! Renewals that are waiting for a connection are merged into one statement. Otherwise, on a slow
-//! server, renewals would fall due faster than the connections could serve them.
-//!
-//! 1. Each caller adds its locks to the pool's list of pending renewals, and waits for either a
-//!    reply or a connection.
-//! 2. The first caller to obtain a connection takes the whole list, sends it, and distributes the
-//!    results.
-//! 3. If that caller is cancelled or its connection is closed, each caller retries with only its
-//!    own locks.
-//! 4. After a `lock_timeout`, each caller queries which of its rows are locked, fails those
-//!    renewals, and retries the rest. This way, a locked row causes only its own renewal to fail.
+//! Plain renewals are merged (`renewals.rs`). After a `lock_timeout`, each caller queries which of its
+//! rows are locked, fails those renewals, and retries the rest. This way, a locked row causes only its
+//! own renewal to fail.
 //!
 //! A renewal that saves a result is sent alone. Releases of a single lock use group commit.
 
@@ -18,22 +10,21 @@ use std::collections::HashSet;
 use std::slice::from_ref;
 use std::time::Duration;
 
-use futures_util::future::{Either, join, select};
+use futures_util::future::join;
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+use super::renewals::Renewal;
 use super::{PostgresStore, keys_and_tokens, millis};
 use crate::base::erased::{boxed, join_all};
 use crate::builtin::Result;
-use crate::builtin::postgres::connecting::limits::{Limits, RENEWAL_LOCK_TIMEOUT, Reuse};
+use crate::builtin::postgres::connecting::limits::{Limits, Reuse};
 use crate::builtin::postgres::errors::is_lock_timeout;
-use crate::builtin::postgres::pooling::pool::{Pool, Pooled, Renewals};
 use crate::builtin::postgres::pooling::pools::Purpose;
 use crate::builtin::postgres::queries::Values;
 use crate::builtin::postgres::queries::rows::{MaybeRow, column};
+use crate::store::token::is_suspended;
 use crate::store::{Answer, Lock, OwnedLock, Released, Renewed, Save, StoreError};
-use crate::types::options::COMMAND_TIMEOUT;
 
 impl PostgresStore {
     /// Renews `locks`. Locks with no result to save are renewed first, in one statement. The rest
@@ -95,9 +86,9 @@ impl PostgresStore {
         };
 
         let renewing = async {
-            let mut renewed = self.renew_merged(&locks, time).await;
+            let mut renewed = self.renewal(&locks, time).send_merged().await;
             if renewed.as_ref().is_err_and(StoreError::is_interrupted) {
-                renewed = self.renew_alone(&locks, time).await;
+                renewed = self.renewal(&locks, time).send_alone().await;
             }
 
             loop {
@@ -129,7 +120,7 @@ impl PostgresStore {
                     answer(index, Err(error.clone()));
                 }
 
-                renewed = self.renew_alone(&locks, time).await;
+                renewed = self.renewal(&locks, time).send_alone().await;
             }
         };
 
@@ -147,128 +138,25 @@ impl PostgresStore {
         }
     }
 
-    /// Renews `locks` together with the pool's other pending renewals. The first caller to obtain a
-    /// connection sends them all in one statement.
-    async fn renew_merged(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
-        let pool = self.pools.pool()?;
-        let (sender, mut reply) = oneshot::channel();
-        let owned = locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect();
-
-        // Drop the entries of cancelled callers, so that the list doesn't grow during an outage.
-        pool.renewals
-            .lock()
-            .retain(|(_, sender)| !sender.is_closed());
-        pool.renewals.lock().push((owned, sender));
-
-        let result = match select(&mut reply, boxed(self.pools.get(Purpose::Renewal))).await {
-            Either::Left((result, _)) => result,
-            Either::Right((connection, _)) => {
-                self.send_waiting(&pool, &connection?, time).await;
-                reply.await
-            }
-        };
-        result.unwrap_or_else(|_| {
-            Err(StoreError::interrupted(
-                "the batch request that included this renewal was cancelled",
-            ))
-        })
-    }
-
-    /// Sends all pending renewals of the pool, and gives each caller its results.
-    async fn send_waiting(&self, pool: &Pool, connection: &Pooled, time: Duration) {
-        let mut waiting = std::mem::take(&mut *pool.renewals.lock());
-        waiting.retain(|(_, sender)| !sender.is_closed());
-        // Another caller obtained a connection first, and is sending our renewal for us.
-        if waiting.is_empty() {
-            return;
-        }
-
-        let all: Vec<_> = waiting
-            .iter()
-            .flat_map(|(locks, _)| locks)
-            .map(OwnedLock::get)
-            .collect();
-        let mut results = self
-            .send_renewals(connection, &all, time)
-            .await
-            .map(Vec::into_iter);
-
-        for (locks, sender) in waiting {
-            // Ignore a failed send, because the caller may have been cancelled while the statement
-            // ran.
-            let _ = sender.send(
-                results
-                    .as_mut()
-                    .map(|all| all.take(locks.len()).collect())
-                    .map_err(|error| error.clone()),
-            );
+    fn renewal(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewal {
+        Renewal {
+            pools: self.pools.clone(),
+            query: self.queries.renew.clone(),
+            locks: locks.iter().map(|(_, lock)| OwnedLock::new(lock)).collect(),
+            time,
         }
     }
 
-    /// Renews `locks` without merging them with other callers' renewals.
-    async fn renew_alone(&self, locks: &[(usize, &Lock<'_>)], time: Duration) -> Renewals {
-        let locks: Vec<_> = locks.iter().map(|(_, lock)| **lock).collect();
-        self.send_renewals(&self.pools.get(Purpose::Renewal).await?, &locks, time)
-            .await
-    }
-
-    /// Sends one `renew.sql`, and returns the result for each lock.
-    async fn send_renewals(
-        &self,
-        connection: &Pooled,
-        locks: &[Lock<'_>],
-        mut time: Duration,
-    ) -> Renewals {
-        let in_flight = &self.pools.pool()?.renewals_in_flight;
-        let _counted = in_flight.count();
-        if in_flight.get() > 1 {
-            // Several connections are now busy with renewals, and they might all be dead. Use a
-            // shorter timeout, so that the pool has a free slot by the time we send a ping to check
-            // for an outage.
-            time = (time / 2).min(COMMAND_TIMEOUT);
-        }
-
-        let (keys, tokens) = keys_and_tokens(locks);
-        let ttls: Vec<_> = locks.iter().map(|lock| millis(lock.ttl)).collect();
-        let has_shared_locks = locks.iter().any(|lock| lock.mode.is_shared());
-        let limits = Limits {
-            lock_timeout: RENEWAL_LOCK_TIMEOUT,
-            ..Limits::within(time)
-        };
-
-        let rows = connection
-            .ask(
-                &self.queries.renew,
-                &[&keys, &tokens, &ttls, &has_shared_locks],
-                limits,
-            )
-            .await?;
-
-        // The reply lists the 1-based position of each renewed lock. A negative position means that
-        // the lock was revoked.
-        let places = HashSet::<i64>::from_iter(column(&rows)?);
-        let result = |place: i64| {
-            if places.contains(&place) {
-                Ok(Renewed::Extended)
-            } else if places.contains(&-place) {
-                Err(StoreError::revoked())
-            } else {
-                Ok(Renewed::Lost)
-            }
-        };
-        Ok((1..).take(locks.len()).map(result).collect())
-    }
-
-    /// Releases `locks`. Locks with no result to save share one statement, and each of the rest has
-    /// its own request. All these requests run concurrently.
+    /// Releases `locks`. Those that need no flush share one statement, and each of the rest has its own
+    /// request. All these requests run concurrently.
     pub(super) async fn release(&self, locks: &[Lock<'_>], answer: Answer<'_, Released>) {
         let (saving, plain): (Vec<_>, Vec<_>) = locks
             .iter()
             .enumerate()
-            .partition(|(_, lock)| lock.save.is_some());
+            .partition(|(_, lock)| lock.save.is_some() || is_suspended(lock.token));
 
-        // A saved result must be flushed to disk before the call continues. Plain releases don't
-        // need to wait for a flush, so they use a separate transaction.
+        // A saved result must be flushed to disk before the call continues. So must the release of a
+        // suspended lock, which a crash could otherwise restore for much longer than a `ttl`.
         let saved = join_all(
             saving
                 .iter()
@@ -360,6 +248,7 @@ impl PostgresStore {
         let query = match result {
             Some(_) if mark.is_some() => &self.queries.release_unmarking,
             Some(_) => &self.queries.release_saving,
+            None if is_suspended(lock.token) => &self.queries.release_suspended,
             None if lock.mode.is_shared() => &self.queries.release_share,
             None => &self.queries.release,
         };

@@ -7,11 +7,11 @@
 //!
 //! 1. The caller opens the second connection, and then acquires the lock over the shared one.
 //! 2. The caller joins the second connection's `AckBatch`, with a renewal for each of its locks.
-//! 3. One member at a time acts as the leader. It pipelines all members' renewals, followed by one
-//!    `WAIT`.
+//! 3. A task pipelines all members' renewals, followed by one `WAIT` with the oldest member's timeout.
+//!    No caller does this, because the others would then depend on that caller being polled.
 //! 4. If enough replicas acknowledge, each member whose renewals succeeded is confirmed. A member
-//!    whose renewal failed receives that error. If too few replicas acknowledge, only the leader
-//!    fails, and the next leader retries for the others within its own timeout.
+//!    whose renewal failed receives that error. If too few replicas acknowledge, only the oldest
+//!    member fails, and the others stay in the next batch.
 //!
 //! # Why this is correct
 //!
@@ -26,12 +26,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redis::{RedisError, Value};
+use tokio::sync::oneshot;
 
 use crate::base::clock::Time;
+use crate::base::task;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::scripts::{Script, millis};
-use crate::builtin::redis::transport::ack_batch::Renewal;
+use crate::builtin::redis::transport::ack_batch::{AckSender, AckWaiter, Renewal};
 use crate::builtin::redis::transport::connection::{Connection, left, timeout_of};
 use crate::builtin::redis::transport::pool::Pool;
 use crate::builtin::redis::transport::sentinel::Primary;
@@ -126,17 +128,14 @@ impl Replicas {
         )))
     }
 
-    /// Joins the batch of callers that share a `WAIT` on this connection. Then sends the batch,
-    /// unless another caller has already sent it and stored our result.
+    /// Joins the batch of callers that share a `WAIT` on this connection, and waits for the result.
     async fn join_batch(
         &self,
         write: Write,
-        connection: &Connection,
+        connection: &Arc<Connection>,
         locks: &[Lock<'_>],
         timeout: Duration,
     ) -> Result<()> {
-        let begin = Time::now();
-
         // Send the script's text rather than its hash. If the renewal failed with `NOSCRIPT`,
         // `WAIT` would have no write to wait for.
         let renewals = locks.iter().map(|lock| {
@@ -146,80 +145,107 @@ impl Replicas {
                 script.command(script.source.by_text(), lock, connection.identity()),
             )
         });
-        let member = connection.acks.join(renewals.collect());
 
-        let (wait, limit) = split_timeout(timeout);
-        let Ok(_leader) = tokio::time::timeout(limit, connection.acks.leader.lock()).await else {
-            return Err(self.timed_out(connection, wait));
+        // Reserve the last sixteenth of the time for releasing the lock if it isn't confirmed.
+        let limit = timeout * 15 / 16;
+        let (reply, result) = oneshot::channel();
+        let member = AckWaiter {
+            renewals: renewals.collect(),
+            deadline: Time::after(limit),
+            reply,
         };
-
-        // An earlier leader may have sent our renewals while we waited for the mutex.
-        if let Some(reply) = member.take_result() {
-            return reply;
+        if let Some(sender) = connection.acks.join(member) {
+            task::spawn(send_batches(sender, connection.clone(), self.count));
         }
 
-        let sent = self.send_batch(connection, left(timeout, begin)).await;
-        member.take_result().unwrap_or(sent)
-    }
-
-    /// Sends the renewals of every caller in the batch, followed by one `WAIT`, and stores the
-    /// callers' results (step 4 in the module docs). Fails if too few replicas acknowledge the
-    /// renewals.
-    async fn send_batch(&self, connection: &Connection, timeout: Duration) -> Result<()> {
-        let (wait_time, timeout) = split_timeout(timeout);
-        let members = connection.acks.members();
-        let renewals = members
-            .iter()
-            .flat_map(|member| &member.renewals)
-            .map(|(_, renewal)| renewal.clone());
-        let wait = Command::new("WAIT")
-            .number(u64::from(self.count))
-            .number(millis(wait_time));
-        let commands: Vec<_> = renewals.chain([wait]).collect();
-
-        let mut replies = match connection.send_all(&commands, timeout).await {
-            Ok(replies) => replies,
-            Err(error) if error.is_timeout() => return Err(self.timed_out(connection, wait_time)),
-            Err(error) => return Err(connection.explain(error)),
-        };
-
-        let enough = match replies.pop().unwrap_or(Ok(Value::Nil)) {
-            Ok(Value::Int(count)) if count >= i64::from(self.count) => Ok(()),
-            Ok(Value::Int(count)) => Err(StoreError::transient(format!(
-                "only {count} of {} replicas of {} confirmed the lock within {}ms, which is fewer \
-                 than `replica_acks` requires",
-                self.count,
-                connection.address(),
-                wait_time.as_millis()
-            ))
-            .because(Cause::Unreplicated)),
-            Ok(other) => Err(connection.unexpected(&other)),
-            Err(error) => Err(connection.explain(error)),
-        };
-
-        let mut replies = replies.into_iter();
-        for member in members {
-            match are_held(connection, &member.renewals, replies.by_ref()) {
-                // The renewals succeeded, but too few replicas acknowledged them. Don't fail this
-                // caller yet, because it may have time left for another `WAIT`.
-                Ok(()) if enough.is_err() => {}
-                reply => member.complete(reply),
-            }
+        match tokio::time::timeout(limit, result).await {
+            Ok(Ok(result)) => result,
+            _ => Err(timed_out(connection, self.count, wait_time(limit))),
         }
+    }
+}
 
-        enough
+/// Sends one batch after another, until no caller is waiting for `count` replicas.
+async fn send_batches(mut sender: AckSender, connection: Arc<Connection>, count: u32) {
+    let mut unconfirmed = Vec::new();
+    while let Some(members) = sender.next_batch(unconfirmed) {
+        unconfirmed = send_batch(members, &connection, count).await;
+    }
+}
+
+/// Sends the renewals of `members`, followed by one `WAIT`, and replies to the members (step 4 in the
+/// module docs). Returns those that may try again.
+async fn send_batch(
+    members: Vec<AckWaiter>,
+    connection: &Connection,
+    count: u32,
+) -> Vec<AckWaiter> {
+    let oldest = members.first().map(|member| member.deadline);
+    let timeout = oldest.unwrap_or_default().remaining();
+    let wait_time = wait_time(timeout);
+
+    let renewals = members
+        .iter()
+        .flat_map(|member| &member.renewals)
+        .map(|(_, renewal)| renewal.clone());
+    let wait = Command::new("WAIT")
+        .number(u64::from(count))
+        .number(millis(wait_time));
+    let commands: Vec<_> = renewals.chain([wait]).collect();
+
+    let (mut replies, enough) = match connection.send_all(&commands, timeout).await {
+        Ok(mut replies) => {
+            let reply = replies.pop().unwrap_or(Ok(Value::Nil));
+            let enough = are_enough(connection, reply, count, wait_time);
+            (replies.into_iter(), enough)
+        }
+        Err(error) if error.is_timeout() => (
+            Vec::new().into_iter(),
+            Err(timed_out(connection, count, wait_time)),
+        ),
+        Err(error) => (Vec::new().into_iter(), Err(connection.explain(error))),
+    };
+
+    let mut unconfirmed = Vec::new();
+    for (index, member) in members.into_iter().enumerate() {
+        match are_held(connection, &member.renewals, replies.by_ref()) {
+            // Don't fail this caller yet, because it may have time left for another `WAIT`.
+            Ok(()) if enough.is_err() && index > 0 => unconfirmed.push(member),
+            held => member.complete(held.and_then(|()| enough.clone())),
+        }
+    }
+    unconfirmed
+}
+
+/// Checks the reply to a `WAIT` for `wanted` replicas.
+fn are_enough(
+    connection: &Connection,
+    reply: Result<Value, RedisError>,
+    wanted: u32,
+    wait_time: Duration,
+) -> Result<()> {
+    let count = connection.number(&reply.map_err(|error| connection.explain(error))?)?;
+    if count >= i64::from(wanted) {
+        return Ok(());
     }
 
-    /// Returns the error for a `WAIT` that got no reply in time.
-    fn timed_out(&self, connection: &Connection, wait_time: Duration) -> StoreError {
-        StoreError::unanswered(format!(
-            "{} did not report in time whether {} replica(s) had confirmed the lock within {}ms, \
-             so the lock is treated as unconfirmed",
-            connection.address(),
-            self.count,
-            wait_time.as_millis()
-        ))
-    }
+    let text = format!(
+        "only {count} of {wanted} replicas of {} confirmed the lock within {}ms, which is fewer \
+         than `replica_acks` requires",
+        connection.address(),
+        wait_time.as_millis()
+    );
+    Err(StoreError::transient(text).because(Cause::Unreplicated))
+}
+
+/// Returns the error for a `WAIT` that got no reply in time.
+fn timed_out(connection: &Connection, count: u32, wait_time: Duration) -> StoreError {
+    StoreError::unanswered(format!(
+        "{} did not report in time whether {count} replica(s) had confirmed the lock within {}ms, \
+         so the lock is treated as unconfirmed",
+        connection.address(),
+        wait_time.as_millis()
+    ))
 }
 
 /// Consumes the replies to one caller's renewals in a batch. Fails unless all of them succeeded.
@@ -246,11 +272,9 @@ fn are_held(
     Ok(())
 }
 
-/// Returns the timeout to pass to `WAIT`, and the timeout for its reply. The last sixteenth of
-/// `time` is reserved for releasing the lock if the replicas don't confirm it.
-fn split_timeout(time: Duration) -> (Duration, Duration) {
-    let limit = time * 15 / 16;
+/// Returns the timeout to pass to a `WAIT` whose reply has to arrive within `limit`.
+fn wait_time(limit: Duration) -> Duration {
     // Redis checks the timeouts of `WAIT` ten times a second, so the reply may be 100 ms late.
     let wait = limit.saturating_sub(Duration::from_millis(120));
-    (wait.max(time / 2), limit)
+    wait.max(limit * 8 / 15)
 }

@@ -4,23 +4,20 @@
 //! replicas. If every caller sent its own, many would time out. `operations/replicas.rs` describes
 //! the steps.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
+use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::command::Command;
 use crate::builtin::redis::protocol::scripts::Script;
 
-/// The callers whose locks are to be confirmed over one connection.
+/// The callers whose locks are to be confirmed over one connection. The list exists for as long as its
+/// [`AckSender`] does.
 #[derive(Default)]
-pub(crate) struct AckBatch {
-    /// Held by the leader, which is the member that sends the batch. The other members wait for
-    /// this mutex, and their results are usually ready by the time they acquire it. If the leader
-    /// is cancelled, the next leader sends the batch again.
-    pub(crate) leader: tokio::sync::Mutex<()>,
-    /// The members. The references are weak, so a cancelled caller leaves the batch.
-    waiting: Mutex<Vec<Weak<AckWaiter>>>,
-}
+pub(crate) struct AckBatch(Arc<Mutex<Option<Vec<AckWaiter>>>>);
 
 /// The script that renews a lock, and the command that runs it.
 pub(crate) type Renewal = (&'static Script, Command);
@@ -28,43 +25,61 @@ pub(crate) type Renewal = (&'static Script, Command);
 /// One member of the batch: a caller that waits for the replicas to confirm its locks.
 pub(crate) struct AckWaiter {
     pub(crate) renewals: Vec<Renewal>,
-    /// The outcome for this caller, stored by whichever caller sends the batch.
-    result: Mutex<Option<Result<()>>>,
+    /// When the caller stops waiting.
+    pub(crate) deadline: Time,
+    pub(crate) reply: oneshot::Sender<Result<()>>,
 }
 
+/// The duty to send a connection's batches. If it is dropped early, the waiting members fail, and the
+/// next member receives a new sender.
+pub(crate) struct AckSender(Option<AckBatch>);
+
 impl AckBatch {
-    /// Adds a member, which stays in the batch until the returned `Arc` is dropped.
-    pub(crate) fn join(&self, renewals: Vec<Renewal>) -> Arc<AckWaiter> {
-        let member = Arc::new(AckWaiter {
-            renewals,
-            result: Mutex::default(),
-        });
-
-        let mut waiting = self.waiting.lock();
-        waiting.retain(|other| other.strong_count() > 0);
-        waiting.push(Arc::downgrade(&member));
-        member
+    /// Adds a member. If nothing is sending batches, returns a sender, which must be given to a task.
+    #[must_use]
+    pub(crate) fn join(&self, member: AckWaiter) -> Option<AckSender> {
+        let mut waiting = self.0.lock();
+        let has_sender = waiting.is_some();
+        waiting.get_or_insert_default().push(member);
+        (!has_sender).then(|| AckSender(Some(AckBatch(self.0.clone()))))
     }
+}
 
-    /// Returns all members. Drop the returned references before unlocking `leader`, or members
-    /// whose callers have left will remain in the next batch.
-    pub(crate) fn members(&self) -> Vec<Arc<AckWaiter>> {
-        self.waiting
-            .lock()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .collect()
+impl AckSender {
+    /// Returns the members of the next batch, which are the `unconfirmed` ones and those that have
+    /// joined since. Returns `None`, and gives up the duty, if no caller is waiting.
+    pub(crate) fn next_batch(&mut self, mut unconfirmed: Vec<AckWaiter>) -> Option<Vec<AckWaiter>> {
+        loop {
+            let mut waiting = self.0.as_ref()?.0.lock();
+            unconfirmed.append(waiting.as_mut()?);
+            if unconfirmed.is_empty() {
+                *waiting = None;
+                drop(waiting);
+                self.0 = None;
+                return None;
+            }
+
+            // Dropping a member wakes its caller, so do that after unlocking the mutex.
+            drop(waiting);
+            let now = Time::now();
+            unconfirmed.retain(|member| now < member.deadline && !member.reply.is_closed());
+            if !unconfirmed.is_empty() {
+                return Some(unconfirmed);
+            }
+        }
+    }
+}
+
+impl Drop for AckSender {
+    fn drop(&mut self) {
+        let members = self.0.as_ref().and_then(|batch| batch.0.lock().take());
+        drop(members);
     }
 }
 
 impl AckWaiter {
-    /// Stores the member's result.
-    pub(crate) fn complete(&self, result: Result<()>) {
-        *self.result.lock() = Some(result);
-    }
-
-    /// Takes the result, if a leader has stored one.
-    pub(crate) fn take_result(&self) -> Option<Result<()>> {
-        self.result.lock().take()
+    pub(crate) fn complete(self, result: Result<()>) {
+        // The caller may have been cancelled while its batch was in flight.
+        let _ = self.reply.send(result);
     }
 }

@@ -64,6 +64,26 @@ async fn the_first_call_after_an_idle_period_finds_the_new_primary() {
     assert!(successor.exists(&redis_key(&key)).await);
 }
 
+/// The calls are paused while they refresh the slot map, as if their runtime were blocked.
+#[tokio::test]
+async fn calls_that_are_paused_during_an_outage_do_not_prolong_it() {
+    let cluster = partial(0).await;
+    let (keys, manager) = (spread(&cluster).await, connect(&cluster.url()).await);
+    let guard = hold(manager.lock(&keys[0]).ttl(2 * LEASE)).await;
+
+    // Wait until the slot map is stale.
+    cluster.nodes.iter().for_each(Server::freeze);
+    sleep(Duration::from_secs(4)).await;
+    let mut paused = Box::pin(join_all((0..3).map(|_| manager.status(&keys[1]))));
+    let _ = tokio::time::timeout(Duration::from_secs(2), &mut paused).await;
+    cluster.nodes.iter().for_each(Server::thaw);
+
+    // By the first renewal, the map would be stale again if nothing could refresh it.
+    until_renewed(&cluster.nodes[0], &keys[0]).await;
+    soon("another call", lock_and_release(&manager, &keys[1])).await;
+    release(guard).await;
+}
+
 #[tokio::test]
 #[ignore = "races a clock"]
 async fn a_frozen_node_affects_only_its_own_locks() {

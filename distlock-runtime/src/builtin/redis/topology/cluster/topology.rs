@@ -26,13 +26,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use redis::ConnectionInfo;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::Server;
 use super::view::{SlotMap, View, ids_of};
 use crate::base::clock::Time;
 use crate::base::task::TaskSet;
+use crate::base::turns::Turns;
 use crate::builtin::Result;
 use crate::builtin::net::url::Host;
 use crate::store::StoreError;
@@ -61,11 +62,10 @@ pub(crate) struct Cluster {
     template: ConnectionInfo,
     setup: Arc<Setup>,
     state: RwLock<Topology>,
-    /// Held by the caller that refreshes the topology.
-    refreshing: Mutex<()>,
-    /// A fallback mutex for callers that time out waiting for `refreshing`. It lets only one of
-    /// them refresh at a time.
-    takeover: Mutex<()>,
+    /// Lets the application's callers share a refresh.
+    callers: Turns,
+    /// Lets the watchdog's tasks share a refresh. They never wait for a caller.
+    watchdog: Turns,
     /// Wakes the background task for an early refresh.
     wakeup: Notify,
     /// The number of background refresh intervals that have passed since the last request.
@@ -106,8 +106,8 @@ impl Cluster {
             template,
             setup,
             state: RwLock::new(Topology::default()),
-            refreshing: Mutex::default(),
-            takeover: Mutex::default(),
+            callers: Turns::default(),
+            watchdog: Turns::default(),
             wakeup: Notify::new(),
             idle_periods: AtomicU32::new(0),
         }
@@ -182,8 +182,8 @@ impl Cluster {
         }
         state.map.merge(views);
 
-        // Never move this time backward. A caller that times out waiting for a refresh starts its
-        // own, so two refreshes can overlap, and the older one may finish last.
+        // Never move this time backward. Two refreshes can overlap, and the older one may finish
+        // last.
         state.updated = state.updated.max(updated);
         state.ids = ids_of(views);
         state.addresses = views.iter().flat_map(|view| view.nodes.clone()).collect();

@@ -24,12 +24,14 @@ use std::time::Duration;
 
 use futures_util::future::{join, select_ok};
 use redis::Value;
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::{Cluster, Server, gather};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
-use crate::base::task::TaskSet;
+use crate::base::task::{self, TaskSet};
+use crate::base::turns::Turn;
 use crate::builtin::Result;
 use crate::builtin::net::names;
 use crate::builtin::net::url::Host;
@@ -142,7 +144,7 @@ impl Cluster {
             let begin = Time::now();
             let (all, _) = query(self.seed_nodes(), self.connect_timeout()).await;
 
-            let _turn = self.refreshing.lock().await;
+            let _turn = self.take_turn().await;
             self.adopt_if_other(all, begin);
         }
     }
@@ -231,16 +233,8 @@ impl Cluster {
             return Ok(());
         }
 
-        // The mutex may be held by a task on a blocked runtime. After `MAX_WAIT`, one of the
-        // waiting callers therefore refreshes without it.
-        let turn = timeout(MAX_WAIT, self.refreshing.lock()).await;
-        let _takeover = if turn.is_err() && !is_done() {
-            Some(self.takeover.lock().await)
-        } else {
-            None
-        };
-
-        // Another caller may have refreshed the topology while we waited for a mutex.
+        // Another caller may refresh the topology while we wait for our turn.
+        let _turn = self.take_turn().await;
         if is_done() {
             return Ok(());
         }
@@ -275,6 +269,15 @@ impl Cluster {
 
         self.merge(&views, is_new, begin);
         Ok(())
+    }
+
+    async fn take_turn(&self) -> Turn<'_> {
+        let turns = if task::is_watchdog() {
+            &self.watchdog
+        } else {
+            &self.callers
+        };
+        turns.take(MAX_WAIT, &Handle::current()).await
     }
 
     fn seed_nodes(&self) -> Vec<(Host, Arc<Server>)> {
