@@ -34,6 +34,66 @@ async fn locks_are_renewed_and_handed_over_while_the_server_is_out_of_memory(
     until_empty(server).await;
 }
 
+/// Runs each script that acts on a lock that is already held.
+#[rstest]
+#[tokio::test]
+async fn a_full_server_serves_every_request_for_a_held_lock(#[values(0, 1)] acks: u32) {
+    let servers = followed(acks as usize, Server::options()).await;
+    let connecting = builder(servers[0].url()).ttl(FOREVER).replica_acks(acks);
+    let locks = connecting.build().await.unwrap();
+    let lock = |key| locks.lock(key);
+    let nothing = || Box::pin(async { Ok::<_, LockError>(7) });
+
+    let suspended = hold(lock("ticket")).await;
+    let limit = hold(lock("limit").min_hold(FOREVER / 2)).await;
+    let mut revoked = Vec::new();
+    for (mode, key) in [(Plain, "plain"), (Read, "read"), (Permits(2), "permit")] {
+        revoked.push(hold(mode.lock(&locks, key)).await);
+    }
+
+    let work = Box::pin(async {
+        servers[0].config("maxmemory", "1").await;
+        let error = lock("new").acquire().await.unwrap_err();
+        assert!(error.to_string().contains("OOM"), "{error}");
+
+        lock("outer").fencing_token(true).run(nothing()).await?;
+        lock("outer").idempotent(FOREVER).run(nothing()).await
+    });
+    let paying = Box::pin(lock("paid").idempotent(FOREVER).at_most_once().run(work));
+    assert_eq!(Box::pin(lock("outer").run(paying)).await.unwrap(), 7);
+    for key in ["outer", "paid"] {
+        assert!(locks.status(key).await.unwrap().result.is_some(), "{key}");
+        assert!(Box::pin(locks.forget(key)).await.unwrap(), "{key}");
+    }
+
+    let ticket = Box::pin(suspended.suspend(FOREVER / 2)).await.unwrap();
+    locks.extend("ticket", &ticket, FOREVER).await.unwrap();
+    let resumed = hold(lock("ticket").fencing_token(true).resume(ticket)).await;
+    release(resumed).await;
+
+    release(limit).await;
+    for guard in revoked {
+        let holders = Box::pin(locks.revoke(guard.lease().key())).await.unwrap();
+        assert_eq!(holders.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn full_redlock_servers_issue_a_fencing_token_for_a_held_lock() {
+    let servers = join_all((0..3).map(|_| Server::start())).await;
+    let hosts: Vec<_> = servers.iter().map(Server::address).collect();
+    let locks = connect(&format!("redlock://{}", hosts.join(","))).await;
+
+    let nested = Box::pin(async {
+        join_all(servers.iter().map(|it| it.config("maxmemory", "1"))).await;
+        let token =
+            async { Ok::<_, LockError>(distlock::Lease::current().unwrap().fencing_token()) };
+        locks.lock("k").fencing_token(true).run(token).await
+    });
+    let token = locks.lock("k").ttl(FOREVER).run(nested).await.unwrap();
+    assert!(token.is_some());
+}
+
 /// When the server is out of memory, a shared lock is granted either completely or not at all.
 /// Existing holders can still release theirs.
 #[tokio::test]

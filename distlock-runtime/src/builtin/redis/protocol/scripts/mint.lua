@@ -17,5 +17,8 @@ local token = next_fence(KEYS[2], ARGV[2])
 if token == nil then
   return no_fence(KEYS[2])
 end
+
+-- A server that is out of memory rejects `SET` only if it is the script's first write.
+redis.call('PEXPIRE', KEYS[2], 3600000)
 mint(KEYS[2], token)
 return token

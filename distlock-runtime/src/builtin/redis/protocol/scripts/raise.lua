@@ -19,6 +19,8 @@ if token > microseconds() + AHEAD then
 end
 for _, name in ipairs(KEYS) do
   if tonumber(redis.call('GET', name) or 0) < token then
+    -- A server that is out of memory rejects `SET` only if it is the script's first write.
+    redis.call('PEXPIRE', name, 3600000)
     mint(name, token)
   end
 end

@@ -38,5 +38,8 @@ local ttl = tonumber(ARGV[2])
 if token_of(found) == token_of(value) then
   ttl = math.max(ttl, redis.call('PTTL', KEYS[1]))
 end
+
+-- A server that is out of memory rejects `SET` only if it is the script's first write.
+redis.call('PEXPIRE', KEYS[1], ttl)
 redis.call('SET', KEYS[1], value, 'PX', ttl)
 return 1
