@@ -91,6 +91,31 @@ async fn a_reacquired_lock_does_not_count_its_earlier_value() {
     assert_eq!(renewed.into_inner().unwrap(), Some(Renewed::Lost));
 }
 
+/// The server that missed the second attempt still has the first attempt's value.
+#[tokio::test]
+async fn a_renewal_replaces_the_value_of_an_earlier_attempt() {
+    let five = Five::start().await;
+    let (servers, links) = (&five.servers[..3], &five.links[..3]);
+    let manager = over(links).await;
+    let (store, locks) = (manager.store(), [Lock::new("k", OURS, FOREVER)]);
+    let acquire = async || matches!(store.acquire(&locks).await, Ok(Acquired::Granted(_)));
+
+    links[0].refuse().await;
+    eventually("the first grant", &acquire).await;
+    links[2].refuse().await;
+    links[0].accept().await;
+    eventually("the second grant", &acquire).await;
+    links[2].accept().await;
+
+    let name = redis_key("k");
+    assert_ne!(servers[2].get(&name).await, servers[0].get(&name).await);
+    eventually("the repair", async || {
+        store.renew(&locks, &|_, _| ()).await;
+        servers[2].get(&name).await == servers[0].get(&name).await
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn a_revocation_reaches_every_attempt_of_a_token_and_no_other_token() {
     let five = Five::start().await;

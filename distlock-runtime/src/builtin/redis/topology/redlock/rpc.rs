@@ -136,8 +136,8 @@ fn finish_all(requests: &[Request], index: usize, answer: &Result<AcquireReply>)
     }
 }
 
-/// Copies the locks that we hold to this server, if it is missing them. Doesn't
-/// overwrite a key that another caller holds on the server.
+/// Copies the locks that we hold to this server, if it is missing them. Replaces the value of the
+/// call's own earlier attempt, but never another caller's.
 pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
     let set_one = async |request: &Request| {
         if !request.value.lacks(node.index) || !request.value.begin_set(node.index) {
@@ -151,7 +151,7 @@ pub(super) async fn set_missing(node: Arc<Node>, requests: Requests) {
         };
         let answer = node
             .server
-            .acquire_unconfirmed(&[lock], AcquireKind::First, &mut None)
+            .acquire_unconfirmed(&[lock], AcquireKind::Retry, &mut None)
             .await;
         call.finish(&answer);
 
