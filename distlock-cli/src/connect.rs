@@ -23,22 +23,15 @@ impl Store {
         }
 
         let locks = builder.build().await?;
-        let setting = self
-            .prefix
-            .clone()
-            .or_else(|| variable("DISTLOCK_STORE_PREFIX"));
-
-        // Spell out the prefix unless the printed URL has it, because another command's environment
-        // may override even the default.
         let url = self.url()?;
+        let setting = (self.prefix.clone()).or_else(|| variable("DISTLOCK_STORE_PREFIX"));
         let prefix = LockManager::prefix_in_use(&url, setting.as_deref());
-        let is_in_url = url.contains("prefix=") && has_no_secret(&url);
-        let option = setting.or(prefix.clone().filter(|_| !is_in_url));
 
+        let implied = || prefix.clone().filter(|_| needs_prefix_option(&url));
         Ok(Target {
+            options: self.options(setting.or_else(implied), &url),
             locks,
             prefix,
-            options: self.options(option, &url),
             output,
         })
     }
@@ -133,19 +126,41 @@ impl Store {
     }
 }
 
-/// Returns whether a URL is certain not to contain a password.
+/// Returns whether a printed command has to spell out the prefix that `url` implies, because that
+/// command's environment may override even the default.
+fn needs_prefix_option(url: &str) -> bool {
+    // These stores reject the option, and only take a prefix from their URL.
+    let url = url
+        .trim_start_matches(['"', '\'', ' '])
+        .to_ascii_lowercase();
+    let rejects = ["postgres", "zookeeper", "kubernetes"];
+    let is_rejected = rejects.iter().any(|scheme| url.starts_with(scheme));
+
+    let is_printed = url.contains("prefix=") && has_no_secret(&url);
+    !is_rejected && !is_printed
+}
+
+/// Returns whether a URL that a store has accepted is certain not to contain a password.
 fn has_no_secret(url: &str) -> bool {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let url = url.to_ascii_lowercase();
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", &url));
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
 
     // Only SQL databases have users without passwords. Elsewhere, a lone word is a password.
-    let is_sql = scheme.starts_with("postgres") || scheme == "mysql";
+    let is_sql = scheme.starts_with("postgres") || ["mysql", "mariadb"].contains(&scheme);
     let is_user = |(credentials, _): (&str, &str)| is_sql && !credentials.contains(':');
-    let is_public = |text: &str| text.is_empty() || text.starts_with("prefix=");
+
+    // A percent sign could hide any of the other words.
+    let is_public = |parameter: &str| {
+        let name = parameter.split('=').next().unwrap_or_default();
+        let words = ["pass", "pwd", "secret", "token", "auth", "options", "%"];
+        !words.iter().any(|word| name.contains(word))
+    };
 
     location.rsplit_once('@').is_none_or(is_user)
         && query.split('&').all(is_public)
         && !query.contains('@')
+        && !query.contains("password")
 }
 
 /// Reads an environment variable, and strips surrounding quotes and whitespace. An empty value is
@@ -163,7 +178,12 @@ mod tests {
 
     #[test]
     fn only_a_url_without_a_password_may_be_printed() {
-        for url in ["redis://h:1/2?prefix=a:", "postgres://u@h/db", "file:///a"] {
+        for url in [
+            "redis://h:1/2?prefix=a:&keys=bare",
+            "postgres://u@h/db?sslmode=require&sslrootcert=/ca.pem",
+            "mariadb://u@h/db",
+            "file:///a",
+        ] {
             assert!(has_no_secret(url), "{url}");
         }
         for url in [
@@ -172,6 +192,9 @@ mod tests {
             "redis://u:zq?prefix=zq@h",
             "mysql://u:zq@zq@h/db",
             "postgres://u@h/db?prefix=a&password=zq",
+            "postgres://u@h/db?sslPassword=zq",
+            "postgres://u@h/db?%70assword=zq",
+            "mysql://u@h/db?pwd=zq",
         ] {
             assert!(!has_no_secret(url), "{url}");
         }

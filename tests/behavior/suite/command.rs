@@ -12,6 +12,7 @@ use super::*;
 tests![
     a_running_command_holds_a_lock_that_can_be_shown_and_revoked(Url, Clock),
     an_idempotent_command_is_skipped_until_its_result_is_forgotten(Url, Results),
+    the_command_that_forget_prints_restores_the_result(Url, Results),
     a_command_can_run_again_after_a_failure_that_is_known_to_have_had_no_effect(Url, Results),
     an_in_doubt_key_is_reported_and_blocks_later_runs(Url, Results),
     forget_clears_an_in_doubt_key_only_if_the_given_token_matches(Url, Results),
@@ -146,6 +147,42 @@ async fn an_idempotent_command_is_skipped_until_its_result_is_forgotten(cx: &Con
     );
     assert!(!output(cx, "show k", 0).await.contains("424242"));
     assert!(output(cx, "show k --result", 0).await.contains("424242"));
+}
+
+async fn the_command_that_forget_prints_restores_the_result(cx: &Context) {
+    let (url, prefix) = cx.fixture.address(&cx.namespace).unwrap();
+    let mut urls = vec![url.clone()];
+    if url.starts_with("postgres") {
+        // The server trusts its clients, so it ignores the password.
+        urls.push(format!("{url}&password=zq").replace("schema=", "prefix="));
+    }
+
+    let folder = std::path::Path::new(crate::binary::path())
+        .parent()
+        .unwrap();
+    let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap());
+    for url in urls {
+        output(cx, "run k --idempotent 1h -- true", 0).await;
+
+        // `forget` only prints the command at a terminal, which `script` provides.
+        let mut forget = Command::new("script");
+        forget.args(["-qec", "distlock --timeout 60s forget k", "/dev/null"]);
+        forget.env("PATH", &path).env("DISTLOCK_URL", &url);
+        forget.envs(prefix.as_ref().map(|it| ("DISTLOCK_STORE_PREFIX", it)));
+        let screen = forget.stdin(Stdio::null()).output().await.unwrap().stdout;
+        let screen = String::from_utf8(screen).unwrap();
+        assert!(!screen.contains("password=zq"), "{screen}");
+
+        let line = screen.lines().find(|it| it.contains("| distlock restore"));
+        let line = line.expect(&screen).trim();
+        let line = line.replace("YOUR_URL", &format!("'{url}'")) + " --timeout 60s";
+        let mut restore = Command::new("bash");
+        let restored = restore.args(["-c", &line]).env("PATH", &path).output();
+        let restored = restored.await.unwrap();
+        assert!(restored.status.success(), "{line}: {restored:?}");
+
+        output(cx, "run k --idempotent 1h -- false", 0).await;
+    }
 }
 
 async fn the_run_command_shares_a_semaphore_with_library_calls(cx: &Context) {
