@@ -61,6 +61,20 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
       - run: cargo xtask plant
 
+  # The gate only runs one eighth of the late requests. The whole table needs a job of its own.
+  late:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    container:
+      image: rust:1-bookworm
+      options: --init --shm-size=4g --cap-add=SYS_ADMIN --security-opt=apparmor=unconfined
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v6
+      - run: rustup toolchain install
+      - uses: mamba-org/setup-micromamba@v3
+      - run: cargo xtask full late
+
   portable:
     name: ${{ matrix.system }}
     runs-on: ${{ matrix.system }}

@@ -35,6 +35,9 @@ const CONCURRENT_CASES: usize = 4;
 /// A limit far above any scenario's number of cases, which turns an endless loop into a failure.
 const MAX_RUNS: usize = 1_000;
 
+/// How often a scenario's call may fail without a fault, as it can on a slow machine.
+const MAX_FAILURES_WITHOUT_FAULT: usize = 10;
+
 /// What happens to a request, and when that ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Shape {
@@ -89,7 +92,7 @@ impl Shape {
 pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scenario) {
     let plan = Plan::new(name);
     let concurrency = match plan.selection {
-        Selection::Sample { .. } => 1,
+        Selection::Sample { .. } | Selection::UntilJudged => 1,
         Selection::Containing(_) => CONCURRENT_CASES,
     };
 
@@ -104,7 +107,14 @@ pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scen
 
     let plan = Arc::new(Mutex::new(plan));
     let runs = join_all((0..concurrency).map(|_| run_untried(test, &plan, scenario))).await;
-    let runs: Vec<Run> = runs.into_iter().flatten().collect();
+    let mut runs: Vec<Run> = runs.into_iter().flatten().collect();
+
+    // A sample may miss all cases that can be judged, so try the others until one is.
+    let is_sample = matches!(plan.lock().unwrap().selection, Selection::Sample { .. });
+    if is_sample && !runs.iter().any(is_judged) {
+        plan.lock().unwrap().selection = Selection::UntilJudged;
+        runs.extend(run_untried(test, &plan, scenario).await);
+    }
 
     let count = |verdict| runs.iter().filter(|run| run.verdict == verdict).count();
     println!(
@@ -117,6 +127,23 @@ pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scen
 
     let failures: Vec<_> = runs.iter().filter_map(failure).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n\n"));
+
+    // A filter that selects a few cases is meant to repeat them, whatever their verdicts are.
+    let plan = plan.lock().unwrap();
+    let is_filtered = matches!(&plan.selection, Selection::Containing(text) if !text.is_empty());
+    assert!(
+        is_filtered || runs.iter().any(is_judged),
+        "no case was judged"
+    );
+}
+
+/// Returns whether a run has failed, or has survived a fault that lasted as long as intended.
+fn is_judged(run: &Run) -> bool {
+    match run.verdict {
+        Verdict::Passed => run.case.is_some(),
+        Verdict::Failed(_) => true,
+        Verdict::DeliveredEarly | Verdict::TooLateToJudge => false,
+    }
 }
 
 /// Runs one case after another, until none is left or one fails.
@@ -124,7 +151,8 @@ async fn run_untried(test: &Context, plan: &Arc<Mutex<Plan>>, scenario: Scenario
     // A late request may leave a lock behind, so keep the cases out of the test's own namespace.
     let cx = test.in_new_namespace().await;
 
-    let mut runs = Vec::new();
+    let needs_only_one = matches!(plan.lock().unwrap().selection, Selection::UntilJudged);
+    let (mut runs, mut errors) = (Vec::new(), Vec::new());
     loop {
         let plan = plan.clone();
         let choose = move |request: &Request| plan.lock().unwrap().next_shape(request);
@@ -133,14 +161,21 @@ async fn run_untried(test: &Context, plan: &Arc<Mutex<Plan>>, scenario: Scenario
 
         // On a slow machine, a call can time out without a fault, and then it doesn't send its
         // remaining requests. Such a run doesn't show that all cases have been tried.
-        let is_complete = run.case.is_none() && !run.has_store_failed;
+        let is_complete = run.case.is_none() && run.unexpected_error.is_none();
+        errors.extend(run.unexpected_error.clone().filter(|_| run.case.is_none()));
+        assert!(
+            errors.len() <= MAX_FAILURES_WITHOUT_FAULT,
+            "a call fails without any fault: {errors:#?}"
+        );
         assert!(
             !(is_complete && run.requests.is_empty()),
             "nothing was intercepted"
         );
         assert!(runs.len() < MAX_RUNS, "the scenario never completes");
 
-        let is_last = is_complete || matches!(run.verdict, Verdict::Failed(_));
+        let is_last = is_complete
+            || matches!(run.verdict, Verdict::Failed(_))
+            || needs_only_one && is_judged(&run);
         runs.push(run);
         if is_last {
             cx.shut_down().await;
@@ -171,8 +206,12 @@ struct Plan {
 }
 
 enum Selection {
-    Sample { seed: u64 },
+    Sample {
+        seed: u64,
+    },
     Containing(String),
+    /// All cases, until one of them is judged.
+    UntilJudged,
 }
 
 impl Plan {
@@ -207,6 +246,7 @@ impl Plan {
     fn selects(&self, request: &Request, shape: Shape) -> bool {
         match &self.selection {
             Selection::Containing(text) => describe(request, shape).contains(text),
+            Selection::UntilJudged => true,
             Selection::Sample { seed } => {
                 let mut hasher = DefaultHasher::new();
                 (seed, self.scenario, request, shape).hash(&mut hasher);

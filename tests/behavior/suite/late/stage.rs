@@ -6,7 +6,7 @@
 
 mod steps;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
@@ -69,7 +69,7 @@ pub(super) struct Stage<'a> {
     /// Whether the scenario has reached the last point at which a request is delivered.
     is_delivery_due: Cell<bool>,
     was_delivered_early: Cell<bool>,
-    has_store_failed: Cell<bool>,
+    unexpected_error: RefCell<Option<String>>,
 }
 
 #[derive(Clone, Copy)]
@@ -83,8 +83,8 @@ pub(super) struct Run {
     pub(super) requests: Vec<Request>,
     pub(super) case: Option<(Request, Shape)>,
     pub(super) verdict: Verdict,
-    /// Whether one of the subject's calls has returned [`LockError::Store`].
-    pub(super) has_store_failed: bool,
+    /// An error from one of the subject's calls that only a fault or a slow machine can explain.
+    pub(super) unexpected_error: Option<String>,
 }
 
 #[derive(PartialEq)]
@@ -139,7 +139,7 @@ impl Stage<'_> {
             allows_leftover_locks: Cell::default(),
             is_delivery_due: Cell::default(),
             was_delivered_early: Cell::default(),
-            has_store_failed: Cell::default(),
+            unexpected_error: RefCell::default(),
         };
         let verdict = stage.judge(scenario).await;
 
@@ -150,7 +150,7 @@ impl Stage<'_> {
             requests: history.requests,
             case: history.fault.map(|it| it.0).zip(stage.shape.get().copied()),
             verdict,
-            has_store_failed: stage.has_store_failed.get(),
+            unexpected_error: stage.unexpected_error.take(),
         }
     }
 

@@ -39,7 +39,9 @@ impl Stage<'_> {
             Some(Err(error @ LockError::Lost { .. })) if !self.allows_loss.get() => {
                 self.ledger.fail(&format!("a false loss: {error}"));
             }
-            Some(Err(LockError::Store { .. })) => self.has_store_failed.set(true),
+            // The second error is how a scenario declines a charge.
+            Some(Err(LockError::Lost { .. } | LockError::AlreadyInstalled)) => {}
+            Some(Err(error)) => *self.unexpected_error.borrow_mut() = Some(error.to_string()),
             _ => {}
         }
         outcome?.ok()
