@@ -73,6 +73,32 @@ impl Server {
         Ok(server)
     }
 
+    /// Starts a replica of this server, and waits until it acknowledges writes.
+    fn start_replica(&self) -> Result<Server, Failure> {
+        let replica = Server::start(None)?;
+        let mut primary = self.connection()?;
+        let run = |line: &str, connection: &mut Connection| {
+            let mut command = redis::Cmd::new();
+            command.arg(line.split(' ').collect::<Vec<_>>());
+            command.query::<redis::Value>(connection)
+        };
+
+        // Synchronize immediately, and without leaving a file behind.
+        run("CONFIG SET repl-diskless-sync-delay 0", &mut primary)?;
+        run(
+            "CONFIG SET repl-diskless-load swapdb",
+            &mut replica.connection()?,
+        )?;
+        let address = self.url.replace("redis://", "").replace(':', " ");
+        run(&format!("REPLICAOF {address}"), &mut replica.connection()?)?;
+
+        run("SET replicated yes", &mut primary)?;
+        match run("WAIT 1 30000", &mut primary)? {
+            redis::Value::Int(1) => Ok(replica),
+            _ => Err("the replica didn't follow its primary within 30 s".into()),
+        }
+    }
+
     pub(crate) fn connection(&self) -> redis::RedisResult<Connection> {
         Client::open(self.url.as_str())?.get_connection()
     }
@@ -95,6 +121,8 @@ pub(crate) struct Setting {
     /// The number of Redis servers.
     pub(crate) servers: usize,
     pub(crate) tls: bool,
+    /// Whether the first Redis server has a replica.
+    pub(crate) has_replica: bool,
     /// Whether the contender uses PostgreSQL.
     pub(crate) database: bool,
     /// How much longer each of PostgreSQL's flushes takes than the disk needs.
@@ -111,6 +139,7 @@ pub(crate) struct Child {
     /// servers.
     processes: Vec<Process>,
     pub(crate) servers: Vec<Server>,
+    _replica: Option<Server>,
     pub(crate) database: Option<Database>,
     _certificates: Option<Certificates>,
     /// How many calls each task makes in a round.
@@ -123,6 +152,9 @@ impl Child {
         let servers = (0..setting.servers)
             .map(|_| Server::start(certificates.as_ref()))
             .collect::<Result<Vec<_>, _>>()?;
+        let primary = servers.first().filter(|_| setting.has_replica);
+        let replica = primary.map(Server::start_replica).transpose()?;
+
         let mut urls = Vec::new();
         for server in &servers {
             urls.push(match setting.delay {
@@ -148,6 +180,7 @@ impl Child {
         Ok(Child {
             processes,
             servers,
+            _replica: replica,
             database,
             _certificates: certificates,
             calls: 1,

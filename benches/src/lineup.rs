@@ -22,7 +22,7 @@ use crate::peers::sqlx::Sqlx;
 use crate::peers::two_keys_by_hand::TwoKeysByHand;
 use crate::workloads::kind::Workload::{
     self, AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended,
-    PostgresHeld, PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
+    PostgresHeld, PostgresTransfers, Redlock, Replicated, Shared, Tls, Transfers, TwoKeys,
 };
 
 /// The hand-written locks. A workload's baseline is the first lock in this list that takes part in
@@ -86,7 +86,16 @@ const BY_HAND: &[Contender] = &[
     ),
     Contender::new(
         "hand-written",
-        &[Shared, Network, Tls, Held, Redlock, Postgres, PostgresHeld],
+        &[
+            Shared,
+            Network,
+            Replicated,
+            Tls,
+            Held,
+            Redlock,
+            Postgres,
+            PostgresHeld,
+        ],
         |urls| match urls {
             [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
             [url] => serve(ByHand::connect(url, false)),

@@ -7,7 +7,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
 
   --quick            a first look, in about two minutes; a full run can take an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
-                     contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
+                     replicated, contended (or one table of it, such as contended/postgres), held, redlock, postgres, postgresheld;
                      for recipes.md: recipes; for jobs.md: jobs; for records.md: records; for marks.md: bytes;
                      for rates.md: rates; for fleet.md: fleet, or one table of it, such as fleet/standby;
                      weight or size, without any other option: what distlock adds to a build and a binary

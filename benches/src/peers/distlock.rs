@@ -11,7 +11,7 @@ use crate::contender::Contender;
 use crate::party::serve;
 use crate::workloads::kind::Workload::{
     AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended, PostgresHeld,
-    PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
+    PostgresTransfers, Redlock, Replicated, Shared, Tls, Transfers, TwoKeys,
 };
 
 /// The distlock modes that we measure. To add a mode, add an entry here and a function below.
@@ -65,6 +65,12 @@ pub(crate) const MODES: &[Contender] = &[
         &[AtMostOnce, Postgres],
         |urls| run(urls, |id| pay(id, 1_999)),
     ),
+    Contender::new("distlock, `replica_acks`", &[Replicated], |urls| {
+        let builder = LockManager::builder().url(&urls[0]).replica_acks(1);
+        serve(async {
+            Distlock::with(builder.build().await.unwrap(), calls(|_, id| plain(id))).await
+        });
+    }),
     Contender::new("distlock, `wait`, `redis_client`", &[Tls], |urls| {
         let builder =
             LockManager::builder().redis_client(redis::Client::open(urls[0].as_str()).unwrap());

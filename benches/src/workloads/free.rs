@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::kind::Workload::{
-    self, AtMostOnce, Idempotent, Network, Postgres, Redlock, Shared, Tls, TwoKeys,
+    self, AtMostOnce, Idempotent, Network, Postgres, Redlock, Replicated, Shared, Tls, TwoKeys,
 };
 use crate::Failure;
 use crate::child::{Child, Setting};
@@ -34,6 +34,15 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
             &[1, 64],
             11,
             200,
+        ),
+        Replicated => (
+            Setting {
+                has_replica: true,
+                ..one
+            },
+            &[1, 64],
+            21,
+            100,
         ),
         Redlock => (five, &[1, 16], 11, 200),
         Postgres => (
@@ -112,6 +121,11 @@ fn words(workload: Workload) -> (&'static str, &'static str) {
         Network => (
             "A free lock, over a network",
             "The same as the first, over a proxy that delays each packet by 0.5 ms in each direction. It doesn't limit the throughput.",
+        ),
+        Replicated => (
+            "A free lock, confirmed by a replica",
+            "The same as the first, but Redis has a replica on the same machine. distlock waits for it to confirm each lock, and the \
+             hand-written code doesn't.",
         ),
         Redlock => (
             "Five servers",

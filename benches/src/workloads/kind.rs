@@ -9,6 +9,8 @@ pub(crate) enum Workload {
     TwoKeys,
     Tls,
     Network,
+    /// Uncontended locks on a Redis server that has a replica.
+    Replicated,
     /// One hot key on Redis.
     Contended,
     /// Pairs of keys on Redis. One key of each pair is contended.
@@ -25,7 +27,7 @@ pub(crate) enum Workload {
 
 use Workload::{
     AtMostOnce, Contended, Held, Idempotent, Network, Postgres, PostgresContended, PostgresHeld,
-    PostgresTransfers, Redlock, Shared, Tls, Transfers, TwoKeys,
+    PostgresTransfers, Redlock, Replicated, Shared, Tls, Transfers, TwoKeys,
 };
 
 impl Workload {
@@ -36,6 +38,7 @@ impl Workload {
         TwoKeys,
         Tls,
         Network,
+        Replicated,
         Contended,
         Transfers,
         PostgresContended,
