@@ -64,6 +64,7 @@ fn stores() -> Vec<Store> {
     ];
     if cfg!(feature = "redis") {
         stores.extend([
+            Store::new(REPLICATED, ALL, Redis::replicated).variant_of("redis"),
             Store::new("sentinel", ALL, Redis::sentinel).variant_of("redis"),
             Store::new("cluster", ALL, Redis::cluster).variant_of("redis"),
             Store::new("redlock", &[Fencing, Servers, Proxies, Url], Redis::redlock)
@@ -102,6 +103,10 @@ fn stores() -> Vec<Store> {
     });
     stores
 }
+
+/// Redis with `replica_acks`. It only runs the table of paused calls, because `tests/it` has the other
+/// tests of that setting.
+const REPLICATED: &str = "replicated";
 
 /// The stores whose servers need the most CPU time.
 const HEAVY: &[&str] = &["mysql", "etcd", "zookeeper", "kubernetes"];
@@ -349,6 +354,9 @@ impl Store {
                 // The table of late requests samples its own cases.
                 if name_of(test).starts_with("late::") {
                     return INTERCEPTED.contains(&self.name);
+                }
+                if self.name == REPLICATED {
+                    return name_of(test).starts_with("paused::");
                 }
                 !is_sampled || self.samples(name_of(test))
             })

@@ -65,6 +65,7 @@ mod fencing;
 mod idempotent;
 mod late_results;
 mod late;
+mod paused;
 mod at_most_once;
 mod doubts;
 mod recovery;
@@ -106,6 +107,7 @@ pub(crate) fn all() -> impl Iterator<Item = &'static Test> {
         idempotent::TESTS,
         late_results::TESTS,
         late::TESTS,
+        paused::TESTS,
         at_most_once::TESTS,
         doubts::TESTS,
         recovery::TESTS,

@@ -54,9 +54,11 @@ const SLOW_SIMULATIONS: &[&str] = &[
 
 /// The behavior tests that spend the most time waiting.
 const SLOW_BEHAVIOR: &[&str] = &[
+    "file::paused::",
     "file::renewal::",
     "memory::renewal::",
     "redis::late::",
+    "redis::paused::",
     "redis::renewal::",
 ];
 
