@@ -298,6 +298,20 @@ async fn the_store_passes_the_conformance_suite_with_replica_acks() {
 }
 
 #[tokio::test]
+#[ignore = "races a clock"]
+async fn a_call_that_was_paused_for_longer_than_its_timeout_is_still_confirmed() {
+    let (primary, _replica) = with_a_replica().await;
+    let connecting = acks(&primary.url(), 1).command_timeout(Duration::from_secs(2));
+    let manager = connecting.build().await.unwrap();
+    lock_and_release(&manager, "connected").await;
+
+    let mut call = Box::pin(manager.lock("k").retry(0).acquire());
+    assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
+    sleep(Duration::from_secs(3)).await;
+    release(call.await.unwrap()).await;
+}
+
+#[tokio::test]
 async fn other_stores_reject_replica_acks() {
     let builders = [
         acks("memory://", 1),

@@ -78,7 +78,11 @@ impl Replicas {
         route: &AckRoute,
         locks: &[Lock<'_>],
     ) -> Result<()> {
-        let left = || left(timeout_of(locks), route.sent);
+        // The caller may have been paused since its write, which must not count against the replicas.
+        let timeout = timeout_of(locks);
+        let deadline = Time::after(left(timeout, route.sent).max(timeout / 4));
+        let left = || deadline.remaining();
+
         match self
             .join_batch(write, &route.connection, locks, left())
             .await
