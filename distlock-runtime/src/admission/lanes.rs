@@ -6,19 +6,27 @@
 //! its slots.
 //!
 //! A lane is *reset* by closing its semaphore, which makes the waiters wake up and queue again in a
-//! new limiter. This happens when the shard goes down, or when no slot has been freed for longer
-//! than a request can take.
+//! new limiter. This happens when the shard goes down, or when the slots belong to futures that
+//! aren't being polled. There are two ways to tell:
+//!
+//! - No slot has been freed for a moment, and a request with a slot was woken but wasn't polled. A
+//!   busy runtime looks the same, so the newest waiter has to confirm this. If that waiter is polled
+//!   first although it was woken later, the other request has been paused.
+//! - No slot has been freed for longer than a request can take.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::runtime::{self, Handle};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
 use crate::base::task;
+use crate::base::unpolled::{Member, Moment, Unpolled};
 use crate::store::{SHORT_RESULT, Shard};
 
 /// The kind of a request, which determines the limit that applies to it.
@@ -47,6 +55,9 @@ pub(crate) enum Lane {
 /// The maximum total size of the large results in flight. Other requests on the connection may have
 /// to wait behind this many bytes.
 const MAX_UPLOAD_BYTES: u32 = 1 << 20;
+
+/// How often a lane with waiters is checked for paused requests.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Lane {
     /// Returns the lane in which a result is saved.
@@ -113,6 +124,12 @@ struct LaneId {
 /// The semaphore of one lane.
 struct Limiter {
     slots: Semaphore,
+    limit: usize,
+    /// Watches the waiters, and the requests that were admitted while the lane was over half full.
+    unpolled: Unpolled,
+    /// Tells a waiter to reset the lane if a request has been unpolled since [`Self::suspect_since`].
+    suspicion: Notify,
+    suspect_since: Mutex<Moment>,
     /// Whether a slot was freed since [`reset_if_stuck`] last checked.
     has_moved: AtomicBool,
     /// Whether [`reset_if_stuck`] was started for this limiter.
@@ -123,6 +140,8 @@ struct Limiter {
 pub(super) struct LaneSlot {
     limiter: Arc<Limiter>,
     lane: Lane,
+    /// Set if the request has to be watched.
+    pub(super) member: Option<Member>,
 }
 
 impl Lanes {
@@ -156,7 +175,13 @@ impl Lanes {
             .try_acquire_many(lane.permits())
             .ok()?
             .forget();
-        Some(LaneSlot { limiter, lane })
+
+        let is_crowded = limiter.slots.available_permits() <= limiter.limit / 2;
+        Some(LaneSlot {
+            member: is_crowded.then(|| limiter.unpolled.join()),
+            limiter,
+            lane,
+        })
     }
 
     /// Waits for a slot. Returns `None` if the lane is reset meanwhile.
@@ -177,13 +202,13 @@ impl Lanes {
         }
 
         let _queued = lane.frees_locks().then(|| self.queued_cleanups.count());
-        limiter
-            .slots
-            .acquire_many(lane.permits())
-            .await
-            .ok()?
-            .forget();
-        Some(LaneSlot { limiter, lane })
+        let member = limiter.unpolled.join();
+        member.watch(pin!(limiter.acquire(lane))).await?;
+        Some(LaneSlot {
+            limiter,
+            lane,
+            member: Some(member),
+        })
     }
 
     /// Resets all lanes of a shard, which wakes their waiters.
@@ -225,6 +250,10 @@ impl Lanes {
 
         let limiter = Arc::new(Limiter {
             slots: Semaphore::new(lane.limit(shard)),
+            limit: lane.limit(shard),
+            unpolled: Unpolled::default(),
+            suspicion: Notify::new(),
+            suspect_since: Mutex::default(),
             has_moved: false.into(),
             is_watched: false.into(),
         });
@@ -234,25 +263,49 @@ impl Lanes {
     }
 }
 
-/// Resets a lane if none of its slots is freed for longer than `timeout`. No request takes that
-/// long, so the slots must be held by futures that are no longer being polled.
+impl Limiter {
+    /// Waits for the permits of one request. Returns `None` if the lane is reset meanwhile.
+    async fn acquire(&self, lane: Lane) -> Option<()> {
+        let mut acquiring = pin!(self.slots.acquire_many(lane.permits()));
+        loop {
+            let suspicion = pin!(self.suspicion.notified());
+            if let Either::Left((permits, _)) = select(acquiring.as_mut(), suspicion).await {
+                return permits.ok().map(|permits| permits.forget());
+            }
+
+            let since = *self.suspect_since.lock();
+            if self.unpolled.any_since(since) {
+                self.slots.close();
+            }
+        }
+    }
+}
+
+/// Looks for the two signs that a lane's slots belong to paused requests (see the module docs). No
+/// request takes longer than `timeout`.
 async fn reset_if_stuck(limiter: Weak<Limiter>, timeout: Duration) {
-    let mut quarters = 0;
+    let interval = CHECK_INTERVAL.min(timeout / 4);
+    let mut stuck_for = Duration::ZERO;
+    let mut last_check = Moment::default();
     loop {
-        tokio::time::sleep(timeout / 4).await;
-        let Some(limiter) = limiter.upgrade() else {
+        tokio::time::sleep(interval).await;
+        let Some(limiter) = limiter.upgrade().filter(|it| !it.slots.is_closed()) else {
             return;
         };
 
-        quarters = if limiter.has_moved.swap(false, Ordering::Relaxed) {
-            0
-        } else {
-            quarters + 1
-        };
+        let begin = std::mem::replace(&mut last_check, limiter.unpolled.now());
+        if limiter.has_moved.swap(false, Ordering::Relaxed) {
+            stuck_for = Duration::ZERO;
+            continue;
+        }
 
-        // Each iteration sleeps for a quarter of `timeout`, so it takes five to exceed it.
-        if quarters > 4 {
+        stuck_for += interval;
+        if stuck_for >= timeout * 5 / 4 {
             return limiter.slots.close();
+        }
+        if limiter.unpolled.any_since(begin) {
+            *limiter.suspect_since.lock() = begin;
+            limiter.suspicion.notify_last();
         }
     }
 }

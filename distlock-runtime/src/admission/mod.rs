@@ -10,9 +10,12 @@ mod breaker;
 mod lanes;
 mod preflight;
 
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::runtime::Handle;
 
 use self::breaker::Breaker;
@@ -40,7 +43,30 @@ pub(crate) struct Admission {
 #[derive(Default)]
 pub(crate) struct Permit {
     /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
-    _slots: [Option<LaneSlot>; 2],
+    slots: [Option<LaneSlot>; 2],
+}
+
+impl Permit {
+    /// Awaits the `request` that this permit is for. Its lane can then tell if it isn't being polled.
+    pub(crate) fn watch<F: Future + Unpin>(
+        &self,
+        mut request: F,
+    ) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| self.poll(cx, |cx| request.poll_unpin(cx)))
+    }
+
+    fn poll<T>(
+        &self,
+        cx: &mut Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        // If there are two slots, the second one is in the narrower lane.
+        let mut slots = self.slots.iter().rev().flatten();
+        match slots.find_map(|slot| slot.member.as_ref()) {
+            Some(member) => member.poll(cx, poll),
+            None => poll(cx),
+        }
+    }
 }
 
 impl Admission {
@@ -80,7 +106,7 @@ impl Admission {
         }
 
         Some(Permit {
-            _slots: [Some(self.lanes.try_enter(shard, lane)?), None],
+            slots: [Some(self.lanes.try_enter(shard, lane)?), None],
         })
     }
 
@@ -138,7 +164,7 @@ impl Admission {
         };
 
         Some(Permit {
-            _slots: [Some(own), yielding],
+            slots: [Some(own), yielding],
         })
     }
 

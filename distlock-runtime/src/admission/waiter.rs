@@ -60,13 +60,17 @@ impl Admission {
                 permit = Some(admitted);
                 queued = None;
             }
-            if permit.is_none() {
+            let Some(held) = &permit else {
                 return Poll::Pending;
-            }
+            };
 
-            // Clear the flag before polling, so that a wake-up during the poll isn't lost.
-            signal.is_woken.swap(false, Ordering::AcqRel);
-            let polled = waiting.as_mut().poll(&mut Context::from_waker(&waker));
+            let polled = held.poll(cx, |cx| {
+                signal.task.register(cx.waker());
+
+                // Clear the flag before polling, so that a wake-up during the poll isn't lost.
+                signal.is_woken.swap(false, Ordering::AcqRel);
+                waiting.as_mut().poll(&mut Context::from_waker(&waker))
+            });
 
             if !is_asking.load(Ordering::Relaxed) {
                 permit = None;

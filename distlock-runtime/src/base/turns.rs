@@ -62,10 +62,13 @@ impl Turns {
         runtime: &Handle,
     ) -> Option<OwnedSemaphorePermit> {
         let mut acquiring = pin!(queue.clone().acquire_owned());
+
+        // A caller with little time must not wait behind a turn that is already overdue.
+        let mut time = interval.min(self.0.lock().deadline.remaining());
         loop {
             let waiting = {
                 let _entered = runtime.enter();
-                timeout(interval, acquiring.as_mut())
+                timeout(std::mem::replace(&mut time, interval), acquiring.as_mut())
             };
             if let Ok(permit) = waiting.await {
                 return permit.ok();

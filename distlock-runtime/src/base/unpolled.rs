@@ -2,21 +2,30 @@
 //!
 //! A timeout can't tell such a future from one that is waiting for a slow server. Its waker can.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Wake, Waker};
-use std::time::Duration;
+use std::task::{Context, Poll, Wake, Waker};
 
+use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
-use tokio::time::Instant;
 
 use super::sync::Mutex;
 
-/// When each of a group of futures was woken, along with an address that makes the entry unique.
+/// A group of futures.
 #[derive(Clone, Default)]
-pub(crate) struct Unpolled(Arc<Mutex<BTreeSet<(Instant, usize)>>>);
+pub(crate) struct Unpolled(Arc<Mutex<Group>>);
+
+#[derive(Default)]
+struct Group {
+    now: Moment,
+    /// How many of the futures that were woken at each moment haven't been polled since.
+    woken: BTreeMap<Moment, usize>,
+}
+
+/// A point in the order of a group's wake-ups.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Moment(u64);
 
 /// The waker of one future.
 struct Watcher {
@@ -28,45 +37,70 @@ struct Watcher {
 #[derive(Clone, Copy)]
 enum State {
     Waiting,
-    Woken(Instant),
-    /// The future has finished or was dropped, although something may still have its waker.
-    Gone,
+    Woken(Moment),
+    /// No future is pending, although something may still have the waker of an earlier one.
+    Idle,
 }
 
+/// A place in the group, for one future at a time.
+pub(crate) struct Member(Arc<Watcher>);
+
 impl Unpolled {
-    /// Returns the longest time for which a future in the group has been waiting to be polled.
-    pub(crate) fn longest(&self) -> Duration {
-        let first = self.0.lock().first().copied();
-        first.map_or(Duration::ZERO, |(woken, _)| woken.elapsed())
+    /// Returns a moment that is after all wake-ups so far.
+    pub(crate) fn now(&self) -> Moment {
+        let mut group = self.0.lock();
+        group.now.0 += 1;
+        group.now
     }
 
-    /// Awaits `future` as a member of the group.
-    pub(crate) async fn watch<F: Future>(&self, mut future: Pin<&mut F>) -> F::Output {
-        let member = Member(Arc::new(Watcher {
-            group: self.clone(),
-            state: Mutex::new(State::Waiting),
-            task: AtomicWaker::new(),
-        }));
-        let waker = Waker::from(member.0.clone());
+    /// Returns whether a future was woken before `moment`, and still hasn't been polled.
+    pub(crate) fn any_since(&self, moment: Moment) -> bool {
+        self.0.lock().woken.range(..moment).next().is_some()
+    }
 
-        poll_fn(|cx| {
-            member.0.task.register(cx.waker());
-            member.0.reset(State::Waiting);
-            future.as_mut().poll(&mut Context::from_waker(&waker))
-        })
-        .await
+    pub(crate) fn join(&self) -> Member {
+        Member(Arc::new(Watcher {
+            group: self.clone(),
+            state: Mutex::new(State::Idle),
+            task: AtomicWaker::new(),
+        }))
+    }
+}
+
+impl Member {
+    pub(crate) fn watch<F: Future + Unpin>(
+        &self,
+        mut future: F,
+    ) -> impl Future<Output = F::Output> {
+        poll_fn(move |cx| self.poll(cx, |cx| future.poll_unpin(cx)))
+    }
+
+    /// Calls `poll` with a waker that records when it is woken.
+    pub(crate) fn poll<T>(
+        &self,
+        cx: &Context<'_>,
+        poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
+    ) -> Poll<T> {
+        self.0.task.register(cx.waker());
+        self.0.reset(State::Waiting);
+
+        let polled = poll(&mut Context::from_waker(&Waker::from(self.0.clone())));
+        if polled.is_ready() {
+            self.0.reset(State::Idle);
+        }
+        polled
     }
 }
 
 impl Watcher {
-    fn entry(&self, woken: Instant) -> (Instant, usize) {
-        (woken, std::ptr::from_ref(self).addr())
-    }
-
     fn reset(&self, new: State) {
         let mut state = self.state.lock();
         if let State::Woken(woken) = std::mem::replace(&mut *state, new) {
-            self.group.0.lock().remove(&self.entry(woken));
+            let mut group = self.group.0.lock();
+            match group.woken.get_mut(&woken) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => _ = group.woken.remove(&woken),
+            }
         }
     }
 }
@@ -75,9 +109,10 @@ impl Wake for Watcher {
     fn wake(self: Arc<Self>) {
         let mut state = self.state.lock();
         if let State::Waiting = *state {
-            let now = Instant::now();
+            let mut group = self.group.0.lock();
+            let now = group.now;
+            *group.woken.entry(now).or_default() += 1;
             *state = State::Woken(now);
-            self.group.0.lock().insert(self.entry(now));
         }
 
         drop(state);
@@ -85,11 +120,8 @@ impl Wake for Watcher {
     }
 }
 
-/// Removes a future from its group when it is dropped.
-struct Member(Arc<Watcher>);
-
 impl Drop for Member {
     fn drop(&mut self) {
-        self.0.reset(State::Gone);
+        self.0.reset(State::Idle);
     }
 }

@@ -76,10 +76,11 @@ impl Downloads {
 
         let answer = loop {
             let queue = self.0.lock().queue.clone();
+            let member = queue.unpolled.join();
             let admitting = pin!(self.admit(&queue, bytes, time));
-            if let Some(_permit) = queue.unpolled.watch(admitting).await? {
+            if let Some(_permit) = member.watch(admitting).await? {
                 self.0.lock().timeout = time;
-                break queue.unpolled.watch(read.as_mut()).await;
+                break member.watch(read.as_mut()).await;
             }
         };
 
@@ -107,11 +108,12 @@ impl Downloads {
             let until = Instant::now() + time.max(before.timeout) + MARGIN;
 
             while Instant::now() < until {
+                let begin = queue.unpolled.now();
                 let next_check = until.min(Instant::now() + MAX_UNPOLLED);
                 if let Ok(permit) = timeout_at(next_check, turn.as_mut()).await {
                     return Ok(permit.ok());
                 }
-                if queue.unpolled.longest() >= MAX_UNPOLLED {
+                if queue.unpolled.any_since(begin) {
                     self.replace(queue);
                     return Ok(None);
                 }

@@ -66,8 +66,8 @@ impl Engine {
         purpose: Purpose,
     ) -> Result<Option<String>, StoreError> {
         self.admission().preflight.migrated().await?;
-        let _permit = self.admit(request, purpose).await?;
-        self.store.result(value_lock(request)).await
+        let permit = self.admit(request, purpose).await?;
+        permit.watch(self.store.result(value_lock(request))).await
     }
 
     /// Reads the status of the value under the first key of `request`. Returns `None` if the store
@@ -86,8 +86,8 @@ impl Engine {
         call: &Request,
         purpose: Purpose,
     ) -> Result<Option<String>, StoreError> {
-        let _permit = self.admit(call, purpose).await?;
-        self.store.result(result_lock(call)).await
+        let permit = self.admit(call, purpose).await?;
+        permit.watch(self.store.result(result_lock(call))).await
     }
 
     /// Reads the status of the result key of `call`. Returns `None` if the store doesn't implement
@@ -121,7 +121,7 @@ impl Engine {
         old_tail: Option<&str>,
         purpose: Purpose,
     ) -> Result<Swap, StoreError> {
-        let _permit = self.admit(request, purpose).await?;
+        let permit = self.admit(request, purpose).await?;
 
         let mut acquisition = Acquisition::new(request.clone());
         acquisition.note_time();
@@ -139,7 +139,9 @@ impl Engine {
             result_tail: old_tail,
             ..*locks.first().ok_or_else(key_is_busy)?
         };
-        let found = self.store.replace_result(lock, old, new, keep).await;
+        let found = permit
+            .watch(self.store.replace_result(lock, old, new, keep))
+            .await;
         guard.is_needed = found.as_ref().is_err_and(StoreError::is_unsettled);
 
         let found = found?;
@@ -213,8 +215,8 @@ impl Engine {
         lock: Lock<'_>,
         purpose: Purpose,
     ) -> Result<Option<LockStatus>, StoreError> {
-        let _permit = self.admit(request, purpose).await?;
-        match self.store.status(lock).await {
+        let permit = self.admit(request, purpose).await?;
+        match permit.watch(self.store.status(lock)).await {
             Err(error) if error.is(Cause::NotImplemented) => Ok(None),
             status => status.map(Some),
         }

@@ -3,6 +3,7 @@
 //! Nothing here ever releases the token, so a failed or cancelled extension leaves the lock alone.
 
 use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use super::LockManager;
@@ -111,7 +112,9 @@ impl LockManager {
                 .await
                 .map_err(|error| failed(attempts, error))?;
 
-            let answer = transfer::send(&*engine.store, lock.token, &[lock]).await;
+            let locks = [lock];
+            let sending = pin!(transfer::send(&*engine.store, lock.token, &locks));
+            let answer = permit.watch(sending).await;
             let breaker = &engine.admission().breaker;
             breaker.record(&keys, answer.as_ref().err());
             drop(permit);

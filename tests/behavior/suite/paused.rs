@@ -10,6 +10,7 @@ mod kinds;
 use std::future::poll_fn;
 use std::task::Poll;
 
+use distlock::store::Store;
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::{self, FuturesUnordered};
@@ -68,6 +69,7 @@ kinds!(
         triggering_a_job(Results, Clock),
     ],
     a_loop_can_lock_while_its_stream_is_paused(Url),
+    paused_calls_do_not_use_up_the_limits_on_requests_in_flight(Url),
     a_free_lock_can_be_acquired_ahead_of_paused_waiters(Url),
     a_paused_waiter_does_not_hide_a_result_from_the_next_one(Url, Results),
     held_locks_are_renewed_beside_paused_calls(Url, Clock),
@@ -172,6 +174,28 @@ async fn a_loop_can_lock_while_its_stream_is_paused(cx: &Context) {
         paid.unwrap();
         let receipt = cx.locks.lock(format!("receipt:{index}"));
         receipt.run(returns(0)).await.unwrap();
+    }
+}
+
+/// The limits are otherwise lifted only after a command timeout, which is longer than this test waits.
+async fn paused_calls_do_not_use_up_the_limits_on_requests_in_flight(cx: &Context) {
+    let limit = cx.locks.store().shard("k").unwrap().max_in_flight;
+    let mut kinds: Vec<(Kind, usize)> = vec![
+        (|cx, key| Box::pin(kinds::locking(cx, key)), 1),
+        (|cx, key| Box::pin(kinds::waiting(cx, key)), 2),
+    ];
+    if cx.has(Capability::Results) {
+        kinds.push((|cx, key| Box::pin(kinds::charging(cx, key)), 2));
+    }
+
+    for (index, (kind, polls)) in kinds.into_iter().enumerate() {
+        let name = index.to_string();
+        let paused = pause(cx, kind, &name, limit + CROWD, polls).await;
+        let others = tokio::time::timeout(LONG / 2, other_calls(cx, kind, &name)).await;
+        assert!(matches!(others, Ok(Ok(()))), "kind {index}: {others:?}");
+
+        resume(paused).await;
+        cx.restart_deadline();
     }
 }
 

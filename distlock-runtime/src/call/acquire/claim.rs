@@ -99,7 +99,7 @@ impl Claim {
 
         // Use an async block, because an async function would store its arguments twice.
         async move {
-            let _permit = admitted.map_err(|error| Refused::Failed(*error))?;
+            let permit = admitted.map_err(|error| Refused::Failed(*error))?;
             if !self.engine.admission().preflight.has_passed() {
                 boxed(self.pass_preflight(timeout, next_try)).await?;
             }
@@ -125,7 +125,10 @@ impl Claim {
                 .await;
             }
 
-            match (self.send_acquisition(timeout, next_try).await, pending) {
+            match (
+                self.send_acquisition(&permit, timeout, next_try).await,
+                pending,
+            ) {
                 // The refusal may be due to a lock that this process is still releasing, so retry
                 // after that release. A call that is about to join the queue skips this retry,
                 // because it will acquire the lock through the queue.
@@ -143,7 +146,7 @@ impl Claim {
                     if request.keys.len() == 1 {
                         self.replace(Acquisition::new(request));
                     }
-                    self.send_acquisition(timeout, next_try).await
+                    self.send_acquisition(&permit, timeout, next_try).await
                 }
                 (answer, _) => answer,
             }
@@ -184,6 +187,7 @@ impl Claim {
     /// Sends one request, and updates `is_unsettled` from its reply.
     async fn send_acquisition(
         &mut self,
+        permit: &Permit,
         timeout: Duration,
         next_try: Option<Duration>,
     ) -> Result<Lease, Refused> {
@@ -206,11 +210,11 @@ impl Claim {
             lock.mark = mark.as_ref();
         }
 
-        let answer = match self.acquisition.request.suspended.get() {
+        let sending = match self.acquisition.request.suspended.get() {
             None => self.engine.store.acquire(&locks),
             Some(token) => boxed(transfer::resume(&*self.engine.store, token, &locks)),
-        }
-        .await;
+        };
+        let answer = permit.watch(sending).await;
         self.engine
             .admission()
             .breaker

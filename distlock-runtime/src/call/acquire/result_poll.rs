@@ -130,12 +130,9 @@ pub(super) async fn read_until(
     let timeout = request.settings.command_timeout;
     let read = boxed(async {
         let keys = key.clone().into();
-        let _permit = engine.admission().admit(&keys, lane).await.ok()?;
-        engine
-            .store
-            .result(request.lock(key, "", timeout))
-            .await
-            .ok()?
+        let permit = engine.admission().admit(&keys, lane).await.ok()?;
+        let reading = engine.store.result(request.lock(key, "", timeout));
+        permit.watch(reading).await.ok()?
     });
     Ok(engine.until_or_closed(until, read).await?.flatten())
 }

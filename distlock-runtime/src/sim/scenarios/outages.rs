@@ -219,7 +219,13 @@ fn unpolled_calls_do_not_use_up_the_limit_on_requests_in_flight() {
                 .all(|call| call.now_or_never().is_none())
         );
         assert_eq!(store.take_requests().len(), MAX_IN_FLIGHT);
+
+        let begin = tokio::time::Instant::now();
         start(locks.lock("k")).await.unwrap().unwrap();
+        assert!(
+            begin.elapsed() < ms(1_000),
+            "it waited for a command timeout"
+        );
     });
 }
 

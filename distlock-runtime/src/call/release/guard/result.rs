@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::LockGuard;
 use crate::LostReason;
-use crate::admission::Lane;
+use crate::admission::{Lane, Permit};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::release::{NotReleased, report};
@@ -154,7 +154,7 @@ impl LockGuard {
         let engine = self.call.engine.clone();
         let request = self.lease.request().clone();
         let mut admitted = pin!(engine.admission().admit(&request.keys, lane));
-        let mut _permit = None;
+        let mut permit = Permit::default();
 
         while let Some(spare) = self.lease.remaining().checked_sub(request.settings.ttl / 3) {
             let until = Time::after(spare + Duration::from_millis(1));
@@ -163,12 +163,12 @@ impl LockGuard {
                 .await
                 .transpose()
             {
-                _permit = Some(admitted);
+                permit = admitted.ok().and_then(Result::ok).unwrap_or_default();
                 break;
             }
         }
 
-        self.save_and_release().await
+        permit.watch(pin!(self.save_and_release())).await
     }
 
     /// Tells the watchdog to save the result, if there is one.
