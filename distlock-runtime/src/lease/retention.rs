@@ -44,14 +44,14 @@ impl Drop for Retention {
 /// releases the locks.
 #[derive(Default)]
 pub(crate) struct Retained {
-    guard: Mutex<Option<Box<dyn Send>>>,
+    guards: Mutex<Vec<Box<dyn Send>>>,
     live: Mutex<LiveRetentions>,
 }
 
 impl Retained {
     /// Drops `guard` along with the last retention.
     pub(crate) fn defer(&self, guard: Box<dyn Send>) {
-        *self.guard.lock() = Some(guard);
+        self.guards.lock().push(guard);
     }
 }
 
@@ -116,6 +116,13 @@ impl Lease {
     /// Returns the state of the retentions that were made after the lock was lost, if any are left.
     pub(crate) fn retained_attempt(&self) -> Option<Arc<Retained>> {
         self.0.mark_state.get()?.lock().retained.upgrade()
+    }
+
+    /// Returns the state of the retentions that are left, whether they retain the lock or the attempt.
+    #[cfg(feature = "idempotent")]
+    pub(crate) fn retained(&self) -> Option<Arc<Retained>> {
+        let of_lock = self.0.retention.lock().as_ref().and_then(Weak::upgrade);
+        of_lock.or_else(|| self.retained_attempt())
     }
 
     /// Retains the leases that a nested call's lease depends on, unless they have been released.

@@ -307,6 +307,15 @@ impl MarkedAttempt {
     }
 }
 
+/// Ends an attempt whose result wasn't saved, when it is dropped.
+struct EndsUnsaved(Arc<MarkedAttempt>);
+
+impl Drop for EndsUnsaved {
+    fn drop(&mut self) {
+        self.0.clone().save_ended(SaveEnd::Unknown);
+    }
+}
+
 impl Mark for MarkedAttempt {
     fn check_horizon(self: Arc<Self>, now: Time, ttl: Duration) -> Option<Time> {
         self.keep_horizon_ahead(now, ttl)
@@ -339,11 +348,13 @@ impl Mark for MarkedAttempt {
 
     fn close_after_save(self: Arc<Self>, fate: Fate) {
         let is_deleted = self.deletion.get().is_some_and(|it| it.is_confirmed());
-        self.save_ended(match fate {
-            Fate::Saved if is_deleted => SaveEnd::SavedAndUnmarked,
-            Fate::Saved => SaveEnd::Saved,
-            Fate::Unsaved | Fate::Superseded | Fate::Discarded => SaveEnd::Unknown,
-        });
+        match (fate, self.lease.retained()) {
+            (Fate::Saved, _) if is_deleted => self.save_ended(SaveEnd::SavedAndUnmarked),
+            (Fate::Saved, _) => self.save_ended(SaveEnd::Saved),
+            // Without a result, `settle` has to count from the end of any detached work.
+            (_, Some(work)) => work.defer(Box::new(EndsUnsaved(self))),
+            (_, None) => self.save_ended(SaveEnd::Unknown),
+        }
     }
 
     fn closing(&self) -> Option<Boxed<'_, ()>> {

@@ -87,6 +87,16 @@ impl Store for Faulty {
         }
     }
 
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        self.memory.replace_result(lock, old, new, keep)
+    }
+
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         if self.fault == Fault::SilentResults {
             Box::pin(pending())
@@ -247,6 +257,33 @@ fn a_nested_call_returns_after_one_command_timeout_if_the_store_rejects_its_resu
         let nested = locks.lock("k").idempotent(ms(3_600_000)).run(work(ms(0)));
         locks.lock("k").run(nested).await.unwrap();
         assert_eq!(age().as_secs(), 3);
+    });
+}
+
+#[cfg(feature = "idempotent")]
+#[test]
+fn an_attempt_whose_result_is_rejected_lasts_as_long_as_its_detached_work() {
+    with(Fault::RefusesResults, async |locks| {
+        let mut detached = None;
+        let function = async {
+            detached = crate::Lease::current().unwrap().retain();
+            Ok::<_, LockError>(())
+        };
+        let request = locks.lock("k").ttl(ms(3_000)).idempotent(ms(5_000));
+        let request = request.at_most_once().keep_doubt(ms(3_600_000));
+        request.run(function).await.unwrap();
+
+        let store = locks.store();
+        let has_ended = async || {
+            let mark = store.result(Lock::new("k%distlock.mark", "", ms(0))).await;
+            mark.unwrap().unwrap().contains(r#""state":"ended""#)
+        };
+        sleep(ms(60_000)).await;
+        assert!(!has_ended().await);
+
+        drop(detached);
+        sleep(ms(10_000)).await;
+        assert!(has_ended().await);
     });
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{CallRecord, Judge, SeenLease};
 use crate::sim::programs::manual::{Excuse, Promise};
-use crate::sim::programs::program::{Ending, FOREVER, Fault, Function, Level};
+use crate::sim::programs::program::{Ending, FOREVER, Fault, Function, Level, TTL};
 use crate::sim::programs::{Call, Error, Returned, Scope, Value};
 use crate::sim::{age, here};
 use crate::{Lease, LockError};
@@ -188,9 +188,13 @@ impl Judge {
         if !is_own {
             // The function that a moved call has left can release their lock at any moment.
             let is_moved = self.lineage(call).any(|it| self.call(it).moved.is_some());
-            // `max_hold` can also run out while the release is on its way to the store.
-            let is_overdue = levels(record)
-                .any(|(level, it)| level.has("max_hold") && it.held_for() >= level.max_hold);
+            // `max_hold`, or a lease that isn't renewed, can also run out during the release.
+            let is_overdue = levels(record).any(|(level, it)| {
+                let ttl = level.given("ttl", level.ttl).unwrap_or(TTL);
+                let is_renewed = !level.has("watchdog") || level.watchdog;
+                level.has("max_hold") && it.held_for() >= level.max_hold
+                    || !is_renewed && it.held_for() >= ttl.mul_f64(0.98)
+            });
             let is_lost = is_lost || is_moved || is_overdue || self.is_disturbed();
             let how = format_args!("{call:?} doesn't return its function's result");
             self.broke_unless(
