@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use tokio::runtime::{self, Handle};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
@@ -270,7 +270,7 @@ impl Limiter {
         loop {
             let suspicion = pin!(self.suspicion.notified());
             if let Either::Left((permits, _)) = select(acquiring.as_mut(), suspicion).await {
-                return permits.ok().map(|permits| permits.forget());
+                return permits.ok().map(SemaphorePermit::forget);
             }
 
             let since = *self.suspect_since.lock();

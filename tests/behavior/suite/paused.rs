@@ -132,12 +132,12 @@ async fn poll(mut call: Prepared<'_>, mut polls: usize) -> Option<Prepared<'_>> 
     let step = poll_fn(|cx| {
         polls -= 1;
         match call.poll_unpin(cx) {
-            Poll::Ready(outcome) => Poll::Ready(Some(outcome.unwrap())),
+            Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
             Poll::Pending if polls == 0 => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }
     });
-    step.await.is_none().then_some(call)
+    step.await.transpose().unwrap().is_none().then_some(call)
 }
 
 async fn resume(paused: Vec<Prepared<'_>>) {

@@ -130,7 +130,7 @@ pub(super) async fn each_case(test: &Context, name: &'static str, scenario: Scen
 
     // A filter that selects a few cases is meant to repeat them, whatever their verdicts are.
     let plan = plan.lock().unwrap();
-    let is_filtered = matches!(&plan.selection, Selection::Containing(text) if !text.is_empty());
+    let is_filtered = matches!(&plan.selection, Selection::Containing(it) if !it.is_empty());
     assert!(
         is_filtered || runs.iter().any(is_judged),
         "no case was judged"
