@@ -27,7 +27,13 @@ const PARTS: &[(&str, &[&str])] = &[
     (
         "redis",
         &[
-            "redis", "sentinel", "cluster", "redlock", "valkey", "redis8",
+            "redis",
+            "sentinel",
+            "cluster",
+            "redlock",
+            "replicated",
+            "valkey",
+            "redis8",
         ],
     ),
     (REST, &[]),

@@ -42,8 +42,10 @@ pub(crate) struct Admission {
 /// Permission to send one request. Hold it until the request completes.
 #[derive(Default)]
 pub(crate) struct Permit {
-    /// The slot in the request's own lane, and one in [`Lane::Yielding`] if that was needed.
-    slots: [Option<LaneSlot>; 2],
+    /// The slot in the request's own lane.
+    own: Option<LaneSlot>,
+    /// A slot in [`Lane::Yielding`]. It is rarely needed, so it is boxed to keep futures small.
+    yielding: Option<Box<LaneSlot>>,
 }
 
 impl Permit {
@@ -60,8 +62,8 @@ impl Permit {
         cx: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // If there are two slots, the second one is in the narrower lane.
-        let mut slots = self.slots.iter().rev().flatten();
+        // If there are two slots, prefer the one in the narrower lane.
+        let mut slots = self.yielding.as_deref().into_iter().chain(&self.own);
         match slots.find_map(|slot| slot.member.as_ref()) {
             Some(member) => member.poll(cx, poll),
             None => poll(cx),
@@ -106,7 +108,8 @@ impl Admission {
         }
 
         Some(Permit {
-            slots: [Some(self.lanes.try_enter(shard, lane)?), None],
+            own: Some(self.lanes.try_enter(shard, lane)?),
+            yielding: None,
         })
     }
 
@@ -164,7 +167,8 @@ impl Admission {
         };
 
         Some(Permit {
-            slots: [Some(own), yielding],
+            own: Some(own),
+            yielding: yielding.map(Box::new),
         })
     }
 

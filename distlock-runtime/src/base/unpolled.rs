@@ -2,7 +2,6 @@
 //!
 //! A timeout can't tell such a future from one that is waiting for a slow server. Its waker can.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -19,8 +18,9 @@ pub(crate) struct Unpolled(Arc<Mutex<Group>>);
 #[derive(Default)]
 struct Group {
     now: Moment,
-    /// How many of the futures that were woken at each moment haven't been polled since.
-    woken: BTreeMap<Moment, usize>,
+    /// How many of the futures that were woken at each moment haven't been polled since, in the
+    /// order of the moments. No count is zero.
+    woken: Vec<(Moment, usize)>,
 }
 
 /// A point in the order of a group's wake-ups.
@@ -55,7 +55,11 @@ impl Unpolled {
 
     /// Returns whether a future was woken before `moment`, and still hasn't been polled.
     pub(crate) fn any_since(&self, moment: Moment) -> bool {
-        self.0.lock().woken.range(..moment).next().is_some()
+        let group = self.0.lock();
+        group
+            .woken
+            .first()
+            .is_some_and(|(woken, _)| *woken < moment)
     }
 
     pub(crate) fn join(&self) -> Member {
@@ -97,9 +101,11 @@ impl Watcher {
         let mut state = self.state.lock();
         if let State::Woken(woken) = std::mem::replace(&mut *state, new) {
             let mut group = self.group.0.lock();
-            match group.woken.get_mut(&woken) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => _ = group.woken.remove(&woken),
+            let index = group.woken.partition_point(|(moment, _)| *moment < woken);
+            match group.woken.get_mut(index) {
+                Some((_, 1)) => _ = group.woken.remove(index),
+                Some((_, count)) => *count -= 1,
+                None => {}
             }
         }
     }
@@ -111,7 +117,10 @@ impl Wake for Watcher {
         if let State::Waiting = *state {
             let mut group = self.group.0.lock();
             let now = group.now;
-            *group.woken.entry(now).or_default() += 1;
+            match group.woken.last_mut() {
+                Some((moment, count)) if *moment == now => *count += 1,
+                _ => group.woken.push((now, 1)),
+            }
             *state = State::Woken(now);
         }
 

@@ -73,12 +73,14 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
         (&["memory"], Arc::new(open_memory)),
     ];
 
-    let all = built_in.iter().flat_map(|(schemes, open)| {
-        schemes
-            .iter()
-            .map(|scheme| ((*scheme).to_owned(), open.clone()))
-    });
-    Mutex::new(all.collect())
+    // Don't use `collect`, which would compile a sort for this map.
+    let mut all = BTreeMap::new();
+    for (schemes, open) in built_in {
+        for scheme in schemes {
+            all.insert((*scheme).to_owned(), open.clone());
+        }
+    }
+    Mutex::new(all)
 });
 
 /// The settings that `memory://` and store objects ignore with a warning. They must not cause

@@ -276,10 +276,10 @@ impl LockManager {
 
     /// Changes a job's state, and tells its replicas to read the new state. Replicas that know
     /// about a pause don't raise alerts during it, and can restore the pause if the store loses it.
-    async fn change_and_announce<T>(
+    async fn change_and_announce<T: Send>(
         &self,
         key: &str,
-        change: impl Fn(&mut State) -> T,
+        change: impl Fn(&mut State) -> T + Sync,
     ) -> Result<T, LockError> {
         let output = self.change_job(key, change).await?;
         // If the announcement fails, the replicas still see the change at the next due time.
@@ -288,10 +288,10 @@ impl LockManager {
     }
 
     /// Changes the state of a job that a process has scheduled.
-    async fn change_job<T>(
+    async fn change_job<T: Send>(
         &self,
         key: &str,
-        change: impl Fn(&mut State) -> T,
+        change: impl Fn(&mut State) -> T + Sync,
     ) -> Result<T, LockError> {
         self.engine.ensure_open()?;
 

@@ -55,8 +55,8 @@ pub(super) struct Announcements {
     jobs: Mutex<BTreeMap<(u32, u64), Sender<()>>>,
     /// Set once the task that polls the list is spawned.
     watcher: OnceLock<()>,
-    /// The announcements that have yet to be written, keyed by a random ID.
-    unwritten: Mutex<BTreeMap<u64, Announcement>>,
+    /// The announcements that have yet to be written, each with a random ID.
+    unwritten: Mutex<Vec<(u64, Announcement)>>,
     /// Held while writing the list. The next writer sends all pending entries in one batch.
     writer: Turns,
 }
@@ -86,7 +86,7 @@ impl Announcements {
     pub(super) async fn announce(&self, job: &str, patience: Duration) -> Result<(), LockError> {
         let number = task::uuid().as_u64_pair().1;
         let entry = Announcement::new(job, Seconds::now());
-        self.unwritten.lock().insert(number, entry);
+        self.unwritten.lock().push((number, entry));
         // Remove the entry if this call fails or is dropped, because no other caller needs it
         // written.
         let _entry = Unwritten(self, number);
@@ -94,21 +94,22 @@ impl Announcements {
         // While we wait for our turn, another caller may write our entry as part of its own batch.
         let timer = self.locks.engine.watchdog.ensure_running()?;
         let _turn = self.writer.take(MAX_TURN, timer).await;
-        if !self.unwritten.lock().contains_key(&number) {
+        if !contains(&self.unwritten.lock(), number) {
             return Ok(());
         }
 
         let batch = self.unwritten.lock().clone();
         let max_bytes = self.locks.engine.store.longest_result();
         let append = |list: &mut List| {
-            list.append(batch.values().copied(), max_bytes, Seconds::now());
+            let entries = batch.iter().map(|(_, entry)| *entry);
+            list.append(entries, max_bytes, Seconds::now());
             Ok(())
         };
         let record = SharedValue::new(&self.locks, TRIGGERS_KEY, patience)?;
         record.change(Purpose::Progress, append).await?;
 
         let mut unwritten = self.unwritten.lock();
-        unwritten.retain(|number, _| !batch.contains_key(number));
+        unwritten.retain(|(number, _)| !contains(&batch, *number));
         ANNOUNCED.with(|announced| announced.notify_waiters());
         Ok(())
     }
@@ -141,6 +142,10 @@ impl Announcements {
     }
 }
 
+fn contains(announcements: &[(u64, Announcement)], number: u64) -> bool {
+    announcements.iter().any(|(known, _)| *known == number)
+}
+
 impl Subscription {
     /// Starts polling for the lock manager's announcements, unless polling is disabled or another
     /// job has already started it.
@@ -170,7 +175,8 @@ struct Unwritten<'a>(&'a Announcements, u64);
 
 impl Drop for Unwritten<'_> {
     fn drop(&mut self) {
-        self.0.unwritten.lock().remove(&self.1);
+        let mut unwritten = self.0.unwritten.lock();
+        unwritten.retain(|(number, _)| *number != self.1);
     }
 }
 

@@ -172,11 +172,28 @@ impl<T: Format> SharedValue<T> {
 
     /// Applies `change` to the value, and saves the result. If the value turns out to be outdated,
     /// `change` is called again with the current value. Returns the output of the last call.
-    pub(super) async fn change<O>(
+    pub(super) async fn change<O: Send>(
         &self,
         purpose: Purpose,
-        mut change: impl FnMut(&mut T) -> Result<O, LockError>,
+        mut change: impl FnMut(&mut T) -> Result<O, LockError> + Send,
     ) -> Result<O, LockError> {
+        // The closure is always called, so this error is never returned.
+        let mut output = Err(LockError::ShuttingDown);
+        let mut change = |value: &mut T| {
+            output = change(value);
+            output.is_ok()
+        };
+        self.change_if(purpose, &mut change).await?;
+        output
+    }
+
+    /// The part of [`change`](Self::change) that is compiled only once. Nothing is saved if `change`
+    /// returns `false`.
+    async fn change_if(
+        &self,
+        purpose: Purpose,
+        change: &mut (dyn FnMut(&mut T) -> bool + Send),
+    ) -> Result<(), LockError> {
         let begin = Time::now();
         let mut pause = Duration::ZERO;
 
@@ -188,8 +205,7 @@ impl<T: Format> SharedValue<T> {
 
         loop {
             let mut new = old.value.clone();
-            let output = change(&mut new);
-            if output.is_err() || new == old.value {
+            if !change(&mut new) || new == old.value {
                 // There is nothing to write, so no compare-and-swap will detect an outdated `old`.
                 // Confirm it with a read instead.
                 let latest = if is_confirmed {
@@ -198,14 +214,14 @@ impl<T: Format> SharedValue<T> {
                     self.read().await?
                 };
                 if Arc::ptr_eq(&latest, &old) {
-                    return output;
+                    return Ok(());
                 }
                 (old, is_confirmed) = (latest, true);
                 continue;
             }
 
             let Some(found) = self.replace(&old, new, purpose).await? else {
-                return output;
+                return Ok(());
             };
             (old, is_confirmed) = (found, true);
 

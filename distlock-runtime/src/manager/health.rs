@@ -1,7 +1,5 @@
 //! The `LockManager::ping` health check, and the background connection for `build_lazy`.
 
-use std::collections::BTreeMap;
-
 use futures_util::future::select_ok;
 
 use crate::base::erased::boxed;
@@ -55,18 +53,18 @@ impl LockManager {
         }
 
         // Ping one key for each shard. The first success is enough.
-        let mut by_shard = BTreeMap::new();
+        let mut by_shard = Vec::new();
         for number in 0..SAMPLES {
             let key = sample(number)?;
-            by_shard.insert(
-                self.engine.store.shard(key.as_str()).map(|shard| shard.id),
-                key,
-            );
+            let shard = self.engine.store.shard(key.as_str()).map(|shard| shard.id);
+            if by_shard.iter().all(|(known, _)| *known != shard) {
+                by_shard.push((shard, key));
+            }
         }
 
         let pings: Vec<_> = by_shard
-            .values()
-            .map(|key| boxed(self.engine.admission().breaker.ping(key)))
+            .iter()
+            .map(|(_, key)| boxed(self.engine.admission().breaker.ping(key)))
             .collect();
 
         select_ok(pings)

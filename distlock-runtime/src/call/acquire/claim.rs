@@ -99,7 +99,11 @@ impl Claim {
 
         // Use an async block, because an async function would store its arguments twice.
         async move {
-            let permit = admitted.map_err(|error| Refused::Failed(*error))?;
+            // Borrow the permit, because moving it would also store it twice.
+            let permit = match admitted {
+                Ok(ref permit) => permit,
+                Err(error) => return Err(Refused::Failed(*error)),
+            };
             if !self.engine.admission().preflight.has_passed() {
                 boxed(self.pass_preflight(timeout, next_try)).await?;
             }
@@ -126,7 +130,7 @@ impl Claim {
             }
 
             match (
-                self.send_acquisition(&permit, timeout, next_try).await,
+                self.send_acquisition(permit, timeout, next_try).await,
                 pending,
             ) {
                 // The refusal may be due to a lock that this process is still releasing, so retry
@@ -146,7 +150,7 @@ impl Claim {
                     if request.keys.len() == 1 {
                         self.replace(Acquisition::new(request));
                     }
-                    self.send_acquisition(&permit, timeout, next_try).await
+                    self.send_acquisition(permit, timeout, next_try).await
                 }
                 (answer, _) => answer,
             }

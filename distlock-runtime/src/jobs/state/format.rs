@@ -3,6 +3,7 @@
 //! The oldest versions of distlock write only the schedules, `reached`, `done`, `last` and
 //! `success`. Every version preserves fields that it doesn't recognize.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
@@ -41,13 +42,16 @@ impl Format for State {
         let known = known.as_object().into_iter().flatten();
         let known =
             known.filter_map(|(text, since)| Some((text.clone(), Seconds(since.as_u64()?))));
+        // Don't use `collect`, which would compile a sort for this map.
+        let mut schedules = BTreeMap::new();
+        schedules.extend(current.into_iter().chain(known));
         let history = history.as_array().into_iter().flatten();
 
         let trigger_poll = take("trigger_poll").as_u64().map(Duration::from_secs);
         let trigger_poll = trigger_poll.map(|time| time.min(TRIGGER_WINDOW));
 
         let mut state = State {
-            schedules: current.into_iter().chain(known).collect(),
+            schedules,
             deployed: take("deployed").as_str().unwrap_or_default().to_owned(),
             function: take("function").as_str().map(str::to_owned),
             schedule,

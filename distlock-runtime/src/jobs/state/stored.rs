@@ -82,10 +82,10 @@ impl StateRecord {
     }
 
     /// Changes the state, as [`SharedValue::change`] does.
-    pub(in crate::jobs) async fn change<T>(
+    pub(in crate::jobs) async fn change<T: Send>(
         &self,
         purpose: Purpose,
-        mut change: impl FnMut(&mut State) -> Result<T, LockError>,
+        mut change: impl FnMut(&mut State) -> Result<T, LockError> + Send,
     ) -> Result<Changed<T>, LockError> {
         // Take this snapshot before the first request. If a reply is then older than the snapshot,
         // the store must have lost writes.
