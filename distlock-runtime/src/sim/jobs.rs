@@ -8,6 +8,7 @@ mod losses;
 mod older;
 mod operating;
 mod order;
+mod random;
 mod removal;
 mod standbys;
 mod start_up;

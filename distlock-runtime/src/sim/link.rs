@@ -53,7 +53,7 @@ pub(super) enum Flaw {
 
 pub(super) struct Server {
     pub(super) process: Arc<Process>,
-    pub(super) locks: MemoryStore,
+    pub(super) locks: Arc<MemoryStore>,
     /// Whether the requests that acquire and release a lock also create and delete its at-most-once
     /// marker.
     pub(super) carries_marks: AtomicBool,
@@ -62,7 +62,7 @@ pub(super) struct Server {
     /// The sequence numbers of the read-only requests.
     pub(super) reads: Mutex<BTreeSet<usize>>,
     /// The number of requests that the server has answered.
-    answered: watch::Sender<usize>,
+    pub(super) answered: watch::Sender<usize>,
     pub(super) fault: OnceLock<PlannedFault>,
     /// Extra latency for each request and each reply.
     pub(super) latency: OnceLock<Duration>,
@@ -72,6 +72,12 @@ pub(super) struct Server {
     pub(super) save_error: Mutex<Option<StoreError>>,
     /// The server is unreachable until this time.
     cut: Mutex<Option<Instant>>,
+    /// The processes that can't reach the server, by name, each with the time until which it can't.
+    isolated: Mutex<BTreeMap<usize, Instant>>,
+    /// The error with which the server rejects every attempt to replace a value.
+    pub(super) replace_error: Mutex<Option<StoreError>>,
+    /// The error with which the server rejects every read of a result.
+    pub(super) read_error: Mutex<Option<StoreError>>,
     /// The number of in-flight requests for each token.
     on_their_way: Mutex<BTreeMap<String, usize>>,
 }
@@ -114,7 +120,7 @@ impl Server {
     pub(super) fn new(process: Arc<Process>) -> Arc<Server> {
         Arc::new(Server {
             process,
-            locks: MemoryStore::new(),
+            locks: Arc::new(MemoryStore::new()),
             carries_marks: true.into(),
             requests: AtomicUsize::new(0),
             reads: Mutex::default(),
@@ -124,6 +130,9 @@ impl Server {
             delays: Mutex::default(),
             save_error: Mutex::default(),
             cut: Mutex::default(),
+            isolated: Mutex::default(),
+            replace_error: Mutex::default(),
+            read_error: Mutex::default(),
             on_their_way: Mutex::default(),
         })
     }
@@ -133,11 +142,17 @@ impl Server {
         *self.cut.lock().unwrap() = Some(Instant::now() + time);
     }
 
-    fn is_cut(&self) -> bool {
-        self.cut
-            .lock()
-            .unwrap()
-            .is_some_and(|until| Instant::now() < until)
+    /// Makes the server unreachable for one process.
+    #[cfg(feature = "idempotent")]
+    pub(super) fn isolate(&self, process: &Process, time: Duration) {
+        let until = Instant::now() + time;
+        self.isolated.lock().unwrap().insert(process.name, until);
+    }
+
+    fn is_cut_for(&self, process: &Process) -> bool {
+        let isolated = self.isolated.lock().unwrap().get(&process.name).copied();
+        let until = isolated.max(*self.cut.lock().unwrap());
+        until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Fails if `lock` carries a result, and the server is rejecting results.
@@ -160,6 +175,11 @@ impl Server {
             on_their_way.insert(token.to_owned(), count);
         }
     }
+}
+
+/// Fails with `error`, if it is set.
+fn check(error: &Mutex<Option<StoreError>>) -> Result<(), StoreError> {
+    error.lock().unwrap().clone().map_or(Ok(()), Err)
 }
 
 /// Returns the output of a store future. Panics if the future isn't ready immediately.
@@ -190,10 +210,10 @@ impl Link {
         let (there, back) = (self.delay() + extra.unwrap_or_default(), self.delay());
         let (request_is_lost, answer_is_lost) =
             (fastrand::f64() < self.lost, fastrand::f64() < self.lost);
-        let server = self.server.clone();
+        let (server, sender) = (self.server.clone(), super::here());
         drop(self.server.process.spawn(async move {
             tokio::time::sleep(there).await;
-            if request_is_lost || server.is_cut() {
+            if request_is_lost || server.is_cut_for(&sender) {
                 return std::future::pending().await;
             }
             let done = match server.fault.get().filter(|fault| fault.request == number) {
@@ -373,6 +393,7 @@ impl Store for Link {
         let owned = OwnedLock::new(&lock);
         Box::pin(async move {
             self.read(lock.timeout, move |server| {
+                check(&server.read_error)?;
                 server.step(|store| now(store.result(owned.get())))
             })
             .await?
@@ -399,6 +420,7 @@ impl Store for Link {
         let owned = OwnedLock::new(&lock);
         let (old, new) = (old.map(str::to_owned), new.to_owned());
         let request = move |server: &Server| {
+            check(&server.replace_error)?;
             server.step(|store| now(store.replace_result(owned.get(), old.as_deref(), &new, keep)))
         };
         Box::pin(async move { self.ask(lock.timeout, request).await? })

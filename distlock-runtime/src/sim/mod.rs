@@ -15,6 +15,8 @@ mod link;
 #[cfg(feature = "idempotent")]
 mod programs;
 mod scenarios;
+#[cfg(feature = "idempotent")]
+mod search;
 pub(crate) mod threads;
 mod tokens;
 

@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::choices::Choices;
 use super::functions::{Attribute, Row};
 use super::program::{
     Arguments, Command, Ending, FOREVER, Fault, Function, Guard, GuardEnd, Invocation, Level,
@@ -15,6 +14,7 @@ use super::program::{
 use super::table::ROWS;
 use super::theme::{Feature, Theme};
 use crate::Backoff;
+use crate::sim::search::choices::Choices;
 use crate::store::LockMode;
 
 const FUNCTIONS: usize = 3;

@@ -11,33 +11,20 @@ mod exclusion;
 mod attempts;
 mod releases;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) use self::releases::Kind;
-use super::manual::{Excuse, Promise};
 use super::program::{Arguments, Ending, Fault, Function, Program};
 use super::{Call, Scope};
 use crate::request::key_only;
 use crate::sim::link::{Server, now};
+use crate::sim::search::Verdict;
+use crate::sim::search::manual::{Excuse, Promise};
 use crate::sim::{APPLICATION, Process, age, here};
 use crate::store::Store;
 use crate::{Lease, LockError, LockStatus, LostReason};
-
-/// What the judge has found in one history.
-#[derive(Default, PartialEq)]
-pub(super) struct Verdict {
-    /// The first promise that was broken, and how.
-    pub(super) violation: Option<(Promise, String)>,
-    /// The events up to the violation.
-    pub(super) log: Vec<String>,
-    pub(super) calls: usize,
-    /// The name of the function, for each call that started it.
-    pub(super) starts: Vec<&'static str>,
-    pub(super) excuses: BTreeMap<Excuse, usize>,
-}
 
 pub(super) struct Judge {
     server: Arc<Server>,

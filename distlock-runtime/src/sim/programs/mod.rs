@@ -3,8 +3,8 @@
 //! 1. `generate` turns a seed into a small program. Its functions are rows of `table`, which the real
 //!    macros have compiled.
 //! 2. `world` runs the program on simulated processes, and `interpret` runs each of its steps.
-//! 3. `judge` checks each event against the sentences in `manual`.
-//! 4. After a failure, `choices` shrinks the program, and `print` shows it.
+//! 3. `judge` checks each event against the sentences in `sim::search::manual`.
+//! 4. After a failure, `sim::search` shrinks the program, and `print` shows it.
 //!
 //! `search` has the tests that do all this, and this file has the types that the parts share.
 //! `tests/README.md` explains how to run more seeds and how to add an option.
@@ -12,7 +12,6 @@
 mod program;
 mod generate;
 mod theme;
-mod choices;
 mod table;
 mod functions;
 mod world;
@@ -21,7 +20,6 @@ mod builder;
 mod manual_locks;
 mod operator;
 mod judge;
-mod manual;
 mod print;
 mod search;
 

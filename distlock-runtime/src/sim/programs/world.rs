@@ -8,11 +8,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::Scope;
-use super::judge::{Judge, Kind, Verdict};
+use super::judge::{Judge, Kind};
 use super::program::{Arguments, Ending, Fault, Invocation, PROCESSES, Program, Step, TTL};
 use super::{Call, Node};
 use crate::LockManager;
 use crate::sim::link::{Flaw, Link, Server};
+use crate::sim::search::Verdict;
 use crate::sim::{self, APPLICATION, Process, age, beside, tokens};
 use crate::store::StoreError;
 

@@ -14,8 +14,8 @@ use super::{Judge, SeenLease, at_least};
 use crate::LockError;
 use crate::sim::age;
 use crate::sim::programs::Call;
-use crate::sim::programs::manual::{Excuse, Promise};
 use crate::sim::programs::program::{Command, Ending, Level};
+use crate::sim::search::manual::{Excuse, Promise};
 
 #[derive(Default)]
 pub(super) struct Attempts {

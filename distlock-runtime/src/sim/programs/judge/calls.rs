@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{CallRecord, Judge, SeenLease};
-use crate::sim::programs::manual::{Excuse, Promise};
 use crate::sim::programs::program::{Ending, FOREVER, Fault, Function, Level, TTL};
 use crate::sim::programs::{Call, Error, Returned, Scope, Value};
+use crate::sim::search::manual::{Excuse, Promise};
 use crate::sim::{age, here};
 use crate::{Lease, LockError};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Judge, SeenLease, at_least};
 use crate::sim::age;
 use crate::sim::programs::Call;
-use crate::sim::programs::manual::{Excuse, Promise};
+use crate::sim::search::manual::{Excuse, Promise};
 use crate::store::LockMode;
 use crate::{FencingToken, Lease, LostReason};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Judge, SeenLease};
 use crate::LostReason;
 use crate::sim::programs::Call;
-use crate::sim::programs::manual::{Excuse, Promise};
+use crate::sim::search::manual::{Excuse, Promise};
 use crate::sim::{Process, age, here};
 
 /// How long a release may take on a healthy network, and on one that loses messages.

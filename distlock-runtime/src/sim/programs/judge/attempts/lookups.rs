@@ -6,8 +6,8 @@ use crate::Lease;
 use crate::sim::age;
 use crate::sim::programs::Call;
 use crate::sim::programs::judge::{Judge, at_least};
-use crate::sim::programs::manual::Promise;
 use crate::sim::programs::program::Level;
+use crate::sim::search::manual::Promise;
 
 pub(in crate::sim::programs) struct Lookup {
     key: String,

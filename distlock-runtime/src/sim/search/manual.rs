@@ -7,13 +7,13 @@ macro_rules! sentences {
     ($(#[$doc:meta])* $kind:ident { $($name:ident: $page:expr, $text:literal;)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub(super) enum $kind { $($name),* }
+        pub(in crate::sim) enum $kind { $($name),* }
 
         impl $kind {
-            pub(super) const ALL: &[$kind] = &[$($kind::$name),*];
+            pub(in crate::sim) const ALL: &[$kind] = &[$($kind::$name),*];
 
             /// Returns the page and the sentence.
-            pub(super) fn source(self) -> (&'static str, &'static str) {
+            pub(in crate::sim) fn source(self) -> (&'static str, &'static str) {
                 match self { $($kind::$name => ($page, $text)),* }
             }
         }
@@ -23,6 +23,7 @@ macro_rules! sentences {
 const GUARANTEES: &str = "docs/guarantees.md";
 const ATTRIBUTE: &str = "distlock-macros/src/attribute.md";
 const ONCE: &str = "distlock-macros/src/once.md";
+const JOBS: &str = "docs/reference/jobs.md";
 const LIMITS: &str = "docs/reference/limits.md";
 
 sentences! {
@@ -69,6 +70,17 @@ sentences! {
             the retryable `LockError::ShuttingDown`";
         NoFailureWithoutCause: ATTRIBUTE, "If a call can't acquire the lock or loses it, the call \
             returns a `LockError`";
+
+        RunsDoNotOverlap: JOBS, "A job runs on **at most one replica at a time";
+        RunsAreInOrder: GUARANTEES, "Scheduled runs start in the order of their due times.";
+        SuccessIsFinal: GUARANTEES, "Once a job's success is saved, no scheduled run starts again \
+            for that due time.";
+        DueTimeIsReported: GUARANTEES, "Every due time ends as a success, a reported failure or a \
+            reported skip.";
+        RetryIsOnTime: JOBS, "Each delay counts from the end of the failed attempt";
+        JobKeepsRunning: JOBS, "After a failure, the job still runs at its next due time.";
+        StatusIsTrue: JOBS, "`distlock show` describes a single job, and lists its last 20 runs";
+        FailureIsAProblem: JOBS, "It failed, and won't be retried";
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::Range;
 use fastrand::Rng;
 
 /// A source of choices, which records them.
-pub(super) struct Choices {
+pub(in crate::sim) struct Choices {
     source: Source,
     made: Tape,
 }
@@ -22,14 +22,14 @@ enum Source {
 
 /// The choices that produced one program.
 #[derive(Clone, Default)]
-pub(super) struct Tape {
+pub(in crate::sim) struct Tape {
     numbers: Vec<usize>,
     /// The numbers that make up each element of a list.
     elements: Vec<Range<usize>>,
 }
 
 impl Choices {
-    pub(super) fn random(seed: u64) -> Choices {
+    pub(in crate::sim) fn random(seed: u64) -> Choices {
         Choices::new(Source::Random(Rng::with_seed(seed)))
     }
 
@@ -50,17 +50,17 @@ impl Choices {
         number
     }
 
-    pub(super) fn below(&mut self, count: usize) -> usize {
+    pub(in crate::sim) fn below(&mut self, count: usize) -> usize {
         self.choose(count, |rng| rng.usize(..count))
     }
 
     /// Returns one of `values`. List the simplest value first.
-    pub(super) fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
+    pub(in crate::sim) fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
         values[self.below(values.len())]
     }
 
     /// Returns an index into `weights`, each with a probability proportional to its weight.
-    pub(super) fn weighted(&mut self, weights: &[u32]) -> usize {
+    pub(in crate::sim) fn weighted(&mut self, weights: &[u32]) -> usize {
         self.choose(weights.len(), |rng| {
             let ticket = rng.u32(..weights.iter().sum::<u32>());
             let ends_before = |count: &usize| weights[..=*count].iter().sum::<u32>() <= ticket;
@@ -69,32 +69,32 @@ impl Choices {
     }
 
     /// Returns `true` in `percent` of the cases.
-    pub(super) fn chance(&mut self, percent: u32) -> bool {
+    pub(in crate::sim) fn chance(&mut self, percent: u32) -> bool {
         self.weighted(&[100 - percent, percent]) == 1
     }
 
     /// Returns the position of the next choice.
-    pub(super) fn position(&self) -> usize {
+    pub(in crate::sim) fn position(&self) -> usize {
         self.made.numbers.len()
     }
 
     /// Records that the choices since `start` make up one element of a list.
-    pub(super) fn end_element(&mut self, start: usize) {
+    pub(in crate::sim) fn end_element(&mut self, start: usize) {
         self.made.elements.push(start..self.position());
     }
 
-    pub(super) fn into_tape(self) -> Tape {
+    pub(in crate::sim) fn into_tape(self) -> Tape {
         self.made
     }
 }
 
 impl Tape {
-    pub(super) fn replay(&self) -> Choices {
+    pub(in crate::sim) fn replay(&self) -> Choices {
         replay(self.numbers.clone())
     }
 
     /// Returns the simplest tape that it can find for which `fails` returns `true`.
-    pub(super) fn shrink(mut self, fails: impl Fn(&mut Choices) -> bool) -> Tape {
+    pub(in crate::sim) fn shrink(mut self, fails: impl Fn(&mut Choices) -> bool) -> Tape {
         let mut next = 0;
         let mut tried_in_vain = 0;
         loop {

@@ -1,0 +1,33 @@
+//! Generates the life of a job, and judges it by the manual.
+//!
+//! Runs succeed, fail, panic and hang. Meanwhile, faults overlap, an operator gives commands, and
+//! deployments change the schedule. `scenario` turns a seed into such a story, `world` plays it, and
+//! `judge` checks what the job's function and `job_status` have seen.
+
+mod scenario;
+mod world;
+mod judge;
+
+use self::scenario::Scenario;
+use crate::sim::search::Search;
+use crate::sim::search::choices::Choices;
+
+const SEARCH: Search = Search {
+    test: "sim::jobs::random::no_history",
+    fixed_seeds: 1_000,
+    describe: |_, choices| Scenario::generate(choices).to_string(),
+    run: |seed, choices| world::play(seed, Scenario::generate(choices)),
+};
+
+#[test]
+fn no_history_of_a_job_breaks_a_promise() {
+    SEARCH.check();
+}
+
+#[test]
+fn the_same_seed_produces_the_same_history() {
+    for seed in 0..20 {
+        let log = || (SEARCH.run)(seed, &mut Choices::random(seed)).log;
+        assert_eq!(log(), log(), "seed {seed}");
+    }
+}

@@ -1,0 +1,355 @@
+//! Plays a scenario on simulated replicas, and shows the judge what happens.
+//!
+//! A history has two parts. During the *storm*, runs and actions follow the scenario. Once the last
+//! action has ended, every run succeeds, and the job has two more due times to recover.
+
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::time::{sleep, timeout};
+
+use super::judge::Judge;
+use super::scenario::{Action, Ending, MAX_HOLD, Request, Scenario, Settings, Who, Work};
+use crate::request::key_only;
+use crate::sim::jobs::{BEGINNING, MINUTE, SECOND, set_clock, since_beginning};
+use crate::sim::link::{Link, Server, now};
+use crate::sim::search::Verdict;
+use crate::sim::{self, APPLICATION, Process, age, here};
+use crate::store::{Store, StoreError};
+use crate::{JobRun, LockManager};
+
+const JOB: &str = "job";
+
+/// The longest time between two looks at the job's status.
+const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+
+struct World {
+    scenario: Scenario,
+    server: Arc<Server>,
+    judge: Mutex<Judge>,
+    replicas: Mutex<Vec<Arc<Node>>>,
+    /// The settings with which a new replica starts.
+    settings: Mutex<Settings>,
+    /// The index of the replica on which the latest run has started.
+    runner: AtomicUsize,
+    processes: AtomicUsize,
+}
+
+struct Node {
+    process: Arc<Process>,
+    locks: LockManager,
+}
+
+pub(super) fn play(seed: u64, scenario: Scenario) -> Verdict {
+    sim::run(seed, async || {
+        let world = Arc::new(World {
+            server: Server::new(Process::new(0, 0.0)),
+            judge: Mutex::new(Judge::new(scenario.settings)),
+            replicas: Mutex::default(),
+            settings: Mutex::new(scenario.settings),
+            runner: AtomicUsize::new(0),
+            processes: AtomicUsize::new(1),
+            scenario,
+        });
+        set_clock(&world.server.process, 0);
+        world.server.process.spawn(world.clone().observe());
+        sleep(SECOND).await;
+
+        let replicas = (0..world.scenario.replicas).map(|index| world.start_replica(index));
+        *world.replicas.lock().unwrap() = replicas.collect();
+        for &(time, action) in &world.scenario.actions {
+            world.act_after(time.saturating_sub(age()), action);
+        }
+
+        sleep(world.end_of_storm().saturating_sub(age())).await;
+        while world.judge().has_unfinished_actions() {
+            sleep(MINUTE).await;
+        }
+
+        // Leave time for the last run of the storm to end, and stop well away from a due time.
+        sleep(2 * MAX_HOLD).await;
+        let period = world.settings.lock().unwrap().period;
+        let last_due = latest_due(period) + 2 * period;
+        sleep((last_due + 2 * MINUTE).saturating_sub(age())).await;
+
+        // The processes refer to the world, so the cycle has to be broken.
+        world.replicas.lock().unwrap().clear();
+        world.judge().conclude(last_due)
+    })
+}
+
+impl World {
+    fn judge(&self) -> MutexGuard<'_, Judge> {
+        self.judge.lock().unwrap()
+    }
+
+    fn end_of_storm(&self) -> Duration {
+        self.scenario.settings.period * 15 / 4
+    }
+
+    /// Shows the judge the job's status after each change of its state, and also at intervals. The
+    /// observer runs next to the store, so that no fault affects it.
+    async fn observe(self: Arc<Self>) {
+        let builder = LockManager::builder().store(self.server.locks.clone());
+        let locks = builder.build().await.unwrap();
+        let state = key_only("job@status", SECOND);
+
+        let mut answered = self.server.answered.subscribe();
+        let (mut seen, mut last_look) = (None, Duration::ZERO);
+        loop {
+            let _ = timeout(LOOK_INTERVAL, answered.changed()).await;
+            let text = now(self.server.locks.result(state)).unwrap();
+            if text != seen || age() >= last_look + LOOK_INTERVAL {
+                (seen, last_look) = (text, age());
+                let active = self.judge().active_run();
+                let status = locks.job_status(JOB).await.unwrap();
+                self.judge().saw(status, active);
+            }
+        }
+    }
+
+    fn start_process(&self) -> Arc<Node> {
+        let process = Process::new(self.processes.fetch_add(1, Ordering::Relaxed), 0.000_01);
+        set_clock(&process, 0);
+
+        let loss = if self.scenario.is_lossy { 1.0 } else { 0.0 };
+        let link = Link {
+            server: self.server.clone(),
+            lost: 0.02 * loss,
+            late: 0.08 * loss,
+            flaw: None,
+            batches: None,
+        };
+        let builder = LockManager::builder().store(link);
+        let builder = builder.owner(format!("process {}", process.name));
+        let locks = process.enter(APPLICATION, || builder.build_lazy().unwrap());
+        Arc::new(Node { process, locks })
+    }
+
+    fn start_replica(self: &Arc<Self>, index: usize) -> Arc<Node> {
+        let (node, world) = (self.start_process(), self.clone());
+        let schedule = self.settings.lock().unwrap().schedule();
+
+        let request = node.locks.lock(JOB).max_hold(MAX_HOLD);
+        let job = request.schedule(schedule, move |run| world.clone().run(index, run));
+        node.process.spawn(job);
+        node
+    }
+
+    /// The job's function.
+    async fn run(self: Arc<Self>, replica: usize, run: JobRun) -> Result<(), &'static str> {
+        let number = self.judge().started(&run, since_beginning(run.due), here());
+        let planned = self.scenario.runs.get(number);
+        let planned = planned.filter(|_| age() < self.end_of_storm());
+        let Work {
+            time,
+            ending,
+            actions,
+        } = planned.cloned().unwrap_or_default();
+
+        self.runner.store(replica, Ordering::Relaxed);
+        for (delay, action) in actions {
+            self.act_after(delay, action);
+        }
+
+        let _guard = RunGuard {
+            world: &self,
+            number,
+            ending,
+        };
+        let hangs = matches!(ending, Ending::Hangs | Ending::HangsAndPanics);
+        let end = age() + time;
+        while hangs || age() < end {
+            sleep(SECOND).await;
+            self.judge().stepped(number);
+        }
+
+        self.judge().returned(number, ending == Ending::Succeeds);
+        match ending {
+            Ending::Succeeds => Ok(()),
+            Ending::Panics => panic_quietly(),
+            _ => Err("the run has failed"),
+        }
+    }
+
+    fn act_after(self: &Arc<Self>, delay: Duration, action: Action) {
+        let world = self.clone();
+        self.judge().planned();
+        tokio::spawn(async move {
+            sleep(delay).await;
+            world.judge().began(action);
+            world.act(action).await;
+            world.judge().ended(action);
+        });
+    }
+
+    /// Carries out an action, and returns once its direct effect is over.
+    async fn act(self: &Arc<Self>, action: Action) {
+        match action {
+            Action::Isolate(who, time) => {
+                self.server.isolate(&self.replica(who).1.process, time);
+                sleep(time).await;
+            }
+            Action::Crash(who, time) => {
+                let (index, node) = self.replica(who);
+                node.process.crash();
+                sleep(time).await;
+                self.replace(index, &node);
+            }
+            Action::Freeze(who, time) => {
+                let process = &self.replica(who).1.process;
+                if !process.is_stopped() {
+                    process.freeze(time);
+                }
+                sleep(time).await;
+            }
+            Action::Restart(who, deadline) => {
+                let (index, node) = self.replica(who);
+                node.shut_down(deadline).await;
+                self.replace(index, &node);
+            }
+            Action::Outage(time) => {
+                self.server.cut(time);
+                sleep(time).await;
+            }
+            Action::Reject(request, time) => self.reject(request, time).await,
+            Action::Deploy(settings, overlap) => self.deploy(settings, overlap).await,
+            _ => self.operate(action).await,
+        }
+    }
+
+    fn replica(&self, who: Who) -> (usize, Arc<Node>) {
+        let index = match who {
+            Who::Runner => self.runner.load(Ordering::Relaxed),
+            Who::Replica(index) => index,
+        };
+        (index, self.replicas.lock().unwrap()[index].clone())
+    }
+
+    /// Starts a replica in the place of `old`, unless another action has already done so.
+    fn replace(self: &Arc<Self>, index: usize, old: &Arc<Node>) {
+        let place = &mut self.replicas.lock().unwrap()[index];
+        if Arc::ptr_eq(place, old) {
+            *place = self.start_replica(index);
+        }
+    }
+
+    async fn reject(&self, request: Request, time: Duration) {
+        let error = match request {
+            Request::SaveOutcome => &self.server.save_error,
+            Request::WriteState => &self.server.replace_error,
+            Request::Read => &self.server.read_error,
+        };
+        *error.lock().unwrap() = Some(StoreError::transient("the table is locked"));
+        sleep(time).await;
+        *error.lock().unwrap() = None;
+    }
+
+    async fn deploy(self: &Arc<Self>, settings: Settings, overlap: Duration) {
+        *self.settings.lock().unwrap() = settings;
+        for index in 0..self.scenario.replicas {
+            let (_, old) = self.replica(Who::Replica(index));
+            self.replace(index, &old);
+            sleep(overlap).await;
+            old.shut_down(10 * SECOND).await;
+        }
+    }
+
+    /// Carries out an operator's command. A command may fail because of a fault.
+    async fn operate(self: &Arc<Self>, action: Action) {
+        if let Action::Remove(_) = action {
+            for index in 0..self.scenario.replicas {
+                let (_, node) = self.replica(Who::Replica(index));
+                node.call(MINUTE, async |locks| locks.stop_job(JOB).await)
+                    .await;
+            }
+        }
+
+        let period = self.settings.lock().unwrap().period;
+        let command = async move |locks: LockManager| match action {
+            Action::Pause(time) => {
+                let _ = locks.pause_job(JOB, None).await;
+                sleep(time).await;
+                while locks.resume_job(JOB).await.is_err() && age() < 100 * period {
+                    sleep(5 * SECOND).await;
+                }
+            }
+            Action::PauseFor(time) => {
+                let _ = locks.pause_job(JOB, Some(time)).await;
+                sleep(time).await;
+            }
+            Action::Trigger => {
+                // At a whole second, the judge couldn't tell this run from a redo.
+                if age().subsec_millis() == 0 {
+                    sleep(SECOND / 100).await;
+                }
+                drop(locks.trigger_job(JOB).await);
+            }
+            Action::Redo(periods) => {
+                let due = latest_due(period).saturating_sub(period * periods);
+                drop(
+                    locks
+                        .trigger_job_for(JOB, UNIX_EPOCH + BEGINNING + due)
+                        .await,
+                );
+            }
+            Action::Revoke => drop(locks.revoke(JOB).await),
+            _ => drop(locks.forget(JOB).await),
+        };
+        let operator = self.start_process();
+        operator.call(200 * period, command).await;
+        operator.process.crash();
+
+        if let Action::Remove(time) = action {
+            sleep(time).await;
+            let settings = *self.settings.lock().unwrap();
+            self.deploy(settings, Duration::ZERO).await;
+        }
+    }
+}
+
+impl Node {
+    /// Runs `work` in this process. Gives up after `time`, because the process may have crashed.
+    async fn call<F>(&self, time: Duration, work: impl FnOnce(LockManager) -> F)
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let _ = timeout(time, self.process.spawn(work(self.locks.clone()))).await;
+    }
+
+    /// Shuts down the lock manager, and then ends the process.
+    async fn shut_down(&self, deadline: Duration) {
+        let shut_down = async move |locks: LockManager| locks.shutdown(deadline).await;
+        self.call(deadline + 10 * SECOND, shut_down).await;
+        self.process.crash();
+    }
+}
+
+/// Tells the judge when a run's future is dropped.
+struct RunGuard<'a> {
+    world: &'a World,
+    number: usize,
+    ending: Ending,
+}
+
+impl Drop for RunGuard<'_> {
+    fn drop(&mut self) {
+        let is_judged = self.world.judge().dropped(self.number);
+        if is_judged && self.ending == Ending::HangsAndPanics {
+            panic_quietly();
+        }
+    }
+}
+
+/// Panics without printing a message.
+fn panic_quietly() -> ! {
+    resume_unwind(Box::new("the run has panicked"))
+}
+
+/// Returns the latest due time of a job with this period, measured from the start of the history.
+fn latest_due(period: Duration) -> Duration {
+    let since_due = (BEGINNING + age()).as_secs() % period.as_secs();
+    Duration::from_secs(age().as_secs().saturating_sub(since_due))
+}

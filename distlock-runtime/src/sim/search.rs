@@ -1,0 +1,148 @@
+//! Runs a generator with many seeds, and reports the smallest input for each broken promise.
+//!
+//! There are two generators: `programs` for locks, and `jobs::random` for scheduled jobs.
+
+pub(super) mod choices;
+pub(super) mod manual;
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::Instant;
+
+use self::choices::Choices;
+use self::manual::{Excuse, Promise};
+use super::from_environment;
+
+/// A generator and its judge.
+pub(super) struct Search {
+    /// The filter that selects the search's test.
+    pub(super) test: &'static str,
+    /// The number of seeds that the gate runs.
+    pub(super) fixed_seeds: u64,
+    /// Generates an input, and formats it.
+    pub(super) describe: fn(u64, &mut Choices) -> String,
+    /// Generates an input, runs it and judges its history.
+    pub(super) run: fn(u64, &mut Choices) -> Verdict,
+}
+
+/// What the judge has found in one history.
+#[derive(Default, PartialEq)]
+pub(super) struct Verdict {
+    /// The first promise that was broken, and how.
+    pub(super) violation: Option<(Promise, String)>,
+    /// The events up to the violation.
+    pub(super) log: Vec<String>,
+    pub(super) calls: usize,
+    /// The name of the function, for each call that started it.
+    pub(super) starts: Vec<&'static str>,
+    pub(super) excuses: BTreeMap<Excuse, usize>,
+}
+
+impl Search {
+    /// Fails if any seed breaks a promise.
+    ///
+    /// `SIM_SEED` sets the first seed, and `SIM_COUNT` sets the number of seeds. Alternatively,
+    /// `SIM_SECONDS` runs new seeds for a fixed time.
+    pub(super) fn check(&self) {
+        let seconds = from_environment("SIM_SECONDS", 0);
+        let new_seed = if seconds > 0 {
+            fastrand::u64(..1 << 48)
+        } else {
+            0
+        };
+        let first = from_environment("SIM_SEED", new_seed);
+        let count = from_environment("SIM_COUNT", self.fixed_seeds);
+
+        let start = Instant::now();
+        let continues = |done| match seconds {
+            0 => done < count,
+            _ => start.elapsed().as_secs() < seconds,
+        };
+        self.run_seeds(first, continues).report(self, first);
+    }
+
+    /// Runs consecutive seeds on all cores, for as long as `continues` accepts the number run so far.
+    fn run_seeds(&self, first: u64, continues: impl Fn(u64) -> bool + Sync) -> Tally {
+        let (tally, next) = (Mutex::new(Tally::default()), AtomicU64::new(0));
+        let work = || {
+            while let Some(count) =
+                Some(next.fetch_add(1, Ordering::Relaxed)).filter(|it| continues(*it))
+            {
+                let seed = first + count;
+                let verdict = (self.run)(seed, &mut Choices::random(seed));
+                tally.lock().unwrap().add(seed, verdict);
+            }
+        };
+
+        thread::scope(|scope| {
+            for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+                scope.spawn(work);
+            }
+        });
+        tally.into_inner().unwrap()
+    }
+
+    /// Shrinks the input of a seed that breaks `promise`, and describes it and its history.
+    fn explain(&self, seed: u64, promise: Promise) -> String {
+        let mut choices = Choices::random(seed);
+        (self.describe)(seed, &mut choices);
+        let tape = choices.into_tape().shrink(|choices| {
+            let violation = (self.run)(seed, choices).violation;
+            violation.is_some_and(|(broken, _)| broken == promise)
+        });
+
+        let input = (self.describe)(seed, &mut tape.replay());
+        let history = (self.run)(seed, &mut tape.replay()).log.join("\n");
+        let ((page, sentence), test) = (promise.source(), self.test);
+        format!(
+            "{page} says: {sentence}\n\n{input}\n{history}\n\nTo repeat this: SIM_SEED={seed} \
+             SIM_COUNT=1 cargo test -p distlock-runtime --lib {test}"
+        )
+    }
+}
+
+/// What the judge has found in many histories.
+#[derive(Default)]
+struct Tally {
+    histories: u64,
+    calls: usize,
+    starts: BTreeMap<&'static str, usize>,
+    excuses: BTreeMap<Excuse, usize>,
+    /// The seeds that have broken each promise.
+    failures: BTreeMap<Promise, Vec<u64>>,
+}
+
+impl Tally {
+    fn add(&mut self, seed: u64, verdict: Verdict) {
+        self.histories += 1;
+        self.calls += verdict.calls;
+        for function in verdict.starts {
+            *self.starts.entry(function).or_default() += 1;
+        }
+        for (excuse, count) in verdict.excuses {
+            *self.excuses.entry(excuse).or_default() += count;
+        }
+        if let Some((promise, _)) = verdict.violation {
+            self.failures.entry(promise).or_default().push(seed);
+        }
+    }
+
+    /// Prints the totals, and fails with a shrunk program for each promise that was broken.
+    fn report(mut self, search: &Search, first: u64) {
+        let (histories, calls) = (self.histories, self.calls);
+        let share = 100 * self.starts.values().sum::<usize>() / calls.max(1);
+        println!("{histories} histories from seed {first} on, with {calls} calls");
+        println!("{share}% of the calls started their function");
+        println!("excuses: {:?}", self.excuses);
+
+        for (promise, seeds) in &mut self.failures {
+            seeds.sort_unstable();
+            let (count, some) = (seeds.len(), &seeds[..seeds.len().min(12)]);
+            println!("\n===== {promise:?} is broken by {count} seeds, such as {some:?}");
+            println!("{}", search.explain(seeds[0], *promise));
+        }
+        assert!(self.failures.is_empty(), "some promises are broken");
+    }
+}
