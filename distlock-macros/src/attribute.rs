@@ -15,7 +15,7 @@ use crate::parse::function::{self, Function, is_called};
 
 /// A lock attribute below the one that is being expanded.
 pub(crate) struct Lower {
-    kind: Kind,
+    pub(crate) kind: Kind,
     path: Path,
     pub(crate) args: TokenStream,
 }

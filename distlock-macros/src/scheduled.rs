@@ -78,11 +78,17 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
     let mut args = Args::read_as(&JOB, args);
 
     if let Some(lock) = take_locks(&mut function).first() {
-        args.errors.at(
-            &lock.args,
-            "this lock would stay held between runs of the job; lock a function that the job \
-             calls instead. If you do want to hold the lock between runs, swap the two attributes",
-        );
+        let message = match lock.kind {
+            Kind::Lock => {
+                "`#[scheduled]` already locks each run, so you probably don't need this attribute; \
+                 if each run needs a second lock, put this attribute above `#[scheduled]`"
+            }
+            Kind::Once => {
+                "`#[scheduled]` already runs the job once for each due time; if some work must \
+                 never be repeated, call a separate `#[once]` function with the due time in its key"
+            }
+        };
+        args.errors.at(&lock.args, message);
     }
 
     if let Some(second) = function

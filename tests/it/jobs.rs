@@ -1,5 +1,7 @@
 //! Tests the different ways to use `#[scheduled]`, and what a job logs.
 
+mod errors;
+mod firing;
 mod function;
 mod reserved_keys;
 mod shared_keys;

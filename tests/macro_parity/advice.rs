@@ -225,3 +225,16 @@ fn the_error_for_spawning_a_job_that_borrows_self_suggests_arc() {
     assert_eq!(service("self: Arc<Self>", spawn), "");
     assert_eq!(service("&self", "service.report().await"), "");
 }
+
+/// `tests/it/jobs/errors.rs` follows the advice for a lock.
+#[test]
+fn a_lock_below_a_schedule_is_rejected_with_advice_for_its_kind() {
+    let job = r#"#[distlock::scheduled(key = "job", every = "1h")]"#;
+
+    let text = said(&format!("{job} {}", lock("")), "");
+    assert!(text.contains("put this attribute above"), "{text}");
+
+    let once = r#"#[distlock::once(key = "k", global)]"#;
+    let text = said(&format!("{job} {once}"), "");
+    assert!(text.contains("a separate `#[once]` function"), "{text}");
+}

@@ -329,6 +329,11 @@ fn simulation(run: &Run) {
     );
     test_selection(
         run,
+        "generated jobs",
+        &format!("SIM_COUNT=10000 {ALL_FEATURES} --lib -- sim::jobs::random::no_history"),
+    );
+    test_selection(
+        run,
         "ten years of a job",
         &format!("SIM_COUNT=10 {ALL_FEATURES} --lib -- sim::jobs::five_replicas"),
     );
@@ -341,6 +346,13 @@ pub(crate) fn new_seeds(run: &Run) {
         "generated programs with new seeds",
         &format!(
             "SIM_SECONDS=600 {ALL_FEATURES} --lib -- sim::programs::search::no_program --show-output"
+        ),
+    );
+    test_selection(
+        run,
+        "generated jobs with new seeds",
+        &format!(
+            "SIM_SECONDS=300 {ALL_FEATURES} --lib -- sim::jobs::random::no_history --show-output"
         ),
     );
     if robustness::build(run) {

@@ -287,12 +287,12 @@ async fn the_result_is_saved_if_sigterm_arrives_after_the_command_has_finished()
     let server = Server::start().await;
     let proxy = Proxy::start(&server).await;
     let (mut child, _) = script(&proxy.url(), &format!("k {IDEMPOTENT}"), "echo; cat").await;
-    proxy.hold(Way::Requests);
+
+    // A signal counts as an interruption until shortly after the command has exited, so wait until
+    // the result is on its way.
+    proxy.arm(r#""result""#, 0, Trip::Hold(Way::Requests));
     drop(child.stdin.take());
-    eventually("the end of the supervisor", async || {
-        children(pid(&child)).is_empty()
-    })
-    .await;
+    proxy.tripped(1).await;
 
     signal(&child, Signal::TERM);
     proxy.pass();

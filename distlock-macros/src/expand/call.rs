@@ -460,3 +460,11 @@ fn variant(word: Word) -> TokenStream {
         Word::Write => quote_mixed!(Mode::Write),
     }
 }
+
+/// Generates the message of the error in `returned`, which is a reference to a function's output.
+pub(crate) fn error_text(private: &TokenStream, returned: &TokenStream) -> TokenStream {
+    quote_mixed!({
+        use #private::{ByDebug as _, ByDisplay as _, ByError as _, ByNothing as _, ByPointer as _};
+        (&&&&&#private::Output(#returned)).error_text()
+    })
+}

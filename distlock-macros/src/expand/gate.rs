@@ -13,7 +13,7 @@ use syn::spanned::Spanned;
 
 use crate::check::Spec;
 use crate::check::at_most_once::AtMostOnce;
-use crate::expand::call::{operand, private};
+use crate::expand::call::{error_text, operand, private};
 use crate::parse::args::Definite;
 use crate::syntax::mentions::Mentions;
 use crate::syntax::params::{self, Param};
@@ -130,6 +130,8 @@ impl Gated<'_> {
             quote_mixed!(#private::Result::Err(#pattern) #(if #guard)* => #gate.had_no_effect(),)
         });
 
+        let error_text = error_text(&private, &quote_mixed!(&__distlock_returned));
+
         GateCode {
             marking: quote_mixed! {
                 #before
@@ -145,10 +147,7 @@ impl Gated<'_> {
             closing: quote_mixed! {
                 match &__distlock_returned {
                     #definite
-                    _ => #gate.failed({
-                        use #private::{ByDebug as _, ByDisplay as _, ByNothing as _};
-                        (&&&#private::Output(&__distlock_returned)).error_text()
-                    }),
+                    _ => #gate.failed(#error_text),
                 }
             },
         }

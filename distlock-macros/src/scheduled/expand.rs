@@ -33,7 +33,7 @@ use crate::syntax::{returning, types};
 //                 let db = db.take();
 //                 { ; BODY }
 //             }}
-//         })
+//         }, |__distlock_returned| ERROR_TEXT)
 //         .await
 //     }
 //
@@ -119,8 +119,13 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
         quote_spanned!(place=> #private::job_functions())
     };
 
+    let error_text = call::error_text(
+        &call::private(krate, Span::mixed_site()),
+        &quote_mixed!(__distlock_returned),
+    );
+    let error_text = quote_mixed!(|__distlock_returned| #error_text);
     let run = quote_spanned! {place=>
-        #private::schedule(__distlock_call, __distlock_schedule, #functions, #run).await
+        #private::schedule(__distlock_call, __distlock_schedule, #functions, #run, #error_text).await
     };
     function.body = quote_mixed!(#warning #too_often #call let __distlock_schedule = #make_schedule; #before #run);
     function.into_token_stream()

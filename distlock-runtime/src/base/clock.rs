@@ -123,6 +123,11 @@ pub(crate) fn is_virtual() -> bool {
     if crate::sim::now().is_some() {
         return true;
     }
+    follows_tokio()
+}
+
+/// Returns whether an application's test has made the wall clock follow Tokio's clock.
+pub(crate) fn follows_tokio() -> bool {
     #[cfg(feature = "test-util")]
     if paused::now().is_some() {
         return true;

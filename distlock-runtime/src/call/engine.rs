@@ -61,7 +61,7 @@ pub(crate) struct Engine {
     waiters: Gauge,
     /// The number of calls that are polling for a saved result.
     pub(super) result_pollers: Gauge,
-    failures: Arc<FailureLog>,
+    pub(crate) failures: Arc<FailureLog>,
     listener: Option<Arc<Listener>>,
     pub(crate) shown_keys: ShownKeys,
     /// The warning about asynchronous replicas, or `None` if the application skips that check.

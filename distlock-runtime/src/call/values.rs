@@ -12,6 +12,7 @@ use super::engine::{Engine, RETRY_PAUSE};
 use crate::admission::{Lane, Permit};
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
+use crate::events::RetryLog;
 use crate::request::{Acquisition, Request, key_only};
 use crate::store::{Cause, Lock, LockStatus, Replacement, StoreError, key_is_busy};
 use crate::types::key::Keys;
@@ -166,11 +167,17 @@ impl Engine {
             Retry::Background => (MIN_PAUSE, MAX_BACKGROUND_PAUSE),
         };
 
+        let mut log = RetryLog::default();
         loop {
             let error = match send().await {
                 Err(error) if error.is_transient() => error,
                 answer => return answer,
             };
+
+            if Time::now() < until {
+                let key = request.keys.first().as_str();
+                log.failed(&self.failures, self.shown_keys, key, &error);
+            }
 
             // Most requests never fail, so box the backoff to keep its timers out of their futures.
             if !boxed(self.back_off(request, retry, until, pause, &error)).await {

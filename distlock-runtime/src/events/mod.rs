@@ -34,7 +34,7 @@ use tracing::{debug, error, field, info, warn};
 
 pub(crate) use self::context::{CallContext, CallSpans, ShownKeys};
 use self::failures::MAX_WARNINGS;
-pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
+pub(crate) use self::failures::{FailureLog, OutageLog, RetryLog, not_connected};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::jobs::{JobLog, LoggedRun, job_not_scheduled, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};

@@ -145,12 +145,19 @@ pub(crate) struct JobLoop {
 
 impl JobLoop {
     /// Runs the loop. For each run, `start` creates a future and `of_run` converts its output.
-    pub(crate) fn run<W, F, T>(self, start: W, of_run: OfRun<T>) -> JobFuture<W, F, T> {
+    /// If the run fails, a message from `error_text` replaces the one from `of_run`.
+    pub(crate) fn run<W, F, T>(
+        self,
+        start: W,
+        of_run: OfRun<T>,
+        error_text: ErrorText<T>,
+    ) -> JobFuture<W, F, T> {
         JobFuture {
             function: Function {
                 running: None,
                 start,
                 of_run,
+                error_text,
             },
             job_loop: self,
         }
@@ -171,7 +178,8 @@ impl JobLoop {
                     waker
                 }
                 Some(Request::Stop(_retains_the_locks, waker)) => {
-                    work.stop();
+                    // The run has its outcome already, so a destructor's panic changes nothing.
+                    let _ = contained(|| work.stop());
                     waker
                 }
                 None => return Poll::Pending,
@@ -199,6 +207,9 @@ impl Invocation {
 
 /// Converts the output of a job's function into the result of its run.
 type OfRun<T> = fn(T) -> Result<(), String>;
+
+/// Formats the error in a function's output, using traits that only the attribute can detect.
+type ErrorText<T> = fn(&T) -> Option<String>;
 
 pin_project! {
     /// The future of a job. It is `Send` if the job's closure and the closure's futures are.
@@ -233,6 +244,7 @@ struct Function<W, F, T> {
     running: Option<Pin<Box<F>>>,
     start: W,
     of_run: OfRun<T>,
+    error_text: ErrorText<T>,
 }
 
 impl<W: FnMut(JobRun) -> F, F: Future<Output = T>, T> Work for Function<W, F, T> {
@@ -243,7 +255,10 @@ impl<W: FnMut(JobRun) -> F, F: Future<Output = T>, T> Work for Function<W, F, T>
 
         let polled = running.as_mut().poll(cx);
         self.running = polled.is_pending().then_some(running);
-        polled.map(self.of_run)
+
+        let output = ready!(polled);
+        let text = (self.error_text)(&output);
+        Poll::Ready((self.of_run)(output).map_err(|plain| text.unwrap_or(plain)))
     }
 
     fn stop(&mut self) {
@@ -294,7 +309,7 @@ mod tests {
             }),
         };
 
-        let job = job_loop.run(|_| sleep(RUN_TIME), Ok);
+        let job = job_loop.run(|_| sleep(RUN_TIME), Ok, |()| None);
         let ended = timeout(RUN_TIME * 10, job).await;
         ended.expect("the loop wasn't woken").unwrap();
     }

@@ -218,13 +218,15 @@ impl Plan<'_> {
             (Cause::WakeUp(_), _) => return Step::Leave(Goal::new(goal.id, goal.cause)),
             (_, Source::OwnRun) if needs_retry => FailedOn::ThisReplica,
             _ if needs_retry => FailedOn::OtherReplica,
+            // The replica that failed may have had more attempts than the job has now.
+            (_, Source::Result) if run.outcome == JobOutcome::Failed => return Step::Record(run),
             (_, Source::Result) => return Step::Learn(goal, run),
             _ => return self.by_schedule(now),
         };
 
-        // If the failure was read from the state, part of the backoff has already passed.
+        // If this replica didn't see the failure itself, part of the backoff has already passed.
         let mut pause = self.schedule.pause_after(due, attempt, failed_on);
-        if let (Some(end), Source::State) = (run.end(), source) {
+        if let (Some(end), FailedOn::OtherReplica) = (run.end(), failed_on) {
             pause = pause.saturating_sub(now.wall.since(end));
         }
 

@@ -25,18 +25,11 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// start time. To catch up on a missed run, it is one second before that run was due.
 pub(super) async fn register(turns: &Turns<'_>) -> Result<Seconds, LockError> {
     let (job, start) = (turns.job, Seconds::now());
-    let mut has_failed = false;
     loop {
-        let error = match try_to_register(turns, start).await {
+        match try_to_register(turns, start).await {
             Ok(missed) => return Ok(missed.map_or(start, Seconds::before)),
-            Err(error) => error,
-        };
-        if !has_failed && error.is_transient() && !job.locks.engine.is_closing() {
-            job.log.state_not_saved(&error);
+            Err(error) => job.back_off(error).await?,
         }
-
-        has_failed = true;
-        job.back_off(error).await?;
     }
 }
 

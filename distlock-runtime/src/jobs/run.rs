@@ -28,6 +28,7 @@ pub(super) enum SkipReason {
     TriggerLost,
     Blocked,
     NotSaved,
+    Succeeded,
 }
 
 impl SkipReason {
@@ -47,16 +48,18 @@ impl SkipReason {
             SkipReason::TriggerLost => "the store has lost the trigger",
             SkipReason::Blocked => "it has lost its lock, and still blocks its thread",
             SkipReason::NotSaved => "the store has refused to save its outcome",
+            SkipReason::Succeeded => "its due time has already succeeded",
         }
     }
 
-    /// Parses the skip reasons that affect a job's behavior. These three strings are part of the
-    /// storage format, while the other reasons are only displayed.
+    /// Parses the skip reasons that affect a job's behavior. The first three strings are part of
+    /// the storage format. The fourth only selects a log level, and the others are only displayed.
     fn parse(text: &str) -> Option<SkipReason> {
         let reasons = [
             SkipReason::Paused,
             SkipReason::NotTaken,
             SkipReason::TooLate,
+            SkipReason::Succeeded,
         ];
         reasons.into_iter().find(|reason| reason.text() == text)
     }
@@ -240,6 +243,18 @@ impl Run {
     /// Returns whether the run has finished or been skipped, which means that it won't start again.
     pub(super) fn is_over(&self) -> bool {
         self.has_finished() || self.outcome == JobOutcome::Skipped
+    }
+
+    /// Returns whether this is a successful run for `due`, either scheduled or redone.
+    pub(super) fn is_success_for(&self, due: Seconds) -> bool {
+        self.outcome == JobOutcome::Succeeded
+            && self.id.due_time().or(self.id.redone()) == Some(due)
+    }
+
+    /// Returns whether both describe the same call of the job's function. A run that is repeated
+    /// keeps its ID, but has a new start time.
+    pub(super) fn is_same_start(&self, other: &Run) -> bool {
+        self.id == other.id && self.start == other.start
     }
 
     /// Returns when the job's function finished, according to its replica's clock.

@@ -23,11 +23,13 @@ use crate::{Lease, LockManager};
 /// managers schedule the job, or if a stopped job is still finishing a run after being replaced.
 static RUNNING: LazyLock<Mutex<HashMap<String, Vec<Instance>>>> = LazyLock::new(Mutex::default);
 
-/// The registry's entry for a job's future: its lock manager, and the signal that stops it.
+/// The registry's entry for a job's future: its lock manager, the signal that stops it, and the
+/// name of its function.
 #[derive(Clone)]
 struct Instance {
     locks: LockManager,
     stop: Arc<StopSignal>,
+    function: &'static str,
 }
 
 /// # Start and stop jobs
@@ -167,23 +169,31 @@ impl RunningGuard<'_> {
     /// Registers `job`. Warns if its key is in use, if it starts under a lock, or if its cron
     /// expression is ambiguous.
     pub(super) fn enter(job: &Job) -> RunningGuard<'_> {
-        let is_duplicate = |other: &Instance| {
+        let is_duplicate = |other: &&Instance| {
             Arc::ptr_eq(&other.locks.store(), &job.locks.store()) && !other.stop.is_stopped()
         };
 
         let mut running = RUNNING.lock();
         let instances = running.entry(job.name.clone()).or_default();
-        let has_duplicate = instances.iter().any(is_duplicate);
+        let duplicate = instances.iter().find(is_duplicate).map(|it| it.function);
         instances.push(Instance {
             locks: job.locks.clone(),
             stop: job.stop.clone(),
+            function: job.traced_as,
         });
         drop(running);
 
         let known = &job.locks.engine.jobs.known_functions;
         known.lock().insert(job.function.clone());
 
-        if has_duplicate {
+        if duplicate == Some(job.traced_as) {
+            job.log.advise(
+                "this process already schedules this function with the same key, so the new call \
+                 only waits for due times, and doesn't return until shutdown",
+                "to run the job now, call `trigger_job` on the lock manager; if you want two \
+                 jobs, give each job its own key",
+            );
+        } else if duplicate.is_some() {
             job.log.advise(
                 "another job in this process has the same key, so only one of them runs when both \
                  are due",

@@ -3,6 +3,7 @@
 //!
 //! 1. A run that has ended doesn't start again.
 //! 2. A run is skipped in any of these cases:
+//!    - The run is scheduled, and another attempt or a redo has succeeded for its due time.
 //!    - It is too late to start the run.
 //!    - An operator revoked the run's lock, and `stays_revoked` rules out a repeat.
 //!    - A run for a later due time has started (see `job::order`).
@@ -49,15 +50,15 @@ pub(super) enum StartKind {
 }
 
 impl Job {
-    /// Decides whether `run` starts, and if so, records the start in `state`. The caller holds the
-    /// job's lock.
+    /// Decides whether `run` starts, and records the start or the skip in `state`. The caller holds
+    /// the job's lock.
     pub(super) fn decide(&self, state: &mut State, run: &Run, now: Millis) -> Decision {
         // An earlier request may have recorded the start even though its reply was lost.
         if state.running.as_ref() == Some(run) {
             return Decision::Start;
         }
 
-        if let Some(outcome) = self.outcome_without_start(state, run.id, SkipReason::TooLate, now) {
+        if let Some(outcome) = self.end_without_start(state, run.id, SkipReason::TooLate, now) {
             return Decision::Ended(outcome);
         }
         if let Some(earlier) = self.run_before(state, run.id, now) {
@@ -69,9 +70,25 @@ impl Job {
         Decision::Start
     }
 
+    /// Like [`outcome_without_start`](Self::outcome_without_start), but also records the outcome.
+    ///
+    /// A skip has to be recorded in the write that decides it. By the time of a later write, another
+    /// replica might have started the run.
+    pub(super) fn end_without_start(
+        &self,
+        state: &mut State,
+        id: RunId,
+        too_late: SkipReason,
+        now: Millis,
+    ) -> Option<Run> {
+        let outcome = self.outcome_without_start(state, id, too_late, now)?;
+        state.end(&self.schedule, &outcome, now.seconds());
+        Some(outcome)
+    }
+
     /// Returns the outcome of a run that has already ended or has to be skipped (rules 1 and 2).
     /// `too_late` is the reason to report if the deadline for starting has passed.
-    pub(super) fn outcome_without_start(
+    fn outcome_without_start(
         &self,
         state: &State,
         id: RunId,
@@ -106,6 +123,9 @@ impl Job {
         let pause = state.pause_at(now);
         let is_too_late = now.seconds() >= self.last_start(id, kind);
 
+        if id.due_time().is_some_and(|due| state.has_succeeded(due)) {
+            return Some(SkipReason::Succeeded);
+        }
         if known.is_some_and(|run| self.stays_revoked(state, run, id, now)) {
             return Some(SkipReason::Revoked);
         }

@@ -1,14 +1,7 @@
 //! A job's state, and the rules for changing it. This module never reads the clock or sends a
 //! request.
-//!
-//! # Invariants
-//!
-//! - Only the holder of the job's lock sets `running`. If the next holder finds it still set, that
-//!   run was either interrupted or has an outcome that hasn't been recorded yet.
-//! - A run that is removed from `running` or `trigger` is moved to the history, unless it is a
-//!   triggered run that is starting.
-//! - Recording an outcome is idempotent, so any replica may do it.
 
+mod runs;
 mod format;
 mod stored;
 mod schedules;
@@ -26,14 +19,10 @@ pub(super) use self::restore::Repair;
 pub(super) use self::stored::{StateRecord, era};
 use super::Schedule;
 use super::run::{JobOutcome, Run, RunId, SkipReason};
-use super::schedule::MAX_SKEW;
 use super::time::{Millis, Seconds};
 
 /// The number of runs in the history.
 const HISTORY: usize = 20;
-
-/// The length to which errors in the history are truncated. `last` stores a longer version.
-const HISTORY_ERROR_CHARS: usize = 160;
 
 /// How long a trigger stays queued while the job is idle and no replica picks it up. The replicas'
 /// poll interval is added to this limit.
@@ -121,6 +110,12 @@ impl State {
         let open = self.running.iter().chain(&self.trigger);
         open.chain(self.history.iter().rev())
             .find(|run| run.id == id)
+    }
+
+    /// Returns whether any attempt or redo has succeeded for `due`.
+    pub(super) fn has_succeeded(&self, due: Seconds) -> bool {
+        let is_success = |run: &Run| run.is_success_for(due);
+        self.history.iter().any(is_success) || self.success.as_ref().is_some_and(is_success)
     }
 
     /// Returns the pause that is in force at `now`.
@@ -220,275 +215,5 @@ impl State {
         if self.trigger.take_if(|trigger| trigger.id == id).is_some() {
             self.add_to_history(Run::skipped(id, reason, now));
         }
-    }
-
-    /// Records that `run` starts. The caller holds the job's lock.
-    pub(super) fn start(&mut self, schedule: &Schedule, run: Run, now: Seconds) {
-        debug_assert!(
-            self.running.as_ref().is_none_or(|own| own.id == run.id),
-            "no run starts before an unfinished one"
-        );
-
-        self.interrupt();
-        self.trigger.take_if(|trigger| trigger.id == run.id);
-        if let Some(due) = run.id.due_time() {
-            self.reach(schedule, due, now, now);
-            self.started = due;
-        }
-
-        self.running = Some(run);
-    }
-
-    /// Records the outcome of a run, and that a replica with `schedule` has reached the run's due
-    /// time.
-    pub(super) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
-        // `reached` and `done` may have been set by a clock that was ahead and has since been
-        // corrected, so ignore them if they are later than `credible_until`.
-        //
-        // Another replica's clock may still be ahead, so we normally trust times up to `MAX_SKEW`
-        // in the future. For a finished run, we trust only times up to `now`. `job::order` allowed
-        // that run to start, so it must already have attributed any later run to a wrong clock.
-        let credible_until = if run.has_finished() {
-            now
-        } else {
-            now + MAX_SKEW
-        };
-
-        let is_in_history = self.has_counted_as_missed(run, credible_until);
-        self.advance_cursors(schedule, run, now, credible_until);
-        if !is_in_history {
-            self.record(run);
-        }
-    }
-
-    /// Returns `true` if `run` is a skip that the history already includes, so that it isn't
-    /// recorded twice. If the job has only one schedule, the history accounts for every due time up
-    /// to `reached`.
-    fn has_counted_as_missed(&self, run: &Run, credible_until: Seconds) -> bool {
-        let RunId::Due { due, attempt: 1 } = run.id else {
-            return false;
-        };
-
-        let is_running = self.running.as_ref().is_some_and(|own| own.id == run.id);
-        let is_reached = (due..=credible_until).contains(&self.reached);
-        !run.has_finished() && !is_running && self.schedules.len() == 1 && is_reached
-    }
-
-    /// Advances `reached` to the run's due time. Also advances `done`, unless the run will be
-    /// retried.
-    fn advance_cursors(
-        &mut self,
-        schedule: &Schedule,
-        run: &Run,
-        now: Seconds,
-        credible_until: Seconds,
-    ) {
-        let RunId::Due { due, attempt } = run.id else {
-            return;
-        };
-
-        self.reach(schedule, due, now, credible_until);
-        if run.outcome != JobOutcome::Failed || attempt >= schedule.attempts {
-            advance(&mut self.done, due, credible_until);
-        }
-    }
-
-    /// Moves a run to the history, with its outcome.
-    pub(super) fn record(&mut self, run: &Run) {
-        let own_start = self
-            .running
-            .take_if(|running| running.id == run.id && running.start == run.start);
-        // If `running` still has this ID, its start time didn't match, so `run` is either a skip or
-        // another execution of the same run. Either way, the execution in `running` was
-        // interrupted.
-        if self.running.as_ref().is_some_and(|own| own.id == run.id) {
-            self.interrupt();
-        }
-        self.trigger.take_if(|queued| queued.id == run.id);
-
-        let is_known = |known: &Run| known.id == run.id && known.outcome == run.outcome;
-        if self.history.iter().any(is_known) {
-            return;
-        }
-
-        self.add_to_history(run.clone());
-        if run.id.is_trigger() && !self.ends_alarm(run) {
-            return;
-        }
-
-        // A run that blocked its thread can report its outcome after later runs have finished.
-        // Don't let it replace them in `last` or `success`.
-        let is_latest = |known: &Option<Run>| {
-            own_start.is_some()
-                || known
-                    .as_ref()
-                    .is_none_or(|known| known.id.time() <= run.id.time())
-        };
-        if run.has_finished() && is_latest(&self.last) {
-            self.last = Some(run.clone());
-        }
-        if run.outcome == JobOutcome::Succeeded && is_latest(&self.success) {
-            self.success = Some(run.clone());
-        }
-    }
-
-    /// Returns whether a triggered run makes up for earlier scheduled runs that failed or were
-    /// missed. The run must have succeeded.
-    ///
-    /// Redoing an older due time doesn't make up for a newer one. Due times that were skipped
-    /// during a pause are ignored in this comparison.
-    fn ends_alarm(&self, run: &Run) -> bool {
-        let history = self.history.iter();
-        let unpaused = history.filter(|run| run.skip_reason() != Some(SkipReason::Paused));
-        let latest = unpaused
-            .filter_map(|run| run.id.due_time())
-            .fold(self.started, Seconds::max);
-
-        run.outcome == JobOutcome::Succeeded && run.id.redone().is_none_or(|due| due >= latest)
-    }
-
-    /// Moves the run in progress to the history, and marks it as interrupted.
-    pub(super) fn interrupt(&mut self) {
-        if let Some(run) = self.running.take() {
-            self.add_to_history(run.with_outcome(JobOutcome::Interrupted));
-        }
-    }
-
-    /// Records that a replica has reached `due`, and that the due times between `reached` and `due`
-    /// were missed.
-    fn reach(&mut self, schedule: &Schedule, due: Seconds, now: Seconds, credible_until: Seconds) {
-        self.skip_replaced(schedule, due, now);
-        if let Some(after) = self.unreached_after(schedule) {
-            self.skip_missed(schedule, after, due.before(), now);
-        }
-        self.retire_schedules(schedule, due, now);
-        advance(&mut self.reached, due, credible_until);
-    }
-
-    /// Records the due times after `after` and up to `until` as skipped in the history.
-    fn skip_missed(
-        &mut self,
-        schedule: &Schedule,
-        mut after: Seconds,
-        until: Seconds,
-        now: Seconds,
-    ) {
-        // Split the due times into three ranges: before, during and after the latest pause.
-        let last_second_before = |time: Millis| Millis(time.0.saturating_sub(1)).seconds();
-        let pause = self.pause.as_ref();
-        let before_pause = pause.map_or(until, |pause| last_second_before(pause.since));
-        let in_pause = pause
-            .and_then(|pause| pause.until)
-            .map_or(until, last_second_before);
-
-        for (end, reason) in [
-            (before_pause, SkipReason::Missed),
-            (in_pause, SkipReason::Paused),
-            (until, SkipReason::Missed),
-        ] {
-            if let Some((count, due)) = schedule.count(after, end.min(until)) {
-                let skip = Run::skipped(RunId::Due { due, attempt: 1 }, reason, now);
-                self.add_to_history(Run { count, ..skip });
-            }
-            after = after.max(end);
-        }
-    }
-
-    fn add_to_history(&mut self, mut run: Run) {
-        self.added.push(run.clone());
-        run.error = run
-            .error
-            .map(|error| error.chars().take(HISTORY_ERROR_CHARS).collect());
-
-        // Consecutive skips for the same reason share an entry. Otherwise a pause would push all
-        // runs out of the history.
-        let continues = self
-            .history
-            .last()
-            .is_some_and(|last| self.continues(last, &run));
-        let earlier = self.history.pop_if(|_| continues);
-        run.count = run
-            .count
-            .saturating_add(earlier.map_or(0, |earlier| earlier.count));
-
-        self.history.push(run);
-        self.history
-            .drain(..self.history.len().saturating_sub(HISTORY));
-    }
-
-    /// Returns whether `earlier` and `next` can share one history entry, because they skip
-    /// consecutive due times for the same reason. Replicas sometimes record skips late, so adjacent
-    /// entries don't always have consecutive due times.
-    fn continues(&self, earlier: &Run, next: &Run) -> bool {
-        let (Some(after), Some(due)) = (earlier.id.due_time(), next.id.due_time()) else {
-            return false;
-        };
-        let are_skips = [earlier.outcome, next.outcome] == [JobOutcome::Skipped; 2];
-        if !are_skips || earlier.error != next.error || due <= after {
-            return false;
-        }
-
-        let runs = self.history.iter().chain(&self.running);
-        let mut due_times = runs.filter_map(|run| run.id.due_time());
-        if due_times.any(|other| after < other && other < due) {
-            return false;
-        }
-
-        // A pause applies to every schedule, so its skips share one entry even if the schedule
-        // changes.
-        let is_one_pause = self.was_paused_at(after) && self.was_paused_at(due);
-        let has_no_gap = |schedule: Schedule| {
-            let between = schedule.count(after, due);
-            between.is_none_or(|(count, _)| count <= next.count)
-        };
-        is_one_pause || Schedule::parse(&self.schedule).is_none_or(has_no_gap)
-    }
-}
-
-/// Sets `cursor` to `due`, unless the cursor is already between `due` and `credible_until`.
-fn advance(cursor: &mut Seconds, due: Seconds, credible_until: Seconds) {
-    if *cursor < due || *cursor > credible_until {
-        *cursor = due;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::jobs::value::Format;
-
-    /// Records these runs, in order, for a job with a period of 4 s. Returns the last due time and
-    /// the count of each skip entry.
-    fn skips_after(runs: &[(u64, JobOutcome)]) -> Vec<(u64, u64)> {
-        let mut state = State::parse(serde_json::Value::Null);
-        "every 4s".clone_into(&mut state.schedule);
-        for &(due, outcome) in runs {
-            let (due, attempt) = (Seconds(due), 1);
-            let skip = Run::skipped(RunId::Due { due, attempt }, SkipReason::TooLate, due);
-            state.record(&Run { outcome, ..skip });
-        }
-
-        let history = state.history.iter();
-        let skips = history.filter(|run| run.outcome == JobOutcome::Skipped);
-        skips
-            .map(|run| (run.id.due().seconds().0, run.count))
-            .collect()
-    }
-
-    #[test]
-    fn only_consecutive_skips_share_an_entry() {
-        use JobOutcome::{Skipped, Succeeded};
-
-        let in_a_row = [(4, Skipped), (8, Skipped), (12, Skipped)];
-        assert_eq!(skips_after(&in_a_row), [(12, 3)]);
-
-        let around_a_success = [(8, Succeeded), (4, Skipped), (12, Skipped)];
-        assert_eq!(skips_after(&around_a_success), [(4, 1), (12, 1)]);
-
-        let around_an_unrecorded_run = [(4, Skipped), (12, Skipped)];
-        assert_eq!(skips_after(&around_an_unrecorded_run), [(4, 1), (12, 1)]);
-
-        let in_reverse = [(8, Skipped), (4, Skipped)];
-        assert_eq!(skips_after(&in_reverse), [(8, 1), (4, 1)]);
     }
 }

@@ -29,6 +29,7 @@ use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::base::turns::Turns;
 use crate::call::Purpose;
+use crate::events::RetryLog;
 use crate::types::reserved::TRIGGERS_KEY;
 use crate::{LockError, LockManager, events};
 
@@ -197,6 +198,7 @@ async fn watch(
     let polling = async {
         let mut earlier = None;
         let mut is_refused = false;
+        let mut log = RetryLog::default();
         while announcements.strong_count() > 0 {
             // Call `notified` before the read, so that an announcement during the read isn't
             // missed.
@@ -209,6 +211,10 @@ async fn watch(
                 (Err(error), _) if !error.is_transient() && !is_refused => {
                     events::triggers_not_read(&error);
                     is_refused = true;
+                }
+                (Err(error @ LockError::Store { .. }), _) if error.is_transient() => {
+                    let engine = &locks.engine;
+                    log.failed(&engine.failures, engine.shown_keys, TRIGGERS_KEY, &error);
                 }
                 _ => {}
             }

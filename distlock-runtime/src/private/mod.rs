@@ -22,7 +22,7 @@ pub use crate::types::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};
 
 #[cfg(feature = "idempotent")]
-pub use self::error_text::{ByDebug, ByDisplay, ByNothing, Output};
+pub use self::error_text::{ByDebug, ByDisplay, ByError, ByNothing, ByPointer, Output};
 pub use self::no_future::{AnyValue, NoFuture, Probe, ReturnedFuture, no_future};
 #[cfg(feature = "idempotent")]
 pub use self::parameter::{InFingerprint, Parameter, Unserializable};

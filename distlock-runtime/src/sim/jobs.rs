@@ -10,6 +10,7 @@ mod operating;
 mod order;
 mod random;
 mod removal;
+mod retries;
 mod standbys;
 mod start_up;
 mod status;

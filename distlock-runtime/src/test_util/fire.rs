@@ -1,5 +1,6 @@
 //! `TestStore::fire`, which runs a scheduled job once.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -29,6 +30,11 @@ impl TestStore {
     ///
     /// `key` must be the job's key. Tokio's paused clock jumps forward to the due time. Returns
     /// `None` if the job exits before the run has finished, for example because it can't start.
+    ///
+    /// During the run, the paused clock doesn't jump. It starts at the speed of real time and then
+    /// accelerates, so that the job can use a database and still sleep for hours. If the job needs
+    /// more than about two seconds of real time, its timeouts may expire early. In that case, don't
+    /// pause the clock, and pass a time just before the due time to `follow_tokio_clock`.
     ///
     /// `job` runs in the [scope](LockManager::scope) of a lock manager that uses this store, and is
     /// dropped afterwards. The job may also specify its own lock manager, as long as that lock
@@ -90,6 +96,7 @@ impl TestStore {
                  `LockManager::builder().store(store.clone())`"
             );
 
+            let mut pacing = pin!(pace_clock());
             loop {
                 let status = locks.job_status(key).await;
                 // A job writes its state before anything else, so if `key` has no status by now,
@@ -106,15 +113,17 @@ impl TestStore {
                     return status;
                 }
 
-                // A job that has been silent for a while is waiting for its due time.
-                if !is_paused()
-                    && let Some(status) = status
-                {
-                    if timeout(SILENCE, saves.changed()).await.is_err() {
-                        check_wait(&status);
+                match status {
+                    // A job that has been silent for a while is waiting for its due time.
+                    Some(status) if !is_paused() => {
+                        if timeout(SILENCE, saves.changed()).await.is_err() {
+                            check_wait(&status);
+                        }
                     }
-                } else {
-                    saves.changed().await.ok()?;
+                    Some(status) if status.running.is_some() => {
+                        select(pin!(saves.changed()), pacing.as_mut()).await;
+                    }
+                    _ => saves.changed().await.ok()?,
                 }
             }
         };
@@ -139,6 +148,20 @@ impl TestStore {
                 engine
             }),
         }
+    }
+}
+
+/// Keeps Tokio's paused clock from jumping to the next timer while a run is waiting for a socket.
+///
+/// The clock stands still while a blocking task runs. After each millisecond of real time, it
+/// advances by a step that grows with the time that has passed.
+async fn pace_clock() -> Infallible {
+    const TICK: Duration = Duration::from_millis(1);
+
+    let start = tokio::time::Instant::now();
+    loop {
+        let _ = tokio::task::spawn_blocking(|| std::thread::sleep(TICK)).await;
+        tokio::time::sleep(TICK + start.elapsed() / 500).await;
     }
 }
 

@@ -40,7 +40,7 @@ const fn job(run: Call) -> Scenario {
 
 /// Imitates the scheduler by running the `body` future, unless an earlier run of the job has
 /// already saved its outcome.
-async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+pub(crate) async fn as_run(body: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
     locks()
         .lock("fees")
         .wait(SOON)

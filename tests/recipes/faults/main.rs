@@ -68,6 +68,7 @@ mod keyless;
 mod stripe;
 mod transfers;
 mod stock;
+mod ledger;
 mod seats;
 mod deposits;
 mod queue;
@@ -94,6 +95,7 @@ fn find_scenario(name: &str) -> scenario::Scenario {
         seats::ALL,
         deposits::ALL,
         fees::ALL,
+        ledger::ALL,
         fencing::ALL,
         leader::ALL,
         import::ALL,

@@ -25,6 +25,7 @@ const SLOW_SIMULATIONS: &[&str] = &[
     "sim::jobs::load::",
     "sim::jobs::losses::",
     "sim::jobs::operating::",
+    "sim::jobs::random::no_history_of_a_job_breaks_a_promise",
     "sim::jobs::removal::live_replicas_restore_a_removed_job_without_repeating_runs",
     "sim::jobs::standbys::other_waiters_for_the_jobs_lock_do_not_starve_its_next_run",
     "sim::jobs::standbys::a_replica_that_never_ran_the_job_restores_its_lost_history",

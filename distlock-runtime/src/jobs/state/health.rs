@@ -350,8 +350,24 @@ impl Health<'_> {
             return Standing::Blocked;
         }
 
+        // Only replicas with the old schedule retry a run after the schedule has changed, so if the
+        // retry is late, none of them is left.
         let since = self.ready_since(due);
+        if let Some(run) = self.failed_run().filter(is_of_due)
+            && self.is_replaced(due)
+            && since + GRACE <= self.now.seconds()
+        {
+            return Standing::Failed { since: end_of(run) };
+        }
         Standing::Ready { since }
+    }
+
+    /// Returns whether a schedule may be in use that didn't have the due time `due`.
+    fn is_replaced(&self, due: Seconds) -> bool {
+        let lacks_due = |(_, schedule, since): &(&str, Schedule, Seconds)| {
+            schedule.next(due.before().max(*since)) != Some(due)
+        };
+        self.schedules.iter().any(lacks_due)
     }
 
     /// Returns the earliest time at which an attempt for `due` can start, allowing for the end of
