@@ -85,7 +85,8 @@ fn checked(args: TokenStream, item: TokenStream) -> syn::Result<(Function, Spec,
             }
             Kind::Once => {
                 "`#[scheduled]` already runs the job once for each due time; if some work must \
-                 never be repeated, call a separate `#[once]` function with the due time in its key"
+                 never be repeated, call a separate `#[once]` function whose key names the period, \
+                 such as the day"
             }
         };
         args.errors.at(&lock.args, message);

@@ -238,3 +238,11 @@ fn a_lock_below_a_schedule_is_rejected_with_advice_for_its_kind() {
     let text = said(&format!("{job} {once}"), "");
     assert!(text.contains("a separate `#[once]` function"), "{text}");
 }
+
+#[test]
+fn a_saved_result_above_a_schedule_warns_that_later_runs_do_nothing() {
+    let once = r#"#[distlock::once(key = "k", global)]"#;
+    let job = r#"#[distlock::scheduled(key = "job", every = "1h")]"#;
+    assert_warns(&format!("{once} {job}"), "", "without doing anything");
+    assert_eq!(said(&format!("{} {job}", lock("")), ""), "");
+}

@@ -19,9 +19,9 @@ use crate::check::options::Value;
 use crate::expand::call::{borrowed_transaction, private};
 use crate::expand::stack;
 use crate::kind::Kind;
-use crate::parse::function::{Binding, Function};
+use crate::parse::function::{Binding, Function, is_called};
 use crate::parse::template::placeholders;
-use crate::syntax::mentions::Mentions;
+use crate::syntax::mentions::{Mentions, flat};
 use crate::syntax::{params, returning, types};
 
 /// The shortest `settle` that doesn't trigger a warning. Anything shorter is more likely to be in
@@ -92,12 +92,31 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
             ("every_error_is_definite", wildcard(spec)),
             ("settle_is_tiny", tiny_settle(spec)),
             ("failure_is_saved", returned_bool(function)),
+            ("job_is_replayed", schedule_below(function, spec)),
         ] {
             warnings.extend(place.map(|place| lenient_warning(krate, name, place, &[])));
         }
     }
 
     warnings
+}
+
+/// Returns the place of a `#[scheduled]` below `spec`, if all runs of the job share one key.
+fn schedule_below(function: &Function, spec: &Spec) -> Option<Span> {
+    let schedule = function
+        .attrs
+        .iter()
+        .find(|it| is_called(it, "scheduled"))?;
+
+    // The key differs between runs if it uses the variable that `due = ..` declares.
+    let tokens = flat(schedule.meta.require_list().ok()?.tokens.clone());
+    let uses_due = tokens.windows(3).any(|tokens| match tokens {
+        [TokenTree::Ident(name), _, TokenTree::Ident(variable)] => {
+            name == "due" && spec.keys.mentions().contains(&variable.to_string())
+        }
+        _ => false,
+    });
+    (!uses_due).then(|| schedule.path().span())
 }
 
 /// Generates the warning `name` at `place`. An `#[allow]` in `attrs` can silence it.

@@ -31,6 +31,15 @@ pub const fn recovery_survives_rollback() {}
 )]
 pub const fn lock_is_released_before_commit() {}
 
+/// Warns that an idempotent attribute is above `#[scheduled]`.
+#[deprecated(
+    note = "the attribute above this one saves the first run's result, so later runs of the job \
+            would succeed without doing anything. A job already runs once for each due time, so \
+            remove that attribute, or call a separate `#[once]` function whose key names the \
+            period. If you do want to skip the later runs, add `#[allow(deprecated)]` to the function"
+)]
+pub const fn job_is_replayed() {}
+
 /// Warns that an attribute has both `retry` and `wait`.
 #[deprecated(
     note = "with `retry`, the call gives up when its retries run out (by default, after about \

@@ -25,16 +25,19 @@ const MAX_REAL_WAIT: Duration = Duration::from_secs(60);
 /// How long a job may take to start a run that is already due, if Tokio's clock isn't paused.
 const SILENCE: Duration = Duration::from_secs(5);
 
+/// How long the paused clock keeps the pace of real time after a run has started.
+const REAL_PACE: Duration = Duration::from_secs(2);
+
 impl TestStore {
     /// Runs a scheduled job until its next run has finished, and returns the job's status.
     ///
     /// `key` must be the job's key. Tokio's paused clock jumps forward to the due time. Returns
     /// `None` if the job exits before the run has finished, for example because it can't start.
     ///
-    /// During the run, the paused clock doesn't jump. It starts at the speed of real time and then
-    /// accelerates, so that the job can use a database and still sleep for hours. If the job needs
-    /// more than about two seconds of real time, its timeouts may expire early. In that case, don't
-    /// pause the clock, and pass a time just before the due time to `follow_tokio_clock`.
+    /// For the first two seconds of the run, the paused clock keeps the pace of real time, so that
+    /// the job can use a database. It then accelerates, so that sleeping for an hour takes only a few
+    /// more seconds. If the job uses a socket after that, its timeouts can expire early. In that
+    /// case, don't pause the clock, and pass a time just before the due time to `follow_tokio_clock`.
     ///
     /// `job` runs in the [scope](LockManager::scope) of a lock manager that uses this store, and is
     /// dropped afterwards. The job may also specify its own lock manager, as long as that lock
@@ -161,7 +164,8 @@ async fn pace_clock() -> Infallible {
     let start = tokio::time::Instant::now();
     loop {
         let _ = tokio::task::spawn_blocking(|| std::thread::sleep(TICK)).await;
-        tokio::time::sleep(TICK + start.elapsed() / 500).await;
+        let acceleration = start.elapsed().saturating_sub(REAL_PACE) / 400;
+        tokio::time::sleep(TICK + acceleration).await;
     }
 }
 

@@ -224,6 +224,9 @@ impl Health<'_> {
         let asked = run.id.time();
         let begin = run.start.map_or(asked, |start| start.min(asked)).seconds();
 
+        // A redo covers its own due time, even if its replica's clock hadn't reached that time yet.
+        let begin = begin.max(run.id.redone().unwrap_or_default());
+
         // If the operator's clock is behind, `begin` may be too early. The triggered run can't have
         // held up scheduled runs that finished before it, so raise `begin` to at least the latest
         // of their due times.

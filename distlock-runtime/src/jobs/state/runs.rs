@@ -75,12 +75,15 @@ impl State {
         // The later start decides how the run ends. Only correct the entry that shows this start as
         // interrupted, so that `find` still returns the later one.
         let entry = self.history.iter_mut().rfind(|it| it.is_same_start(start));
-        if let Some(entry) = entry.filter(|_| run.has_finished()) {
+        if let Some(entry) = entry.filter(|_| run.is_same_start(start)) {
             *entry = shortened(run.clone());
         }
 
-        // The work is done, so no replica has to retry it and no operator has to redo it.
-        if run.outcome == JobOutcome::Succeeded {
+        // After a success, nobody has to retry or redo the run. A failure counts only until the later
+        // start ends. If that start fails too, an older version takes our entry for its own, and
+        // leaves `last` as it is.
+        let is_repeating = self.running.as_ref().is_some_and(|it| it.id == run.id);
+        if run.outcome == JobOutcome::Succeeded || is_repeating {
             self.set_last(run, false);
         }
     }
@@ -88,13 +91,21 @@ impl State {
     /// Records the outcome of a run, and that a replica with `schedule` has reached the run's due
     /// time.
     pub(in crate::jobs) fn end(&mut self, schedule: &Schedule, run: &Run, now: Seconds) {
+        // A failure that is older than the whole history may have been followed by a success.
+        let known = self.find(run.id);
+        let is_old = run.id.due_time().is_some_and(|due| due < self.started);
+        if run.outcome == JobOutcome::Failed && is_old && known.is_none() {
+            return;
+        }
+
         // `reached` and `done` may have been set by a clock that was ahead and has since been
         // corrected, so ignore them if they are later than `credible_until`.
         //
         // Another replica's clock may still be ahead, so we normally trust times up to `MAX_SKEW`
         // in the future. For a finished run, we trust only times up to `now`. `job::order` allowed
         // that run to start, so it must already have attributed any later run to a wrong clock.
-        let credible_until = if run.has_finished() {
+        // That doesn't apply to a run that is recorded again, because our clock may be behind.
+        let credible_until = if run.has_finished() && !known.is_some_and(Run::is_over) {
             now
         } else {
             now + MAX_SKEW
@@ -267,8 +278,13 @@ impl State {
             .saturating_add(earlier.map_or(0, |earlier| earlier.count));
 
         self.history.push(run);
-        self.history
-            .drain(..self.history.len().saturating_sub(HISTORY));
+        while self.history.len() > HISTORY {
+            // Keep a success for as long as it has to prevent a retry.
+            let is_success = |oldest: &Run| oldest.is_success_for(self.started);
+            let is_needed =
+                self.done < self.started && self.history.first().is_some_and(is_success);
+            self.history.remove(usize::from(is_needed));
+        }
     }
 
     /// Returns whether `earlier` and `next` can share one history entry, because they skip

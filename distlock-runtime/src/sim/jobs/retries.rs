@@ -3,6 +3,7 @@
 use super::traps::{hourly, script};
 use super::*;
 use crate::JobProblem;
+use crate::store::StoreError;
 
 impl World {
     /// Starts a replica whose runs fail after five seconds.
@@ -18,6 +19,12 @@ impl World {
         until(HOUR + 4 * SECOND).await;
         self.server.isolate(&first.process, cut);
         self.join(1, schedule, time).await;
+    }
+
+    async fn redo_due_time(&self, due: Duration) {
+        let due = UNIX_EPOCH + BEGINNING + due;
+        let redo = async move |locks: LockManager| locks.trigger_job_for("job", due).await;
+        self.operate(redo).await.unwrap();
     }
 
     /// Returns the attempt and the replica of each scheduled run so far.
@@ -67,9 +74,7 @@ fn a_successful_redo_replaces_the_remaining_attempts() {
         assert_eq!(world.attempts().len(), 5);
 
         world.join(1, hourly().attempts(6), SECOND).await;
-        let due = UNIX_EPOCH + BEGINNING + HOUR;
-        let redo = async move |locks: LockManager| locks.trigger_job_for("job", due).await;
-        world.operate(redo).await.unwrap();
+        world.redo_due_time(HOUR).await;
 
         until(119 * MINUTE).await;
         assert_eq!(world.attempts().len(), 5);
@@ -135,5 +140,86 @@ fn a_failure_is_final_if_a_deployment_removes_its_remaining_attempts() {
 
         until(61 * MINUTE).await;
         assert_eq!(world.status().await.problem, Some(JobProblem::Failed));
+    });
+}
+
+#[test]
+fn a_replica_with_a_slow_clock_does_not_turn_a_failure_into_skips() {
+    script(async |world| {
+        let job = || (Schedule::every(MINUTE), 5 * SECOND);
+        until(5 * MINUTE + 10 * SECOND).await;
+        world.join_failing(0, job().0).await;
+        until(7 * MINUTE + 10 * SECOND).await;
+        world.start(1, -90, job(), || Ok(())).await;
+
+        until(11 * MINUTE + 45 * SECOND).await;
+        let failures: Vec<_> = (6..=11).map(|minute| (minute, Failed)).collect();
+        assert_eq!(world.history().await, failures);
+    });
+}
+
+#[test]
+fn a_redo_prevents_a_retry_even_after_a_whole_history_of_later_runs() {
+    script(async |world| {
+        let schedule = Schedule::every(PERIOD).attempts(9);
+        let fails_at_first = || {
+            let is_mended = age() > PERIOD + 23 * MINUTE;
+            is_mended.then_some(()).ok_or("no database".to_owned())
+        };
+        until(PERIOD.saturating_sub(MINUTE)).await;
+        world.start(0, 0, (schedule, SECOND), fails_at_first).await;
+
+        until(PERIOD + 24 * MINUTE).await;
+        world.redo_due_time(PERIOD).await;
+        for _ in 0..20 {
+            sleep(10 * SECOND).await;
+            world.trigger().await.unwrap();
+        }
+
+        until(PERIOD + 2 * HOUR).await;
+        assert_eq!(world.attempts().len(), 8);
+    });
+}
+
+#[test]
+fn a_redo_covers_a_due_time_that_its_replica_has_not_reached() {
+    script(async |world| {
+        until(5 * MINUTE).await;
+        world.start(0, -30, (hourly(), SECOND), || Ok(())).await;
+        until(HOUR + 5 * SECOND).await;
+        world.redo_due_time(HOUR).await;
+
+        until(110 * MINUTE).await;
+        assert_eq!(world.status().await.problem, None);
+    });
+}
+
+#[test]
+fn a_failure_that_is_older_than_the_history_is_not_added_to_it() {
+    script(async |world| {
+        let first = world.join_failing(0, Schedule::every(MINUTE)).await;
+        until(MINUTE + 4 * SECOND).await;
+        world.server.isolate(&first.process, 10 * SECOND);
+        world.join(1, Schedule::every(MINUTE), SECOND).await;
+        until(MINUTE + 7 * SECOND).await;
+        first.process.freeze(25 * MINUTE);
+
+        until(26 * MINUTE + 50 * SECOND).await;
+        assert!(!world.history().await.contains(&(1, Failed)));
+    });
+}
+
+#[test]
+fn an_outcome_that_cannot_be_saved_does_not_block_later_runs() {
+    script(async |world| {
+        let first = world.join_failing(0, hourly()).await;
+        until(HOUR + 4 * SECOND).await;
+        world.server.isolate(&first.process, 33 * SECOND);
+        *world.server.save_error.lock().unwrap() = Some(StoreError::unanswered("slow"));
+        let second = world.join(1, hourly(), 5 * MINUTE).await;
+        until(62 * MINUTE).await;
+        second.process.crash();
+
+        assert_eq!(world.dues_at(130).await, [60, 60, 120]);
     });
 }
