@@ -92,6 +92,24 @@ mod rate {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_crash_does_not_allow_a_second_reminder_within_the_hour() {
+        start().await;
+        distlock::test_util::crash_at_each_await(async |store| {
+            let mut is_sent = false;
+            store
+                .crash(async |_| is_sent = remind(7).await.is_ok())
+                .await;
+
+            let locks = replica(&store).await;
+            seconds(3_590).await;
+            assert!(!is_sent || locks.scope(remind(7)).await.is_err_and(|it| it.is_busy()));
+            seconds(3_700).await;
+            locks.scope(remind(7)).await.unwrap();
+        })
+        .await;
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_second_reminder_right_after_the_first_is_rejected() {
         let (_, locks) = start().await;
         locks.scope(remind(7)).await.unwrap();

@@ -23,6 +23,8 @@ use tokio::time::Timeout;
 use uuid::Uuid;
 
 pub(crate) use self::park::park_on;
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+pub(crate) use self::park::parked;
 use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 

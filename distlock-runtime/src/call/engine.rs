@@ -86,8 +86,14 @@ pub(crate) struct Engine {
     pub(super) blocking_thread: OnceLock<IoThread>,
     #[cfg(feature = "idempotent")]
     pub(crate) jobs: jobs::Jobs,
+    /// Where a simulated process records the token and the end of each `min_hold`.
+    #[cfg(all(feature = "test-util", feature = "idempotent"))]
+    pub(crate) min_holds: OnceLock<MinHolds>,
     shutdown: Shutdown,
 }
+
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+pub(crate) type MinHolds = Arc<crate::base::sync::Mutex<Vec<(String, Time)>>>;
 
 impl Engine {
     pub(crate) fn new(store: Arc<dyn Store>, owner: &str, defaults: Defaults) -> Engine {
@@ -124,6 +130,8 @@ impl Engine {
             #[cfg(feature = "idempotent")]
             seen_marks: crate::base::sync::Mutex::default(),
             blocking_thread: OnceLock::new(),
+            #[cfg(all(feature = "test-util", feature = "idempotent"))]
+            min_holds: OnceLock::new(),
             #[cfg(feature = "idempotent")]
             jobs: jobs::Jobs::default(),
             shutdown: Shutdown::default(),

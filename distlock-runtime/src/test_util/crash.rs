@@ -4,7 +4,7 @@
 //! The simulated process has its own lock managers, which use a clone of the store. One of them is
 //! put in scope, and the others stand in for the lock managers that the application supplies.
 //!
-//! The first request that would save a result sets `has_crashed`. From then on, all requests from
+//! The first request that would save a result crashes the [`Victim`]. From then on, all requests from
 //! these lock managers hang, and the call's future is leaked. In `crash_at_each_await`, a `Round`
 //! chooses when to crash instead.
 
@@ -19,15 +19,16 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::{FutureExt, StreamExt};
-use tokio::sync::watch;
 
 use super::TestStore;
 use super::crash_points::Round;
+use super::victim::Victim;
 use crate::LockManager;
+use crate::base::clock::Time;
 use crate::base::sync::Mutex;
 use crate::call::Engine;
 use crate::manager::scope::{INTERCEPTOR, Interceptor};
-use crate::store::{Lock, Store};
+use crate::store::{Holder, Lock, Store};
 
 impl TestStore {
     /// Runs an idempotent call in a simulated process, and crashes it just before the result is
@@ -45,13 +46,16 @@ impl TestStore {
     ///
     /// As in a real crash, none of the call's destructors run, and `on_drop = finish` has no
     /// effect. However, the call's locks are released immediately, so that the test doesn't have to
-    /// wait for their `ttl`.
+    /// wait for their `ttl`. A suspended lock stays held, and so does a lock until its `min_hold` is
+    /// over.
     ///
     /// # Panics
     ///
     /// Panics if the call finishes without trying to save a result in this store, or if it saves
     /// the result from a task that it has spawned. Inside `crash_at_each_await`, this method panics
     /// only if the call sends no requests to this store.
+    ///
+    /// Also panics if the call is `blocking`, because it has no `.await` at which it could stop.
     ///
     /// # Examples
     ///
@@ -70,9 +74,8 @@ impl TestStore {
     /// # Ok(()) }
     /// ```
     pub async fn crash<F: Future>(&self, call: impl FnOnce(LockManager) -> F) {
-        let (has_crashed, mut crash) = watch::channel(false);
-        let mut store = self.clone();
-        store.has_crashed = Some(has_crashed);
+        let (victim, mut store) = (Arc::new(Victim::new()), self.clone());
+        store.victim = Some(victim.clone());
         store.round = store.round.filter(|round| round.claim());
         let round = store.round.clone();
 
@@ -80,10 +83,12 @@ impl TestStore {
             owner: format!("crashed/{}", fastrand::u32(..)),
             store,
             replaced: Mutex::default(),
+            min_holds: Arc::default(),
             has_seen_other_store: AtomicBool::new(false),
         }));
         let managers = process.0.clone();
         let locks = LockManager::on_store(managers.store.clone(), &managers.owner);
+        managers.adopt(&locks.engine);
         let interceptor = Interceptor {
             own: locks.clone(),
             replace: Arc::new(move |engine| managers.in_place_of(engine)),
@@ -93,15 +98,23 @@ impl TestStore {
         // Never drop the call, because a real crash wouldn't run its destructors.
         let mut call =
             ManuallyDrop::new(Box::pin(INTERCEPTOR.scope(interceptor, locks.scope(call))));
-        let is_tested = if let Some(round) = round {
+        let has_crashed = if let Some(round) = round {
             run_to_point(call.as_mut(), &round).await;
-            round.crash().is_some() || round.has_seen_a_request()
+            round.crash().is_some()
         } else {
-            select(call.as_mut(), pin!(crash.wait_for(|has| *has).map(drop)))
-                .map(|first| matches!(first, Either::Right(_)))
-                .await
+            let crashed = pin!(victim.crashed());
+            let first = select(call.as_mut(), crashed);
+            first.map(|first| matches!(first, Either::Right(_))).await
         };
 
+        assert!(
+            !victim.is_blocking(),
+            "could not simulate a crash because the call is `blocking`, so it has no `.await` at \
+             which it could stop; test it by killing a real process instead"
+        );
+
+        // In `crash_at_each_await`, an earlier crash decides how far this call gets.
+        let is_tested = has_crashed || self.round.is_some() && victim.has_sent_a_request();
         let has_seen_other_store = process.0.has_seen_other_store.load(Ordering::Relaxed);
         assert!(
             is_tested || !has_seen_other_store,
@@ -136,6 +149,8 @@ struct Managers {
     owner: String,
     /// The stand-ins for the application's lock managers, keyed by the original engine's `number`.
     replaced: Mutex<HashMap<u64, Arc<Engine>>>,
+    /// The token and the end of each `min_hold` that has begun in this process.
+    min_holds: Arc<Mutex<Vec<(String, Time)>>>,
     has_seen_other_store: AtomicBool,
 }
 
@@ -154,9 +169,22 @@ impl Managers {
         let mut replaced = self.replaced.lock();
         let stand_in = replaced.entry(engine.number).or_insert_with(|| {
             let store = Arc::new(self.store.clone());
-            Arc::new(Engine::new(store, &self.owner, engine.defaults))
+            let stand_in = Engine::new(store, &self.owner, engine.defaults);
+            self.adopt(&stand_in);
+            Arc::new(stand_in)
         });
         stand_in.clone()
+    }
+
+    fn adopt(&self, engine: &Engine) {
+        engine.min_holds.get_or_init(|| self.min_holds.clone());
+    }
+
+    /// Returns how much longer the lock with this token has to stay held.
+    fn rest_of_min_hold(&self, token: &str) -> Duration {
+        let min_holds = self.min_holds.lock();
+        let own = min_holds.iter().rfind(|(known, _)| known == token);
+        own.map_or(Duration::ZERO, |(_, end)| end.remaining())
     }
 }
 
@@ -166,8 +194,8 @@ struct Process(Arc<Managers>);
 impl Drop for Process {
     fn drop(&mut self) {
         let Managers { store, owner, .. } = &*self.0;
-        if let Some(has_crashed) = &store.has_crashed {
-            has_crashed.send_replace(true);
+        if let Some(victim) = &store.victim {
+            victim.crash();
         }
 
         // One poll is enough, because the memory store immediately returns all locks in a single
@@ -178,14 +206,18 @@ impl Drop for Process {
         };
 
         for lock in locks {
-            for holder in lock.holders.iter().filter(|holder| holder.owner == *owner) {
-                let lock = [Lock::new(
-                    &lock.key,
-                    holder.token.as_deref().unwrap_or_default(),
-                    Duration::ZERO,
-                )];
-                // The memory store replies without waiting, so one poll completes the release.
-                let _ = store.memory.release(&lock, &|_, _| ()).now_or_never();
+            let is_own = |holder: &&Holder| holder.owner == *owner && !holder.is_suspended();
+            for holder in lock.holders.iter().filter(is_own) {
+                let token = holder.token.as_deref().unwrap_or_default();
+                let rest = self.0.rest_of_min_hold(token);
+                let lock = [Lock::new(&lock.key, token, rest)];
+
+                // The memory store replies without waiting, so one poll completes either request.
+                let _ = if rest.is_zero() {
+                    store.memory.release(&lock, &|_, _| ()).now_or_never()
+                } else {
+                    store.memory.renew(&lock, &|_, _| ()).now_or_never()
+                };
             }
         }
     }

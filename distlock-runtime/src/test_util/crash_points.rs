@@ -48,10 +48,6 @@ impl Round {
         self.0.lock().is_claimed
     }
 
-    pub(super) fn has_seen_a_request(&self) -> bool {
-        self.0.lock().last_request.is_some()
-    }
-
     /// Describes the point at which the process crashed, or returns `None` if it hasn't crashed.
     pub(super) fn crash(&self) -> Option<String> {
         self.0.lock().crash.clone()

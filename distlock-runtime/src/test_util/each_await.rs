@@ -38,7 +38,8 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// and then make its assertions. The scenario's first call to `crash` kills the simulated process
 /// at the point chosen for that run. A crash point is either an `.await`, or the moment before or
 /// after a request to the store. In the last run, the call finishes without crashing. It doesn't
-/// matter whether the function returns `Ok` or `Err`.
+/// matter whether the function returns `Ok` or `Err`. A later call to `crash` kills its process just
+/// before it saves a result, or else after the call has finished.
 ///
 /// **An `.await` is a crash point only if it has to wait.** If you use a fake provider or database,
 /// make it call `tokio::task::yield_now().await` before and after each side effect. Tasks that the
@@ -55,8 +56,8 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// Panics if any run of the scenario panics. The message identifies the crash point, as in "at
 /// await 2 after the acquisition of `order:42`".
 ///
-/// Also panics if the scenario doesn't call `crash`, if the call sends no requests to the store, or
-/// if the call has more than 2,000 crash points.
+/// Also panics if the scenario doesn't call `crash`, if the call sends no requests to the store, if
+/// the call is `blocking`, or if the call has more than 2,000 crash points.
 ///
 /// # Examples
 ///

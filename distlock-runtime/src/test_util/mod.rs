@@ -46,6 +46,8 @@ mod crash;
 mod crash_points;
 #[cfg(feature = "idempotent")]
 mod fire;
+#[cfg(feature = "idempotent")]
+mod victim;
 pub(crate) mod store;
 
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -124,7 +126,8 @@ pub fn assert_lock_order(locks: &LockManager) {
 /// `exclusive:` before the key to also require that no other caller can hold the lock at the same
 /// time.
 ///
-/// Requires the `test-util` feature.
+/// Requires the `test-util` feature. If only your tests enable that feature, put `#[cfg(test)]` in
+/// front of each assertion in your application's code.
 ///
 /// # Panics
 ///

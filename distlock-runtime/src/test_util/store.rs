@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 #[cfg(feature = "idempotent")]
 use super::crash_points::Round;
+#[cfg(feature = "idempotent")]
+use super::victim::Victim;
 use crate::FencingToken;
 use crate::base::sync::Mutex;
 use crate::builtin::memory::MemoryStore;
-#[cfg(feature = "idempotent")]
-use crate::manager::scope::INTERCEPTOR;
 use crate::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
     Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
@@ -31,16 +31,18 @@ const ACQUISITION: &str = "the acquisition of";
 /// Clones of a `TestStore` share all of their state.
 ///
 /// Faults are applied to individual requests. Each attempt to acquire a lock is one request, and so
-/// is each release and each batch of renewals.
+/// is each release and each batch of renewals. No fault affects a listing, and only
+/// [`fail`](Self::fail) affects `status` and `revoke`.
 #[derive(Clone, Debug, Default)]
 pub struct TestStore {
     pub(super) memory: Arc<MemoryStore>,
     faults: Arc<Mutex<Faults>>,
     /// Notifies its subscribers whenever a result is saved.
     pub(super) saves: watch::Sender<()>,
-    /// Whether the simulated process has crashed. This is `Some` only in the clone of the store
+    /// The simulated process that sends the requests. This is `Some` only in the clone of the store
     /// that `TestStore::crash` gives to that process.
-    pub(super) has_crashed: Option<watch::Sender<bool>>,
+    #[cfg(feature = "idempotent")]
+    pub(super) victim: Option<Arc<Victim>>,
     /// Decides where `crash` kills its process. This is `Some` only if `crash_at_each_await`
     /// created the store.
     #[cfg(feature = "idempotent")]
@@ -59,6 +61,16 @@ struct Faults {
     /// The callbacks that report a lost lock to each lock manager. A callback lives as long as its
     /// lock manager.
     managers: Vec<Weak<LostFn>>,
+}
+
+impl Faults {
+    /// Consumes one of the failures that `fail` set up, if any are left.
+    fn fail(&mut self) -> Result<(), StoreError> {
+        if take(&mut self.failing) {
+            return Err(StoreError::transient("the test store was told to fail"));
+        }
+        Ok(())
+    }
 }
 
 impl TestStore {
@@ -141,10 +153,10 @@ impl TestStore {
     /// request. `action` and `key` are used to describe those points.
     #[cfg_attr(not(feature = "idempotent"), allow(unused_variables))]
     async fn carry_out<F: Future>(&self, action: &str, key: &str, request: F) -> F::Output {
-        // The watchdog's requests aren't part of the call, so they aren't crash points.
         #[cfg(feature = "idempotent")]
-        if let (Some(round), Some(_)) = (&self.round, &self.has_crashed)
-            && INTERCEPTOR.try_with(|_| ()).is_ok()
+        if let Some(victim) = &self.victim
+            && victim.note_request()
+            && let Some(round) = &self.round
         {
             return round.around(format!("{action} `{key}`"), request).await;
         }
@@ -155,24 +167,38 @@ impl TestStore {
     /// crash point.
     fn crash_before_save(&self) {
         #[cfg(feature = "idempotent")]
-        if let (None, Some(has_crashed)) = (&self.round, &self.has_crashed) {
-            has_crashed.send_replace(true);
+        if let Some(victim) = &self.victim
+            && victim.note_idempotent_request()
+            && self.round.is_none()
+        {
+            victim.crash();
+        }
+    }
+
+    /// Tells the simulated process about an acquisition.
+    #[cfg_attr(
+        not(feature = "idempotent"),
+        allow(unused_variables, clippy::unused_self)
+    )]
+    fn note_acquisition(&self, locks: &[Lock<'_>]) {
+        #[cfg(feature = "idempotent")]
+        if let Some(victim) = &self.victim
+            && locks.iter().any(|lock| lock.idempotent)
+        {
+            victim.note_idempotent_request();
         }
     }
 
     /// Applies the pending faults to a request. Returns `false` if the reply should be dropped.
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
-        if let Some(has_crashed) = &self.has_crashed
-            && *has_crashed.borrow()
-        {
+        #[cfg(feature = "idempotent")]
+        if self.victim.as_ref().is_some_and(|it| it.has_crashed()) {
             return pending().await;
         }
 
         let delay = {
             let mut faults = self.faults.lock();
-            if take(&mut faults.failing) {
-                return Err(StoreError::transient("the test store was told to fail"));
-            }
+            faults.fail()?;
             if take(&mut faults.replies_dropped) || faults.delay >= timeout {
                 return Ok(false);
             }
@@ -208,6 +234,18 @@ impl TestStore {
                 Err(unanswered(lock.timeout).await)
             }
         })
+    }
+
+    /// Forwards an operator's request, which only `fail` affects.
+    fn unless_failing<'a, T: Send + 'a>(
+        &self,
+        send: impl FnOnce() -> Reply<'a, T>,
+    ) -> Reply<'a, T> {
+        let allowed = self.faults.lock().fail();
+        match allowed {
+            Ok(()) => send(),
+            Err(error) => Box::pin(async { Err(error) }),
+        }
     }
 
     /// Forwards a batch of renewals or releases to the memory store, applying any pending faults.
@@ -297,6 +335,7 @@ impl Store for TestStore {
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
         Box::pin(async move {
+            self.note_acquisition(locks);
             let is_answered = self.begin(timeout(locks)).await?;
             if self.refuses() {
                 return Ok(Acquired::Refused(somebody_else()));
@@ -315,6 +354,7 @@ impl Store for TestStore {
 
     fn wait<'a>(&'a self, lock: Lock<'a>, report: OnWaitEvent<'a>) -> Option<Reply<'a, Acquired>> {
         Some(Box::pin(async move {
+            self.note_acquisition(&[lock]);
             loop {
                 report(WaitEvent::Asking);
                 match self.begin(lock.timeout).await {
@@ -377,7 +417,7 @@ impl Store for TestStore {
     }
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, LockStatus> {
-        self.memory.status(lock)
+        self.unless_failing(|| self.memory.status(lock))
     }
 
     fn list<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a> {
@@ -394,11 +434,11 @@ impl Store for TestStore {
     }
 
     fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        self.memory.revoke(lock)
+        self.unless_failing(|| self.memory.revoke(lock))
     }
 
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        self.memory.revoke_token(lock)
+        self.unless_failing(|| self.memory.revoke_token(lock))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -1,6 +1,8 @@
 //! Blocks a thread until a future completes.
 
 use std::pin::pin;
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+use std::rc::Rc;
 use std::sync::{Arc, Condvar};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
@@ -21,6 +23,9 @@ pub(crate) fn park_on<F: Future>(future: F) -> F::Output {
         return crate::sim::threads::block_on(future);
     }
 
+    #[cfg(all(feature = "test-util", feature = "idempotent"))]
+    let _parked = PARKED.try_with(Rc::clone);
+
     let mut future = pin!(future);
     let parker = Arc::new(Parker::default());
     let waker = Waker::from(parker.clone());
@@ -31,6 +36,18 @@ pub(crate) fn park_on<F: Future>(future: F) -> F::Output {
             Poll::Pending => parker.park(),
         }
     }
+}
+
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+thread_local! {
+    /// Each call to `park_on` holds a clone.
+    static PARKED: Rc<()> = Rc::default();
+}
+
+/// Returns how many calls to [`park_on`] are in progress on this thread.
+#[cfg(all(feature = "test-util", feature = "idempotent"))]
+pub(crate) fn parked() -> usize {
+    PARKED.with(Rc::strong_count) - 1
 }
 
 /// A waker that blocks a thread on a condition variable.

@@ -36,6 +36,11 @@ pub(in crate::call) fn begin(lease: &Lease) {
 
     let request = lease.request().clone();
     let end = Time::after(min_hold);
+    #[cfg(all(feature = "test-util", feature = "idempotent"))]
+    if let Some(min_holds) = engine.min_holds.get() {
+        min_holds.lock().push((lease.token().to_owned(), end));
+    }
+
     let retention = lease.retain_for_min_hold(end);
     task::spawn_on(runtime, async move {
         let shutdown = tokio::time::timeout(min_hold, engine.closing()).await;

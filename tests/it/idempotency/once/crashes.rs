@@ -174,3 +174,93 @@ async fn a_failed_crash_test_suggests_removing_start_paused_only_if_the_clock_ju
         assert_eq!(text.contains("remove `start_paused`"), has_socket, "{text}");
     }
 }
+
+#[once(key = "order", global, blocking)]
+fn pay_blocking() -> Result<(), LockError> {
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_test_of_a_blocking_function_fails() {
+    let message = failure(async |store| store.crash(async |_| pay_blocking()).await).await;
+    assert!(message.contains("is `blocking`"), "{message}");
+}
+
+#[tokio::test]
+#[should_panic = "is `blocking`"]
+async fn a_single_crash_of_a_blocking_function_fails_instead_of_hanging() {
+    TestStore::new().crash(async |_| pay_blocking()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_test_accepts_a_plain_blocking_lock_inside_the_call() {
+    #[distributed_lock(key = "log", global, blocking)]
+    fn write_log() -> Result<(), LockError> {
+        Ok(())
+    }
+
+    #[once(key = "order", global)]
+    async fn pay() -> Result<(), LockError> {
+        write_log()
+    }
+
+    follow_tokio_clock(SystemTime::now());
+    let mut rounds = 0;
+    crash_at_each_await(async |store| {
+        store.crash(|_| pay()).await;
+        rounds += 1;
+    })
+    .await;
+    assert!(rounds > 2, "{rounds}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_suspended_lock_survives_a_crash() {
+    follow_tokio_clock(SystemTime::now());
+    let mut resumed = 0;
+    crash_at_each_await(async |store| {
+        let mut ticket = None;
+        let hold = async |locks: LockManager| {
+            let guard = locks.lock("seat").acquire().await.unwrap();
+            ticket = guard.suspend(Duration::from_secs(600)).await.ok();
+            yield_now().await;
+        };
+        store.crash(hold).await;
+
+        if let Some(ticket) = ticket {
+            let locks = LockManager::builder().store(store).build().await.unwrap();
+            drop(locks.lock("seat").resume(&ticket).acquire().await.unwrap());
+            resumed += 1;
+        }
+    })
+    .await;
+    assert!(resumed > 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_scenario_can_crash_twice() {
+    follow_tokio_clock(SystemTime::now());
+    crash_at_each_await(async |store| {
+        let shop = Shop {
+            is_booked_by_recover: true,
+            ..Shop::default()
+        };
+        store.crash(|_| shop.pay(42)).await;
+        store.crash(|_| shop.pay(42)).await;
+        shop.retry_and_check(store).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_failing_test_store_also_fails_an_operators_requests() {
+    let store = TestStore::new();
+    let locks = LockManager::builder()
+        .store(store.clone())
+        .build()
+        .await
+        .unwrap();
+    store.fail(u32::MAX);
+    locks.status("order").await.unwrap_err();
+    locks.revoke("order").await.unwrap_err();
+}

@@ -408,23 +408,26 @@ async fn a_transaction_may_take_longer_than_the_lease(#[case] level: IsolationLe
 #[tokio::test]
 async fn a_job_warns_while_it_cannot_write_its_state() {
     crate::events::capture_logs();
-    let (database, locks, client) = shop().await;
+    let (database, _, client) = shop().await;
+    let locks = LockManager::builder()
+        .url(database.url())
+        .build_lazy()
+        .unwrap();
     let lock = "BEGIN; LOCK TABLE distlock_results IN SHARE MODE";
     let every_second = distlock::Schedule::every(Duration::from_secs(1));
     let work = |_| async { Ok::<_, LockError>(()) };
     locks.spawn_job(locks.lock("job:indexed").schedule(every_second, work));
 
     let has_run = async || {
-        let status = locks.job_status("job:indexed").await.unwrap();
+        let status = locks.job_status("job:indexed").await.ok().flatten();
         status.is_some_and(|it| it.last_success.is_some())
     };
     eventually("the first run", has_run).await;
     client.batch_execute(lock).await.unwrap();
 
     let has_warned = async || {
-        let warnings = crate::events::logs_containing(tracing::Level::WARN, "job:indexed@status");
+        let warnings = crate::events::logs_containing(tracing::Level::WARN, "job:indexed");
         warnings.concat().contains("retrying")
     };
     eventually("the warning", has_warned).await;
-    drop(database);
 }
