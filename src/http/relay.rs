@@ -27,8 +27,8 @@ use std::task::{Context, Poll, ready};
 use axum_core::Error;
 use axum_core::body::Body as AxumBody;
 use bytes::Bytes;
-use http::Response;
 use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Response};
 use http_body::{Body, Frame};
 use http_body_util::BodyExt;
 use tokio::runtime::Handle;
@@ -99,10 +99,15 @@ where
     let (saved, trailers) = SavedResponse::up_to(limit, response).await;
     // Buffering removed the trailers, so restore them for this client. They aren't saved for
     // retries.
-    if let Some((trailers, body)) = trailers.zip(as_axum(response.body_mut())) {
+    restore_trailers(response.body_mut(), trailers);
+    saved
+}
+
+/// Appends `trailers` to a buffered body. Only axum's body type offers a way to do that.
+pub(super) fn restore_trailers(body: &mut dyn Any, trailers: Option<HeaderMap>) {
+    if let Some((trailers, body)) = trailers.zip(as_axum(body)) {
         *body = AxumBody::new(mem::take(body).with_trailers(ready(Some(Ok(trailers)))));
     }
-    saved
 }
 
 /// Downcasts a generic body to axum's body type.

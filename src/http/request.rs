@@ -41,13 +41,13 @@ pub(super) fn lock_key(name: &str, scope: &str, key: &[u8]) -> String {
     format!("{name}:{}", hex(&hash.finalize()))
 }
 
-/// Buffers the body, up to `limit` bytes. If the body declares a larger size, it is rejected
+/// Buffers the body and its trailers, up to `limit` bytes. If the body declares a larger size, it is rejected
 /// without being read.
 pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
     head: &Parts,
     body: B,
     limit: usize,
-) -> Result<Bytes, Problem> {
+) -> Result<(Bytes, Option<HeaderMap>), Problem> {
     let declared = head
         .headers
         .get(CONTENT_LENGTH)
@@ -56,11 +56,24 @@ pub(super) async fn body<B: Body<Error: Into<BoxError>>>(
         return Err(Problem::RequestTooLarge);
     }
 
-    match Limited::new(body, limit).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if is_over_limit(&*error) => Err(Problem::RequestTooLarge),
-        Err(_) => Err(Problem::RequestUnreadable),
+    let known = body.size_hint().exact();
+    let collected = match Limited::new(body, limit).collect().await {
+        Ok(collected) => collected,
+        Err(error) if is_over_limit(&*error) => return Err(Problem::RequestTooLarge),
+        Err(_) => return Err(Problem::RequestUnreadable),
+    };
+    let trailers = collected.trailers().cloned();
+    let bytes = collected.to_bytes();
+
+    // An HTTP/2 reset can end a body early without an error. Trust the body's own length over the
+    // header, because an outer layer may have replaced the body.
+    if known
+        .or(declared)
+        .is_some_and(|length| (bytes.len() as u64) < length)
+    {
+        return Err(Problem::RequestUnreadable);
     }
+    Ok((bytes, trailers))
 }
 
 /// Returns whether the error was caused by a body size limit, either ours or an outer layer's.

@@ -206,6 +206,33 @@ async fn the_first_response_keeps_its_trailers() {
     }
 }
 
+/// Sends `body` with this `Content-Length`, to a handler that returns its request's body.
+async fn echo(length: usize, body: Body) -> Response<Body> {
+    let handler =
+        |request: Request<Body>| ready(Ok::<_, Infallible>(Response::new(request.into_body())));
+    let request = Request::post("/")
+        .header("idempotency-key", "k")
+        .header("content-length", length);
+    let service = layer().layer(service_fn(handler));
+    service.oneshot(request.body(body).unwrap()).await.unwrap()
+}
+
+#[tokio::test]
+async fn a_request_keeps_its_trailers() {
+    let trailers =
+        HeaderMap::from_iter([("checksum".parse().unwrap(), HeaderValue::from_static("7"))]);
+    let body = Body::from("order").with_trailers(ready(Some(Ok(trailers.clone()))));
+    let echoed = echo(5, Body::new(body)).await.into_body().collect().await;
+    assert_eq!(echoed.unwrap().trailers(), Some(&trailers));
+}
+
+#[tokio::test]
+async fn a_request_that_ends_early_is_rejected_unless_an_outer_layer_has_replaced_its_body() {
+    assert_eq!(echo(9, streamed(&["order"])).await.status(), 400);
+    assert_eq!(echo(3, streamed(&["order"])).await.status(), 200);
+    assert_eq!(echo(9, Body::from("order")).await.status(), 200);
+}
+
 #[tokio::test]
 async fn only_the_configured_http_methods_are_made_idempotent() {
     let layer = layer().methods([Method::PUT]);
