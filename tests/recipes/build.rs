@@ -1,4 +1,4 @@
-//! Copies the code from the manual's recipes and from three examples into `OUT_DIR`, so that the
+//! Copies the code from the manual's recipes and from four examples into `OUT_DIR`, so that the
 //! tests can `include!` it.
 
 mod markdown;
@@ -25,9 +25,16 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     fs::write(out.join("fenced_writes.rs"), example("fenced_writes.rs")?)?;
 
-    // The tests replace the `shop` and `database` modules with fakes.
+    // The tests replace the `shop`, `provider` and `database` modules with fakes.
     let service = example("service/src/main.rs")?.replace("mod shop;", "use crate::shop;");
     fs::write(out.join("service.rs"), service)?;
+    let consumer = example("queue_consumer/src/main.rs")?.replace("mod provider;", "");
+    let queue = format!(
+        "mod queue {{\n{}}}",
+        example("queue_consumer/src/queue.rs")?
+    );
+    let consumer = consumer.replace("mod queue;", &queue);
+    fs::write(out.join("queue_consumer.rs"), consumer)?;
     let jobs = example("tenant_jobs.rs")?;
     let (jobs, _) = jobs.split_once("mod database").ok_or("no `mod database`")?;
     Ok(fs::write(out.join("tenant_jobs.rs"), jobs)?)

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use distlock::LockManager;
-use distlock::test_util::TestStore;
+use distlock::test_util::{TestStore, crash_at_each_await};
 use tokio::task::JoinSet;
 
 use crate::fixture::*;
 
-sample!("consume-a-queue-1");
+sample!("deduplicate-webhooks-and-queue-messages-2");
 sample!("send-an-email-once-1");
 sample!("send-an-email-once-2");
 
@@ -220,4 +220,39 @@ async fn a_shutdown_with_a_backlog_starts_no_more_emails_and_interrupts_none() {
     assert_eq!(outcomes.iter().flatten().count(), 10);
     assert_eq!(effects("email").len(), 10);
     assert!(replica(&store).await.doubts("").await.unwrap().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_at_any_point_sends_a_voucher_at_most_once_and_never_loses_it_silently() {
+    start().await;
+    let mut user = SLOW;
+    crash_at_each_await(async |store| {
+        user += 1;
+        store.crash(|_| send_voucher(user)).await;
+
+        let answers = replica(&store).await.scope(deliver(user)).await;
+        let emails = effects(&format!("email {user}:")).len();
+        assert!(
+            matches!(
+                (&answers[..], emails),
+                (["ack"], 1) | (["dead letter"], 0 | 1)
+            ),
+            "{answers:?}, {emails}"
+        );
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crash_at_any_point_does_not_lose_a_welcome_email() {
+    start().await;
+    let mut user = SLOW;
+    crash_at_each_await(async |store| {
+        user += 1;
+        store.crash(|_| welcome(user)).await;
+
+        replica(&store).await.scope(welcome(user)).await.unwrap();
+        assert!((1..=2).contains(&effects(&format!("email {user}:")).len()));
+    })
+    .await;
 }

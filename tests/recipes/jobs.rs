@@ -21,7 +21,7 @@ mod cron {
 mod daily {
     use crate::fixture::*;
 
-    sample!("consume-a-queue-1");
+    sample!("deduplicate-webhooks-and-queue-messages-2");
     sample!("cron-jobs-3");
 
     mod database {

@@ -28,6 +28,23 @@ mod try_lock {
     }
 }
 
+mod try_guard {
+    use crate::fixture::*;
+
+    sample!("try-a-lock-without-waiting-2");
+
+    #[tokio::test(start_paused = true)]
+    async fn the_guard_excludes_a_second_call_until_the_work_is_done() {
+        let (_, locks) = start().await;
+        let work = || async {
+            record("refresh");
+            seconds(1).await;
+        };
+        tokio::try_join!(refresh(&locks, work()), refresh(&locks, work())).unwrap();
+        assert_eq!(effects("refresh").len(), 1);
+    }
+}
+
 mod wait_forever {
     use crate::fixture::*;
 

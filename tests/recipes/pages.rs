@@ -18,7 +18,6 @@ const OF_THE_EXISTING_SERVICE: [&str; 2] = ["actix-web", "third-party-error-type
 /// feature next to it.
 const NEEDS: &[(&str, &str)] = &[
     ("anyhow::", "anyhow"),
-    ("async_nats::", "async-nats"),
     ("axum::", "axum"),
     ("Router", "axum"),
     ("Extension", "axum"),
@@ -75,6 +74,20 @@ fn the_service_uses_the_payment_code_from_the_recipe() {
         unindented(MAIN).contains(&unindented(blocks(recipe, "rust")[0])),
         "copy `pay` and `send` from payments.md to examples/service"
     );
+}
+
+#[test]
+fn the_queue_consumer_uses_the_handler_from_the_recipe() {
+    let example = unindented(include_str!("../../examples/queue_consumer/src/main.rs"));
+    let recipe = blocks(include_str!("../../docs/recipes/messages.md"), "rust");
+    for name in ["enum HandlerError", "fn send_voucher"] {
+        let block = recipe.iter().find(|code| code.contains(name)).unwrap();
+        let code = &block[block.find("#[").unwrap()..];
+        assert!(
+            example.contains(&unindented(code)),
+            "copy `{name}` from messages.md to examples/queue_consumer"
+        );
+    }
 }
 
 #[test]

@@ -259,7 +259,7 @@ fn stripe(run: &Run) {
     }
 }
 
-/// Runs the manual's queue consumer against NATS under faults, and prints what happened to the messages.
+/// Runs the example's queue consumer against NATS under faults, and prints what happened to the messages.
 fn queue(run: &Run) {
     if needs::provide(run, &["redis", "postgres", "queue"]) {
         let arguments = "--test recipe_faults -- --ignored --test-threads 7 --show-output queue::";

@@ -89,7 +89,7 @@ fn app(locks: &LockManager) -> Result<Router, LockError> {
         .merge(api)
         .merge(health)
         .route("/webhook", post(webhook))
-        .layer(FinishLayer::new())) // lets a handler finish even if the client disconnects
+        .layer(FinishLayer::new())) // lets a `#[once]` function finish after a disconnect
 }
 
 async fn ping_store(State(locks): State<LockManager>) -> Result<(), LockError> {

@@ -7,7 +7,7 @@ use tower::ServiceExt;
 
 use crate::begin;
 use crate::provider::{Customer, TABLES};
-use crate::replica::{locks, pool, run, with_tables};
+use crate::replica::{count, locks, pool, run, with_tables};
 use crate::scenario::{Call, Scenario};
 
 sample!("handle-the-idempotency-key-header-2");
@@ -33,6 +33,23 @@ async fn flawed_handler_fails_because_the_lock_key_is_too_long_for_the_payment_p
         StatusCode::CREATED
     };
     with_tables(&[TABLES], async { send(post(handler)).await.unwrap() }).await;
+}
+
+#[tokio::test]
+async fn a_retry_with_a_higher_amount_credits_only_what_was_charged() {
+    let tables = [TABLES, tables!("handle-the-idempotency-key-header")];
+    with_tables(&tables, async {
+        // The account is missing, so the first request charges the card and then fails.
+        send_amount(post(top_up), 500).await.unwrap_err();
+        run("INSERT INTO accounts VALUES (1, 0)").await.unwrap();
+
+        // This provider doesn't compare the parameters of a retry.
+        run("UPDATE keys SET parameters = NULL").await.unwrap();
+        send_amount(post(top_up), 5_000).await.unwrap();
+        assert_eq!(count("charges WHERE cents = 500").await, 1);
+        assert_eq!(count("accounts WHERE balance = 500").await, 1);
+    })
+    .await;
 }
 
 const fn delivered(deposit: Call) -> Scenario {
@@ -62,6 +79,10 @@ const fn requested(top_up: Call) -> Scenario {
 }
 
 pub(crate) async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
+    send_amount(handler, 100).await
+}
+
+async fn send_amount(handler: MethodRouter<PgPool>, cents: u32) -> anyhow::Result<()> {
     let layer = IdempotencyLayer::new(locks(), "api", |_: &Parts| Some("1".to_owned()));
     let app = axum::Router::new()
         .route("/", handler)
@@ -71,7 +92,7 @@ pub(crate) async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
         .extension(Customer { id: 1 })
         .header("Idempotency-Key", "8e03978e")
         .header("Content-Type", "application/json")
-        .body("100".to_owned())?;
+        .body(cents.to_string())?;
     let status = app.with_state(pool()).oneshot(request).await?.status();
     anyhow::ensure!(status == StatusCode::CREATED, "{status}");
     Ok(())
@@ -81,21 +102,24 @@ pub(crate) async fn send(handler: MethodRouter<PgPool>) -> anyhow::Result<()> {
 mod event {
     use super::{Call, begin, pool};
 
-    sample!("consume-a-queue-1");
+    sample!("deduplicate-webhooks-and-queue-messages-2");
     sample!("deduplicate-webhooks-and-queue-messages-1");
 
     pub(super) const HANDLE: Call = call!(handle_deposit(pool(), "evt_17".to_owned(), 1, 100));
 }
 
 mod provider {
+    use crate::provider::Charge;
+
     pub(super) async fn charge(
         customer: u64,
         cents: u32,
         key: &str,
-    ) -> anyhow::Result<Option<String>> {
-        Ok(Some(
-            crate::provider::charge(&customer.to_string(), cents.into(), "good", Some(key)).await?,
-        ))
+    ) -> anyhow::Result<Option<Charge>> {
+        let id =
+            crate::provider::charge(&customer.to_string(), cents.into(), "good", Some(key)).await?;
+        let cents = id.split(' ').nth(1).unwrap().parse()?;
+        Ok(Some(Charge { id, cents }))
     }
 }
 

@@ -26,6 +26,13 @@ pub(crate) struct Customer {
     pub(crate) id: u64,
 }
 
+/// A charge, as the top-up recipe expects it from its provider.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    pub(crate) id: String,
+    pub(crate) cents: u32,
+}
+
 /// Returns a scenario in which every call is `pay`, and the order must be charged exactly once.
 pub(crate) const fn payment(setup: &'static [&'static str], pay: Call) -> Scenario {
     Scenario {

@@ -1,4 +1,4 @@
-//! Runs the manual's queue consumer in child processes, against a real NATS server and in real time.
+//! Runs `examples/queue_consumer` in child processes, against a real NATS server and in real time.
 //! `cargo xtask full queue` installs the server and runs these tests.
 //!
 //! Each test prints how many messages took effect, and how many were repeated, dead-lettered or lost.
@@ -9,8 +9,13 @@ mod setup;
 
 use std::time::Duration;
 
+use async_nats::jetstream::stream::Config;
+use harness::eventually::{eventually, within};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use self::consumer::{FATAL, UNREACHABLE};
 use self::mail::State;
 use self::setup::{Setup, Tally};
 
@@ -37,6 +42,14 @@ faults! {
     provider_outage: vouchers, welcomes;
     bad_messages: deposits;
     panic: vouchers;
+    new_consumer: vouchers;
+    publishers_stream: vouchers;
+    wrong_stream: vouchers;
+    lost_stream: vouchers;
+    failing_backlog: vouchers;
+    accepted_requests: vouchers;
+    abort: vouchers;
+    slow_provider: vouchers;
 }
 
 async fn duplicates(setup: Setup) {
@@ -154,4 +167,155 @@ async fn panic(setup: Setup) {
         ..Tally::default()
     };
     assert_eq!(setup.tally("a handler that panics", 10).await, expected);
+}
+
+/// Sends 50 vouchers. Then deletes their results and the NATS consumer, which ends the process.
+async fn forget_everything(setup: &Setup) {
+    let old = setup.consumer().await;
+    setup.publish(0..50).await;
+    assert_eq!(setup.tally("no fault yet", 50).await, Tally::default());
+
+    let deleted = setup
+        .jetstream
+        .delete_consumer_from_stream("workers", "vouchers");
+    deleted.await.unwrap();
+    assert!(old.event("stopped").await.contains("lost the queue"));
+
+    let locks = distlock::LockManager::connect(&setup.store.url())
+        .await
+        .unwrap();
+    for user in 0..50 {
+        locks.forget(format!("voucher:{user}")).await.unwrap();
+    }
+}
+
+async fn new_consumer(setup: Setup) {
+    forget_everything(&setup).await;
+
+    let _new = setup.consumer().await;
+    assert_eq!(
+        setup.tally("a new NATS consumer", 50).await,
+        Tally::default()
+    );
+}
+
+async fn create_stream(setup: &Setup, subject: &str) {
+    let config = Config {
+        name: "vouchers".to_owned(),
+        subjects: vec![subject.to_owned()],
+        ..Config::default()
+    };
+    setup.jetstream.create_stream(config).await.unwrap();
+}
+
+/// The publisher's stream has a wildcard, and keeps its messages for ever.
+async fn publishers_stream(setup: Setup) {
+    create_stream(&setup, "vouchers.>").await;
+    forget_everything(&setup).await;
+
+    let _new = setup.consumer_with("all are old").await;
+    let tally = setup
+        .tally("a new NATS consumer on the publisher's stream", 50)
+        .await;
+    assert_eq!((tally.repeated, tally.dead.len(), tally.lost), (0, 50, 0));
+}
+
+async fn wrong_stream(setup: Setup) {
+    create_stream(&setup, "coupons.>").await;
+    let (_, error) = setup.consumer_with("").await;
+    assert!(error.contains("doesn't store `vouchers.send`"), "{error}");
+}
+
+async fn lost_stream(setup: Setup) {
+    let old = setup.consumer().await;
+    setup.jetstream.delete_stream("vouchers").await.unwrap();
+    assert!(old.event("stopped").await.contains("lost the queue"));
+    old.wait().await;
+
+    let _new = setup.consumer().await;
+    setup.publish(0..10).await;
+    assert_eq!(setup.tally("a lost stream", 10).await, Tally::default());
+}
+
+async fn failing_backlog(setup: Setup) {
+    let _consumer = setup.consumer().await;
+    setup.publish(UNREACHABLE.chain(0..10)).await;
+    setup.until_effects(10).await;
+
+    let tally = setup.count("1,000 other messages keep failing", 10).await;
+    assert_eq!(tally, Tally::default());
+}
+
+/// The server accepts six requests before the shutdown, but their bodies arrive after it has begun.
+async fn accepted_requests(setup: Setup) {
+    let (consumer, address) = setup.consumer_with("").await;
+    let head = "POST /vouchers HTTP/1.1\r\nHost: shop\r\nContent-Type: application/json\r\n\
+                Content-Length: 1\r\nExpect: 100-continue\r\n\r\n";
+    let mut requests = Vec::new();
+    for _ in 0..6 {
+        let mut request = TcpStream::connect(&address).await.unwrap();
+        request.write_all(head.as_bytes()).await.unwrap();
+        let mut accepted = *b"HTTP/1.1 100 Continue\r\n\r\n";
+        request.read_exact(&mut accepted).await.unwrap();
+        requests.push(request);
+    }
+
+    consumer.say("stop");
+    let is_closed = async || TcpStream::connect(&address).await.is_err();
+    eventually("the listener to close", is_closed).await;
+    for (user, request) in (b'0'..).zip(&mut requests) {
+        request.write_u8(user).await.unwrap();
+    }
+
+    for mut request in requests {
+        let mut response = String::new();
+        request.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+    }
+    let tally = setup.count("requests during a shutdown", 6).await;
+    assert_eq!(tally, Tally::default());
+}
+
+async fn abort(setup: Setup) {
+    let first = setup.consumer_with("two deliveries").await.0;
+    setup.publish([FATAL]).await;
+    first.wait().await;
+
+    let _second = setup.consumer_with("two deliveries").await;
+    let has_crashed_again = async || setup.deliveries().await == 2;
+    within(
+        Duration::from_secs(600),
+        "a second delivery",
+        has_crashed_again,
+    )
+    .await;
+
+    let _third = setup.consumer_with("two deliveries").await;
+    setup.publish(0..10).await;
+    let expected = Tally {
+        dead: vec![FATAL.to_string()],
+        ..Tally::default()
+    };
+    assert_eq!(
+        setup.tally("a message that aborts the process", 10).await,
+        expected
+    );
+}
+
+/// All 120 messages are in progress at once, and the provider can handle ten every 14 s.
+async fn slow_provider(setup: Setup) {
+    setup.provider.set(State::Slow);
+    let mut consumers = Vec::new();
+    for _ in 0..8 {
+        consumers.push(setup.consumer().await);
+    }
+    setup.publish(0..120).await;
+
+    let tally = setup.tally("a slow provider and eight replicas", 120).await;
+    assert_eq!(tally, Tally::default());
+
+    // A call gives up after waiting a minute for a permit, which happens twice at most.
+    let deliveries = setup.deliveries().await;
+    println!("{deliveries} deliveries");
+    assert!(deliveries <= 3 * 120);
 }

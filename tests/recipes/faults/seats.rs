@@ -1,5 +1,6 @@
 //! Tests that a seat is sold exactly once, and that only its buyer receives a confirmation.
 
+mod hang_ups;
 pub(crate) mod rush;
 
 use harness::eventually::eventually;
@@ -7,7 +8,18 @@ use harness::eventually::eventually;
 use crate::replica::{count, locks, pool, run, with_tables};
 use crate::scenario::Scenario;
 
-sample!("hold-a-lock-across-requests-1");
+sample!("hold-a-lock-across-requests-2");
+
+mod opening {
+    sample!("hold-a-lock-across-requests-1");
+
+    #[tokio::test]
+    async fn the_seat_is_free_after_its_hold_is_resumed_and_released() {
+        let locks = LockManager::in_memory();
+        hold_and_resume(&locks).await.unwrap();
+        assert!(!locks.status("seat:12A").await.unwrap().is_held());
+    }
+}
 
 const SALES: &str = tables!("hold-a-lock-across-requests");
 const CONFIRMATIONS: &str = "CREATE TABLE confirmations (buyer BIGINT PRIMARY KEY)";
@@ -47,7 +59,7 @@ async fn book(buyer: i64) -> anyhow::Result<()> {
             Ok(ticket) => return check_out(buyer, ticket.as_ref()).await,
             Err(error) if is_busy(&error) => until_free().await,
             Err(error) if is_sold(&error) => return Ok(()),
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     }
 }
@@ -60,25 +72,32 @@ async fn check_out(buyer: i64, ticket: &str) -> anyhow::Result<()> {
             run(&format!("{insert} ON CONFLICT DO NOTHING")).await
         }
         Err(error) if is_sold(&error) => Ok(()),
-        Err(error) => Err(error),
+        Err(error) => Err(error.into()),
     }
 }
 
+/// Waits until the seat's lock is free. Revoking a hold stands in for waiting ten minutes.
 async fn until_free() {
-    let is_free = async || locks().status("seat:12A").await.unwrap().holders.is_empty();
+    let is_free = async || {
+        let holders = locks().status("seat:12A").await.unwrap().holders;
+        if holders.iter().any(distlock::store::Holder::is_suspended) {
+            locks().revoke("seat:12A").await.unwrap();
+        }
+        holders.is_empty()
+    };
     eventually("the seat's lock to be free", is_free).await;
 }
 
-fn is_busy(error: &anyhow::Error) -> bool {
-    error.downcast_ref().is_some_and(LockError::is_busy)
+fn is_busy(error: &SeatError) -> bool {
+    matches!(error, SeatError::Lock(error) if error.is_busy())
 }
 
-fn is_spent(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(LockError::InvalidTicket { .. }))
+fn is_spent(error: &SeatError) -> bool {
+    matches!(error, SeatError::Lock(LockError::InvalidTicket { .. }))
 }
 
-fn is_sold(error: &anyhow::Error) -> bool {
-    error.to_string().ends_with(" is sold")
+fn is_sold(error: &SeatError) -> bool {
+    matches!(error, SeatError::Sold)
 }
 
 async fn reserve() -> String {
@@ -116,7 +135,7 @@ async fn a_cancelled_ticket_does_not_affect_the_next_reservation() {
 
         cancel(&locks, SEAT, &first).await.unwrap_err();
         let late = confirm(&locks, &database, SEAT, 1, &first).await;
-        assert!(is_busy(&late.unwrap_err()));
+        assert!(is_spent(&late.unwrap_err()));
 
         confirm(&locks, &database, SEAT, 2, &second).await.unwrap();
     })
@@ -139,11 +158,7 @@ async fn a_double_click_on_hold_or_extend_keeps_the_ticket() {
         let click = || extend(&locks, SEAT, first.as_ref());
         tokio::try_join!(click(), click()).unwrap();
 
-        let sale = sell(&database, SEAT, 1);
-        locks
-            .lock("seat:12A")
-            .resume(second)
-            .run(sale)
+        confirm(&locks, &database, SEAT, 1, second.as_ref())
             .await
             .unwrap();
     })
@@ -165,22 +180,18 @@ async fn an_old_form_does_not_return_the_ticket_of_a_cancelled_hold() {
 }
 
 #[tokio::test]
-async fn a_buyer_whose_ticket_was_spent_without_a_sale_still_gets_the_seat() {
+async fn a_seat_cannot_be_bought_without_a_valid_ticket() {
     with_tables(&[SALES], async {
-        let (locks, database, ticket) = (locks(), pool(), reserve().await);
-        drop(
-            locks
-                .lock("seat:12A")
-                .resume(&ticket)
-                .acquire()
-                .await
-                .unwrap(),
-        );
-
-        confirm(&locks, &database, SEAT, 1, &ticket).await.unwrap();
-        assert_eq!(count("sales WHERE buyer = 1").await, 1);
+        let refused = confirm(&locks(), &pool(), SEAT, 1, SPENT).await;
+        assert!(is_spent(&refused.unwrap_err()));
+        assert_eq!(count("sales").await, 0);
     })
     .await;
+}
+
+#[test]
+fn a_sold_seat_is_not_a_server_error() {
+    assert_eq!(SeatError::Sold.into_response().status(), StatusCode::GONE);
 }
 
 #[tokio::test]

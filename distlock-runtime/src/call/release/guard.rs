@@ -63,7 +63,7 @@ use crate::{LockError, Release};
 /// guard.release().await
 /// # }
 /// ```
-#[must_use = "the lock is released as soon as its guard is dropped"]
+#[must_use = "the lock is released as soon as its guard is dropped, even by `let _ =`; use `let _guard =`"]
 pub struct LockGuard {
     lease: Lease,
     call: ActiveCall,

@@ -141,7 +141,7 @@ impl Engine {
 ///
 /// See [`LockRequest::acquire_blocking`](crate::LockRequest::acquire_blocking) for an example.
 #[derive(Debug)]
-#[must_use = "the lock is released as soon as its guard is dropped"]
+#[must_use = "the lock is released as soon as its guard is dropped, even by `let _ =`; use `let _guard =`"]
 pub struct BlockingGuard {
     lease: Lease,
     guard: Option<LockGuard>,

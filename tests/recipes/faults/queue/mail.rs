@@ -12,6 +12,8 @@ use tokio::sync::watch;
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum State {
     Up,
+    /// Takes 14 s for each email.
+    Slow,
     /// Accepts emails, but holds back the responses.
     Silent,
     /// Refuses new connections, and finishes the ones that it has accepted.
@@ -66,7 +68,8 @@ impl Provider {
         let user = stream.read_u64().await?;
         self.sent.lock().unwrap().push(user);
 
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_slow = *self.state.borrow() == State::Slow;
+        tokio::time::sleep(Duration::from_secs(if is_slow { 14 } else { 1 })).await;
         self.until(|state| state != State::Silent).await;
         stream.write_u8(1).await
     }

@@ -26,12 +26,12 @@ const ACCOUNTS: &str = "
     CREATE TRIGGER slow BEFORE UPDATE ON accounts FOR EACH ROW EXECUTE FUNCTION slow()";
 
 pub(super) struct Setup {
-    /// The subject, which also selects the handler: `vouchers`, `welcomes` or `deposits`.
+    /// The name of the stream, which also selects the handler: `vouchers`, `welcomes` or `deposits`.
     name: &'static str,
     pub(super) store: Server,
     pub(super) provider: Provider,
     database: Database,
-    jetstream: Context,
+    pub(super) jetstream: Context,
     address: String,
     _nats: (Daemon, Folder),
 }
@@ -82,6 +82,11 @@ impl Setup {
 
     /// Starts a consumer, and waits until the stream exists.
     pub(super) async fn consumer(&self) -> Child {
+        self.consumer_with("").await.0
+    }
+
+    /// Also returns the address of the consumer's web server, or the reason why it didn't start.
+    pub(super) async fn consumer_with(&self, change: &str) -> (Child, String) {
         let (store, database) = (self.store.url(), self.database.url());
         let arguments = [
             self.name,
@@ -89,10 +94,11 @@ impl Setup {
             &store,
             &database,
             &self.provider.address,
+            change,
         ];
         let child = Child::spawn(ROLE, &arguments).await;
-        eventually("the consumer", async || self.workers().await.is_some()).await;
-        child
+        let started = child.event("started").await;
+        (child, started)
     }
 
     pub(super) async fn publish(&self, numbers: impl IntoIterator<Item = u64>) {
@@ -102,7 +108,8 @@ impl Setup {
     }
 
     pub(super) async fn publish_text(&self, payload: String) {
-        let stored = self.jetstream.publish(self.name, payload.into()).await;
+        let subject = format!("{}.send", self.name);
+        let stored = self.jetstream.publish(subject, payload.into()).await;
         stored.unwrap().await.unwrap();
     }
 
@@ -119,7 +126,11 @@ impl Setup {
             info.num_pending == 0 && info.num_ack_pending == 0
         })
         .await;
+        self.count(fault, count).await
+    }
 
+    /// Like `tally`, without waiting.
+    pub(super) async fn count(&self, fault: &str, count: u64) -> Tally {
         let (effects, dead) = (self.effects().await, self.dead_letters().await);
         let times = |number| effects.iter().filter(|it| **it == number).count();
         let is_lost = |number: &u64| times(*number) == 0 && !dead.contains(&self.payload(*number));
@@ -162,6 +173,12 @@ impl Setup {
             .collect()
     }
 
+    /// Returns how many deliveries all messages have used.
+    pub(super) async fn deliveries(&self) -> u64 {
+        let workers = self.workers().await.unwrap();
+        workers.cached_info().delivered.consumer_sequence
+    }
+
     async fn workers(&self) -> Option<PullConsumer> {
         let workers = self
             .jetstream
@@ -170,15 +187,16 @@ impl Setup {
     }
 
     async fn dead_letters(&self) -> Vec<String> {
-        let config = pull::Config {
-            filter_subject: format!("{}.dead", self.name),
-            ..pull::Config::default()
-        };
-        let reader = self.jetstream.create_consumer_on_stream(config, self.name);
+        let (config, stream) = (pull::Config::default(), format!("{}_DEAD", self.name));
+        let reader = self.jetstream.create_consumer_on_stream(config, stream);
         let reader: PullConsumer = reader.await.unwrap();
         let letters = reader.fetch().max_messages(1_000).messages().await.unwrap();
 
-        let texts = letters.map_ok(|letter| String::from_utf8_lossy(&letter.payload).into_owned());
+        let texts = letters.map_ok(|letter| {
+            let reason = letter.headers.as_ref().and_then(|it| it.get("Error"));
+            assert!(reason.is_some(), "a dead letter has no reason");
+            String::from_utf8_lossy(&letter.payload).into_owned()
+        });
         let mut texts: Vec<_> = texts.try_collect().await.unwrap();
         texts.sort();
         texts.dedup();

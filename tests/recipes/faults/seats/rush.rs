@@ -8,8 +8,8 @@
 //!
 //! Each ticket has its own order number, which is passed to the recipe as the buyer's ID. A
 //! database trigger records that number whenever the recipe tries to sell the seat, even if the
-//! sale is then rejected. The recipe's `confirm` doesn't need a valid ticket for a free seat, so to
-//! check that no ticket works twice, the orders with odd numbers use only their tickets (`redeem`).
+//! sale is then rejected. The recipe's `confirm` may repeat the sale while the hold lasts, so to check
+//! that no ticket resumes twice, the orders with odd numbers resume the lock instead (`redeem`).
 
 pub(crate) mod replicas;
 
@@ -152,11 +152,7 @@ impl Sale {
             self.confirm(&order, 0).await;
             let starts = format!("SELECT buyer FROM starts WHERE buyer = {}", order.number);
             let starts = self.column(&starts).await;
-            let needs_ticket = !order.number.is_multiple_of(2);
-            assert!(
-                starts.is_empty() || !needs_ticket,
-                "an expired ticket has worked"
-            );
+            assert!(starts.is_empty(), "an expired ticket has worked");
         }
     }
 

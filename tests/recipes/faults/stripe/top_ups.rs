@@ -16,15 +16,19 @@ use crate::replica::count;
 sample!("handle-the-idempotency-key-header-2");
 
 mod provider {
+    use crate::provider::Charge;
     use crate::stripe::client;
 
     pub(super) async fn charge(
         customer: u64,
         cents: u32,
         key: &str,
-    ) -> anyhow::Result<Option<String>> {
+    ) -> anyhow::Result<Option<Charge>> {
         let form = client::charge_form(&customer.to_string(), cents.into(), "tok_visa");
-        Ok(Some(client::create("charges", form, Some(key)).await?))
+
+        // Stripe rejects a retry with another amount, so a success is always for this amount.
+        let id = client::create("charges", form, Some(key)).await?;
+        Ok(Some(Charge { id, cents }))
     }
 }
 

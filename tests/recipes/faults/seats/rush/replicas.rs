@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::replica::{Replica, locks, pool};
-use crate::seats::{confirm, is_busy, is_sold, is_spent, new_ticket, sell};
+use crate::seats::{SeatError, confirm, is_busy, is_sold, is_spent, new_ticket, sell};
 
 pub(crate) const ROLE: &str = "box office";
 
@@ -110,20 +110,21 @@ async fn respond(mut stream: UnixStream) -> io::Result<()> {
     stream.write_all(response.as_bytes()).await
 }
 
-async fn handle(request: &str) -> anyhow::Result<String> {
+async fn handle(request: &str) -> Result<String, SeatError> {
     let words: Vec<_> = request.split(' ').collect();
     match words[..] {
         ["hold", seat] => Ok(new_ticket(locks(), pool(), seat.into()).await?.to_string()),
         ["confirm", seat, buyer, ticket] => {
-            confirm(&locks(), &pool(), seat, buyer.parse()?, ticket).await?;
+            confirm(&locks(), &pool(), seat, buyer.parse().unwrap(), ticket).await?;
             Ok(String::new())
         }
         ["redeem", seat, buyer, ticket] => {
             let (database, request) = (pool(), locks().lock(format!("seat:{seat}")));
-            let sale = sell(&database, seat, buyer.parse()?);
-            request.resume(ticket).run(sale).await?;
-            anyhow::bail!("{seat} is sold")
+            let sale = async { Ok(sell(&database, seat, buyer.parse().unwrap()).await?) };
+            let sold: Result<(), SeatError> = request.resume(ticket).run(sale).await;
+            sold?;
+            Err(SeatError::Sold)
         }
-        _ => anyhow::bail!("unknown request `{request}`"),
+        _ => panic!("unknown request `{request}`"),
     }
 }
