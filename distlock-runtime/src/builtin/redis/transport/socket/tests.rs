@@ -224,6 +224,30 @@ async fn a_command_added_during_a_write_is_also_written() {
     assert_eq!(first.await.unwrap().unwrap(), Value::Int(1));
 }
 
+#[tokio::test]
+async fn a_write_waits_for_more_commands_only_while_many_are_in_flight() {
+    for (in_flight, is_immediate) in [(2, true), (100, false)] {
+        let (socket, _, mut server) = share(100_000);
+        let send = |command: &Command| socket.send(Outgoing::Command(command), PATIENT);
+        let mut replies: Vec<_> = (0..in_flight).map(|number| send(&ask(number))).collect();
+
+        // The reader adjusts the size of a write whenever it receives a reply.
+        let mut sent = Vec::new();
+        (0..in_flight).for_each(|number| ask(number).write_to(&mut sent));
+        server.read_exact(&mut sent).await.unwrap();
+        server.write_all(b":0\r\n").await.unwrap();
+        replies.remove(0).await.unwrap();
+
+        let large = Command::new("ECHO").arg(&"x".repeat(FLUSH_BYTES));
+        let _reply = send(&large);
+        let first_byte = server.read_u8().now_or_never();
+        assert_eq!(first_byte.is_some(), is_immediate, "{in_flight} in flight");
+
+        let rest = tokio::time::timeout(PATIENT, server.read_u8()).await;
+        rest.expect("the command was left behind").unwrap();
+    }
+}
+
 /// A writer that accepts some bytes, and then fails without closing.
 struct FailsLater(usize);
 
