@@ -11,10 +11,10 @@ use harness::server::free_port;
 use harness::tied;
 use redis::{Client, Connection};
 
-use crate::contender::Contender;
+use crate::contender::{Contender, NODELAY};
 use crate::database::Database;
 use crate::forwarder::{self, Effect};
-use crate::{Failure, cpu};
+use crate::{Failure, cores, cpu};
 
 /// How long to wait for a reply from a contender's process. Even the slow commands, which run a
 /// round or acquire all locks, take a few seconds at most.
@@ -131,6 +131,10 @@ pub(crate) struct Setting {
     pub(crate) delay: Option<Duration>,
     /// The number of additional processes that run the same contender.
     pub(crate) fellows: usize,
+    /// Whether Redis has the last core to itself, while the contender has all others.
+    pub(crate) has_own_core: bool,
+    /// Whether the hand-written code sets `TCP_NODELAY`.
+    pub(crate) nodelay: bool,
 }
 
 /// The child processes that run one contender, and the servers that were started for them.
@@ -149,8 +153,9 @@ pub(crate) struct Child {
 impl Child {
     pub(crate) fn start(contender: &Contender, setting: Setting) -> Result<Child, Failure> {
         let certificates = setting.tls.then(Certificates::new);
+        let [server_cores, client_cores] = cores::split(setting.has_own_core)?;
         let servers = (0..setting.servers)
-            .map(|_| Server::start(certificates.as_ref()))
+            .map(|_| cores::on(&server_cores, || Server::start(certificates.as_ref())))
             .collect::<Result<Vec<_>, _>>()?;
         let primary = servers.first().filter(|_| setting.has_replica);
         let replica = primary.map(Server::start_replica).transpose()?;
@@ -175,7 +180,8 @@ impl Child {
             Some(delay) => database.url_with(Effect::Delay(delay)),
             None => database.url(),
         }));
-        let start = |_| Process::start(contender, &urls, certificates.as_ref());
+        let start = || Process::start(contender, &urls, certificates.as_ref(), setting.nodelay);
+        let start = |_| cores::on(&client_cores, start);
         let processes = (0..=setting.fellows).map(start).collect::<Result<_, _>>()?;
         Ok(Child {
             processes,
@@ -233,6 +239,7 @@ impl Process {
         contender: &Contender,
         urls: &[String],
         certificates: Option<&Certificates>,
+        nodelay: bool,
     ) -> Result<Process, Failure> {
         let mut command = contender.command()?;
         command
@@ -240,6 +247,7 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         command.envs(certificates.map(|files| ("SSL_CERT_FILE", files.path("ca.pem"))));
+        command.envs(nodelay.then_some((NODELAY, "1")));
         let mut handle = command.spawn()?;
         let input = handle.stdin.take().expect("it is piped");
         let output = BufReader::new(handle.stdout.take().expect("it is piped"));

@@ -9,6 +9,9 @@ use crate::workloads::kind::Workload;
 /// A child process runs a contender if this is its first command-line argument.
 pub(crate) const ROLE: &str = "--party";
 
+/// The hand-written code sets `TCP_NODELAY` if this environment variable is set.
+pub(crate) const NODELAY: &str = "COMPARE_NODELAY";
+
 /// In the report, this suffix identifies the contenders from the build passed to `--against`.
 const OTHER_BUILD: &str = " (other build)";
 
@@ -36,6 +39,10 @@ impl Contender {
             has_subscriber: true,
             program: None,
         }
+    }
+
+    pub(crate) fn is_hand_written(&self) -> bool {
+        self.name.starts_with("hand-written")
     }
 
     /// Returns a copy of this contender that is run by `program`, which is another build of this

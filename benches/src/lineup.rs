@@ -28,9 +28,6 @@ use crate::workloads::kind::Workload::{
 /// The hand-written locks. A workload's baseline is the first lock in this list that takes part in
 /// that workload.
 const BY_HAND: &[Contender] = &[
-    Contender::new("hand-written, `TCP_NODELAY`", &[Network], |urls| {
-        serve(ByHand::connect(&urls[0], true));
-    }),
     Contender::new("hand-written, idempotent", &[Idempotent], |urls| {
         serve(IdempotentByHand::connect(&urls[0]));
     }),
@@ -98,7 +95,7 @@ const BY_HAND: &[Contender] = &[
         ],
         |urls| match urls {
             [url] if url.starts_with("postgres") => serve(PostgresByHand::connect(url)),
-            [url] => serve(ByHand::connect(url, false)),
+            [url] => serve(ByHand::connect(url)),
             _ => serve(Majority::connect(urls)),
         },
     ),

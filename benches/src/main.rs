@@ -14,6 +14,7 @@ mod resilience;
 mod rounds;
 mod child;
 mod database;
+mod cores;
 mod cpu;
 mod forwarder;
 mod party;
@@ -47,10 +48,11 @@ Unless a table says otherwise, the locked function does nothing, so you see the 
 the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better. `µs a call` \
 is the time of a round divided by its calls, `p99` the latency of a call, and `MB` the peak resident memory of the client.
 
-Every client uses Tokio's default runtime, with a thread for each processor. It has a log subscriber at `info` unless \
+Every client uses Tokio's default runtime, with a thread for each of its cores. In the cases marked `own core`, Redis has one \
+core to itself, and the client has the others. It has a log subscriber at `info` unless \
 stated, and makes its calls in a span. For Redis, the hand-written code uses one \
-`MultiplexedConnection` with its default settings. Over a network it also has `TCP_NODELAY`, which is faster there, and the others are \
-compared with that.";
+`MultiplexedConnection`. For free locks on one server, it is measured with and without `TCP_NODELAY`, and each case shows the faster \
+setting.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

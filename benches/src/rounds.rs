@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::Failure;
 use crate::child::{Child, Setting};
 use crate::contender::Contender;
+use crate::statistics::{quantile, sorted};
 use crate::workloads::kind::Workload;
 
 /// For each contender, either its measurements from every round or the reason why it failed. A
@@ -14,6 +15,9 @@ pub(crate) type Measured = Vec<(&'static Contender, Result<Vec<Vec<f64>>, String
 
 /// Prepares each contender, and then measures it once per round. The order is shuffled in every
 /// round, so that a contender doesn't always follow the same predecessor.
+///
+/// If `setting.nodelay` is set, the hand-written code takes part both with and without that setting,
+/// and the faster of the two is returned.
 pub(crate) fn measure(
     workload: Workload,
     setting: Setting,
@@ -21,12 +25,16 @@ pub(crate) fn measure(
     prepare: impl Fn(&mut Child) -> Result<(), Failure>,
     measure: impl Fn(&mut Child) -> Result<Vec<f64>, Failure>,
 ) -> Measured {
-    let start = |contender| {
-        let child = Child::start(contender, setting)
+    let start = |(contender, nodelay)| {
+        let child = Child::start(contender, Setting { nodelay, ..setting })
             .and_then(|mut child| prepare(&mut child).map(|()| child));
         (contender, child.map(|child| (child, Vec::new())))
     };
-    let mut all: Vec<_> = Contender::of(workload).map(start).collect();
+    let variants = Contender::of(workload).flat_map(|contender| {
+        let has_twin = setting.nodelay && contender.is_hand_written();
+        std::iter::once((contender, false)).chain(has_twin.then_some((contender, true)))
+    });
+    let mut all: Vec<_> = variants.map(start).collect();
     let mut random = fastrand::Rng::with_seed(1);
     for _ in 0..rounds {
         let mut order: Vec<_> = all.iter_mut().collect();
@@ -46,9 +54,29 @@ pub(crate) fn measure(
             .map(|(_, values)| values)
             .map_err(|why| why.to_string())
     };
-    all.into_iter()
-        .map(|(contender, measured)| (contender, outcome(measured)))
-        .collect()
+    let all = all.into_iter();
+    fastest_variants(
+        all.map(|(contender, measured)| (contender, outcome(measured)))
+            .collect(),
+    )
+}
+
+/// Keeps only the faster of two adjacent entries for the same contender.
+fn fastest_variants(mut measured: Measured) -> Measured {
+    let cost = |rounds: &Result<Vec<Vec<f64>>, String>| {
+        let costs = rounds.iter().flatten().map(|round| round[0]);
+        quantile(&sorted(costs), 0.5)
+    };
+
+    // A failure has no cost, so it is kept and reported.
+    measured.dedup_by(|second, first| {
+        let is_twin = second.0.name == first.0.name;
+        if is_twin && cost(&second.1) < cost(&first.1) {
+            std::mem::swap(first, second);
+        }
+        is_twin
+    });
+    measured
 }
 
 /// Determines how many calls each task must make for a round to last about as long as `round`. This

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use redis::aio::MultiplexedConnection;
-use redis::{Client, cmd, pipe};
+use redis::{cmd, pipe};
 
 use super::{Peer, TTL};
 
@@ -56,8 +56,7 @@ pub(crate) struct Held {
 
 impl AtMostOnceByHand {
     pub(crate) async fn connect(url: &str, begin: Begin) -> AtMostOnceByHand {
-        let mut connection = Client::open(url)
-            .unwrap()
+        let mut connection = super::by_hand::tuned_client(url)
             .get_multiplexed_async_connection()
             .await
             .unwrap();

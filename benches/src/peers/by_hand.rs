@@ -35,8 +35,8 @@ pub(crate) struct Held {
 }
 
 impl ByHand {
-    pub(crate) async fn connect(url: &str, nodelay: bool) -> ByHand {
-        let client = client(url, nodelay);
+    pub(crate) async fn connect(url: &str) -> ByHand {
+        let client = tuned_client(url);
         let mut connection = client.get_multiplexed_async_connection().await.unwrap();
         let script: String = cmd("SCRIPT")
             .arg("LOAD")
@@ -104,6 +104,11 @@ impl ByHand {
             }
         }
     }
+}
+
+/// Returns a client with the `TCP_NODELAY` setting that the parent process is trying.
+pub(super) fn tuned_client(url: &str) -> Client {
+    client(url, std::env::var_os(crate::contender::NODELAY).is_some())
 }
 
 /// Returns a client whose connections have `TCP_NODELAY` if `nodelay` is set.

@@ -2,7 +2,7 @@
 //! trip as the `SET`, and saves the result when it releases the lock.
 
 use redis::aio::MultiplexedConnection;
-use redis::{Client, cmd, pipe};
+use redis::{cmd, pipe};
 
 use super::{Peer, TTL};
 
@@ -23,8 +23,7 @@ pub(crate) struct Held {
 
 impl IdempotentByHand {
     pub(crate) async fn connect(url: &str) -> IdempotentByHand {
-        let mut connection = Client::open(url)
-            .unwrap()
+        let mut connection = super::by_hand::tuned_client(url)
             .get_multiplexed_async_connection()
             .await
             .unwrap();

@@ -23,7 +23,7 @@ impl Majority {
     pub(crate) async fn connect(urls: &[String]) -> Majority {
         let mut servers = Vec::new();
         for url in urls {
-            servers.push(ByHand::connect(url, false).await);
+            servers.push(ByHand::connect(url).await);
         }
         Majority(servers.into())
     }

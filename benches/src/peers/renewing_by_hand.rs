@@ -11,7 +11,7 @@ pub(crate) struct RenewingByHand(ByHand);
 
 impl RenewingByHand {
     pub(crate) async fn connect(url: &str) -> RenewingByHand {
-        RenewingByHand(ByHand::connect(url, false).await)
+        RenewingByHand(ByHand::connect(url).await)
     }
 }
 

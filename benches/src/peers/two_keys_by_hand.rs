@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use redis::aio::MultiplexedConnection;
-use redis::{Client, cmd};
+use redis::cmd;
 
 use super::{Calls, Peer, TTL};
 
@@ -31,8 +31,7 @@ pub(crate) struct Held {
 
 impl TwoKeysByHand {
     pub(crate) async fn connect(url: &str) -> TwoKeysByHand {
-        let mut connection = Client::open(url)
-            .unwrap()
+        let mut connection = super::by_hand::tuned_client(url)
             .get_multiplexed_async_connection()
             .await
             .unwrap();

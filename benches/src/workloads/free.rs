@@ -17,6 +17,7 @@ const MEMORY: (&str, f64) = ("MB", MOST);
 pub(super) fn run(workload: Workload, quick: bool) -> Section {
     let one = Setting {
         servers: 1,
+        nodelay: true,
         ..Setting::default()
     };
     let five = Setting {
@@ -24,6 +25,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         ..Setting::default()
     };
     let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
+        Shared => (one, &[1, 16, 64, 640], 21, 100),
         AtMostOnce => (one, &[1, 64], 21, 100),
         Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
         Network => (
@@ -31,7 +33,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
                 delay: Some(Duration::from_micros(500)),
                 ..one
             },
-            &[1, 64],
+            &[1, 16, 64, 640],
             11,
             200,
         ),
@@ -61,20 +63,19 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
     } else {
         (rounds, Duration::from_millis(millis))
     };
-    let case = |tasks: usize| {
-        let prepare = |child: &mut Child| calibrate(child, tasks, round);
-        let name = if tasks == 1 {
-            "1 task".to_owned()
-        } else {
-            format!("{tasks} tasks")
-        };
-        Case {
-            name,
-            measured: measure(workload, setting, rounds, prepare, |child| {
-                calls(child, tasks)
-            }),
-        }
+    let layouts: &[bool] = match workload {
+        Shared | Idempotent | AtMostOnce => &[false, true],
+        _ => &[false],
     };
+    let cases = layouts.iter().flat_map(|&has_own_core| {
+        let setting = Setting {
+            has_own_core,
+            ..setting
+        };
+        tasks
+            .iter()
+            .map(move |&tasks| case(workload, setting, tasks, rounds, round))
+    });
     let (title, about) = words(workload);
     let figures: &[_] = match workload {
         Postgres => &[CALL, P99, MEMORY, ("µs of PostgreSQL", MEDIAN)],
@@ -85,7 +86,29 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         title,
         about: about.to_owned(),
         figures,
-        cases: tasks.iter().copied().map(case).collect(),
+        cases: cases.collect(),
+    }
+}
+
+fn case(
+    workload: Workload,
+    setting: Setting,
+    tasks: usize,
+    rounds: usize,
+    round: Duration,
+) -> Case {
+    let plural = if tasks == 1 { "" } else { "s" };
+    let layout = if setting.has_own_core {
+        ", own core"
+    } else {
+        ""
+    };
+    let prepare = |child: &mut Child| calibrate(child, tasks, round);
+    Case {
+        name: format!("{tasks} task{plural}{layout}"),
+        measured: measure(workload, setting, rounds, prepare, |child| {
+            calls(child, tasks)
+        }),
     }
 }
 
