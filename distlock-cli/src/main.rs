@@ -22,7 +22,7 @@ mod escape;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use tracing::Level;
+use distlock::__private::LogTopic;
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
@@ -161,17 +161,12 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
 /// true, every warning is shown too.
 fn log(verbose: bool, all_warnings: bool) {
     let filter = filter_fn(move |event| {
-        let has = |field| event.fields().field(field).is_some();
-        let is_shown = match *event.level() {
-            // Hide lost-lock events, which have a `held_for` field, because `run` reports the loss
-            // itself.
-            Level::ERROR => !has("held_for"),
-            Level::WARN => {
-                all_warnings || has("advice") || has("skipped") || has("result") && has("error")
-            }
-            _ => has("next_due"),
-        };
-        event.is_event() && event.target() == "distlock" && (verbose || is_shown)
+        LogTopic::of(event).is_some_and(|topic| match topic {
+            LogTopic::Problem | LogTopic::JobIsScheduled => true,
+            LogTopic::Warning => verbose || all_warnings,
+            // `run` reports a lost lock itself.
+            LogTopic::LostLock | LogTopic::Progress => verbose,
+        })
     });
 
     tracing_subscriber::registry()

@@ -6,9 +6,10 @@ use std::hash::{BuildHasher, RandomState};
 use crate::command::{built, relative};
 use crate::needs::{self, STORES};
 use crate::programs::{self, test_selection};
+use crate::programs::{ALL_FEATURES, DEFAULT_FEATURES};
 use crate::run::Run;
 use crate::suites::Suite::{Gate, Long};
-use crate::tiers::{self, ALL_FEATURES, Behavior, DEFAULT_FEATURES};
+use crate::tiers::{self, Behavior};
 use crate::{
     lints, long, newest, oldest, plant, promises, robustness, setups, skips, versions, windows,
 };

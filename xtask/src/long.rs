@@ -4,12 +4,12 @@
 //! at a time.
 
 use crate::needs::{self, STORES};
-use crate::programs::{self, Program};
+use crate::programs::{self, ALL_FEATURES, Program};
 use crate::robustness::{self, FIXED_SEED};
 use crate::run::Run;
 use crate::skips;
 use crate::suites::Suite;
-use crate::tiers::{self, ALL_FEATURES, Behavior};
+use crate::tiers::{self, Behavior};
 
 /// The part for the tests that aren't about one store, such as those of the command, the recipes
 /// and the example services.

@@ -15,7 +15,11 @@ use crate::command::{ROOT, built, captured, command, logged, program, relative};
 use crate::journal::{Tested, doc_target};
 use crate::run::Run;
 use crate::suites::{self, Suite};
-use crate::tiers::ALL_FEATURES;
+
+/// The two configurations that CI builds. Any other choice of packages or features needs an
+/// additional build.
+pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
+pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
 /// If more tests than this fail in one program, the summary shows a single command for all of them.
 const MAX_REPEATS: usize = 10;

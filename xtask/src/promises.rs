@@ -8,9 +8,9 @@ use std::process::Command;
 
 use crate::command::{BUILD_DIR, ROOT, TARGET, program, quietly, succeed};
 use crate::needs::{self, MACOS_RUST, OLDEST_RUST};
+use crate::programs::DEFAULT_FEATURES;
 use crate::run::Run;
 use crate::suites::Suite;
-use crate::tiers::DEFAULT_FEATURES;
 use crate::{programs, weight};
 
 /// The most recent commit that we treat as a release.

@@ -9,16 +9,11 @@ mod lists;
 use self::lists::{DEPEND_ON_FEATURES, is_slow};
 use crate::command::built;
 use crate::needs::{self, MIN_REDIS_VERSION, STORES};
-use crate::programs::{self, Program};
+use crate::programs::{self, ALL_FEATURES, DEFAULT_FEATURES, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
 use crate::suites::Suite::{Gate, Long};
 use crate::{deadlines, lints};
-
-/// The two configurations that CI builds. Any other choice of packages or features needs an
-/// additional build.
-pub(crate) const DEFAULT_FEATURES: &str = "cargo test";
-pub(crate) const ALL_FEATURES: &str = "cargo test --workspace --all-features";
 
 /// The targets that the gate and the long suite build with all features.
 pub(crate) const ALL_TARGETS: &str = "--bins --examples --tests";

@@ -4,9 +4,9 @@
 use crate::command::relative;
 use crate::needs::{self, STORES};
 use crate::programs;
+use crate::programs::ALL_FEATURES;
 use crate::run::Run;
 use crate::suites::Suite::{Gate, Long};
-use crate::tiers::ALL_FEATURES;
 
 /// The name prefixes of one store's tests.
 struct Tests {

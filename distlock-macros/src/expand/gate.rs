@@ -63,7 +63,8 @@ impl Gated<'_> {
     //         } {
     //             let __distlock_found = find_charge(id).await?;
     //             if let Some(__distlock_found) = __distlock_found {
-    //                 if __distlock_gate0.accept_found() { return Ok(__distlock_found); }
+    //                 if let Err(__distlock_error) = __distlock_gate0.accept_found().await { REFUSE }
+    //                 return Ok(__distlock_found);
     //             }
     //         }
     //         if let Err(__distlock_error) = __distlock_gate0.open() { REFUSE }
@@ -116,10 +117,14 @@ impl Gated<'_> {
         let refuse = self.refuse(index, spec);
 
         let lower_checks = self.lower_checks(top, index);
+        let checks = quote_mixed! {
+            if let #private::Result::Err(__distlock_error) = #gate.accept_found().await { #refuse }
+            #lower_checks
+        };
         let (before, recover) = options
             .recover
             .as_ref()
-            .map(|recover| self.recover(recover, spec, &source, &gate, &lower_checks))
+            .map(|recover| self.recover(recover, spec, &source, &gate, &checks))
             .unzip();
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
@@ -201,7 +206,7 @@ impl Gated<'_> {
         spec: &Spec,
         source: &Ident,
         gate: &Ident,
-        lower_checks: &TokenStream,
+        checks: &TokenStream,
     ) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
         let private = private(&spec.krate, place);
@@ -228,10 +233,8 @@ impl Gated<'_> {
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
             if let #private::Option::Some(__distlock_found) = __distlock_found? {
-                if #gate.accept_found() {
-                    #lower_checks
-                    return #private::Result::Ok(__distlock_found);
-                }
+                #checks
+                return #private::Result::Ok(__distlock_found);
             }
         };
         (before, ask)

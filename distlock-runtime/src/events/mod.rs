@@ -23,6 +23,7 @@ mod replays;
 #[cfg(feature = "tower")]
 pub(crate) mod response;
 mod revocation;
+pub(crate) mod topic;
 pub(crate) mod meters;
 
 use std::any::Any;

@@ -224,20 +224,13 @@ async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holde
             tokens.extend(holder.token.clone().filter(|token| !tokens.contains(token)));
         }
 
-        // A holder without a token is another program. Every built-in store that can have such a
-        // holder has shards, so any other store may just have left its tokens out.
+        // A holder without a token is another program, which can't be revoked.
         holders.retain(|holder| holder.token.is_none());
-        if !holders.is_empty() && store.shard(lock.key).is_none() {
+        if !holders.is_empty() && may_omit_tokens(store, lock) {
             return store.revoke(lock).await;
         }
-
-        // If there is nobody to revoke, send a token that matches no holder. The store then still
-        // reports whether it can revoke locks, and repairs its queue if its clock was set back.
         if tokens.is_empty() {
-            let unused = Token::new();
-            let token = unused.as_str();
-            store.revoke_token(Lock { token, ..lock }).await?;
-            return Ok(holders);
+            return revoke_nobody(store, lock).await.map(|()| holders);
         }
 
         for tokens in tokens.chunks(MAX_CONCURRENT_REVOCATIONS) {
@@ -259,6 +252,24 @@ async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holde
     Err(StoreError::transient(
         "the lock keeps changing hands faster than its holders can be revoked; try again",
     ))
+}
+
+/// Returns whether the store might list one of distlock's own holders without its token.
+///
+/// Only a custom store does that. Every built-in store that another program can share has shards, so
+/// a store without them is either custom, or never lists a holder without a token.
+fn may_omit_tokens(store: &dyn Store, lock: Lock<'_>) -> bool {
+    store.shard(lock.key).is_none()
+}
+
+/// Sends a revocation that matches no holder, for a lock that has nobody to revoke.
+///
+/// An operator expects two things even then. The command fails if the store can't revoke locks, and
+/// a store whose clock was set back repairs the lock's queue.
+async fn revoke_nobody(store: &dyn Store, lock: Lock<'_>) -> Result<(), StoreError> {
+    let unused = Token::new();
+    let token = unused.as_str();
+    store.revoke_token(Lock { token, ..lock }).await.map(drop)
 }
 
 /// Converts a store error into a `LockError`. `verb` describes the failed operation in the message.

@@ -42,6 +42,7 @@ pub use crate::call::{
     or_else,
 };
 use crate::events;
+pub use crate::events::topic::LogTopic;
 pub use crate::manager::finish::finish_on_drop;
 use crate::manager::scope;
 #[cfg(feature = "idempotent")]

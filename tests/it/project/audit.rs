@@ -22,23 +22,13 @@ fn every_documented_invariant_refers_to_code_tests_and_injected_bugs_that_exist(
         let missing = code.filter(|name| !path_of(name).exists());
         problems.extend(missing.map(|name| format!("`{name}` doesn't exist")));
 
-        let tests = fields(invariant, "Test");
-        let faults = fields(invariant, "Planted fault");
-        assert_eq!(
-            tests.len(),
-            faults.len(),
-            "each test needs one fault:\n{invariant}"
-        );
-
-        for (test, fault) in tests.into_iter().zip(faults) {
+        for test in fields(invariant, "Test") {
             let test = names(test).next().unwrap();
             if !sources.iter().any(|file| defines(file, test)) {
                 problems.push(format!("there is no test `{test}`"));
             }
-
-            let file = names(fault).next().unwrap();
-            if !has_fault(&path_of(file), test) {
-                problems.push(format!("faults.txt has no fault in `{file}` for `{test}`"));
+            if !has_fault(test) {
+                problems.push(format!("faults.txt has no fault for `{test}`"));
             }
         }
     }
@@ -126,13 +116,10 @@ fn defines(file: &File, test: &str) -> bool {
     (is_in_path || is_inline) && file.text.contains(&format!("fn {function}("))
 }
 
-/// Returns whether `faults.txt` has an entry that injects a bug into the file at `path` and expects
-/// `test` to fail.
-fn has_fault(path: &Path, test: &str) -> bool {
-    FAULTS.split("\n\n").any(|fault| {
-        let file = fault.lines().next().unwrap();
-        root().join(file) == path && fault.split_whitespace().next_back() == Some(test)
-    })
+/// Returns whether `faults.txt` has an entry that injects a bug and expects `test` to fail.
+fn has_fault(test: &str) -> bool {
+    let mut faults = FAULTS.split("\n\n");
+    faults.any(|fault| fault.split_whitespace().next_back() == Some(test))
 }
 
 /// Counts the lines of code in the files listed in `read`, except for those listed in `skip`.

@@ -105,19 +105,23 @@ impl Gate {
     ///
     /// Returns an error if the function must not start.
     pub fn needs_recovery(&mut self) -> BoxFuture<'_, Result<bool, LockError>> {
-        let is_marked = self.attempt().map(|attempt| attempt.state().is_marked());
-        match is_marked {
-            Ok(true) => boxed(ready(Ok(false))),
-            Ok(false) => boxed(self.mark_or_ask()),
-            Err(_) => boxed(ready(self.ask_for_unreadable())),
+        let unreadable = self.level.held().and_then(|held| held.unreadable.as_ref());
+        if let Some(error) = unreadable.map(|result| result.error()) {
+            return boxed(ready(self.ask_for_unreadable(error)));
         }
+
+        if self
+            .attempt()
+            .is_ok_and(|attempt| attempt.state().is_marked())
+        {
+            return boxed(ready(Ok(false)));
+        }
+        boxed(self.mark_or_ask())
     }
 
     /// Implements `needs_recovery` for a key whose result can't be read. `recover` runs once, and
-    /// the gate never opens.
-    fn ask_for_unreadable(&mut self) -> Result<bool, LockError> {
-        let unreadable = self.level.held().and_then(|held| held.unreadable.as_ref());
-        let error = unreadable.ok_or_else(outside_of_call)?.error();
+    /// the call then fails with `error`.
+    fn ask_for_unreadable(&mut self, error: LockError) -> Result<bool, LockError> {
         if std::mem::replace(&mut self.has_asked_for_unreadable, true) {
             self.refuse_call();
             return Err(error);
@@ -130,18 +134,10 @@ impl Gate {
 
     /// Implements `needs_recovery` for an attempt whose mark isn't confirmed yet.
     async fn mark_or_ask(&mut self) -> Result<bool, LockError> {
-        let mut answered = self.asked.take();
+        let answered = self.asked.take();
         let attempt = self.attempt()?;
 
         let deciding = async {
-            if let Some(question) = &mut answered
-                && let Some(refusal) = question.refusal.take()
-            {
-                attempt.state().found_other_result();
-                boxed(attempt.reopen_doubt(&question.earlier.mark)).await;
-                return Err(refusal);
-            }
-
             // If `recover` ran before `settle` had passed, it may have missed an effect that wasn't
             // visible yet, and has to run again. Don't start that run if the caller has dropped the
             // call. If `recover` ran after `settle`, its answer is conclusive, so even a dropped
@@ -212,22 +208,29 @@ impl Gate {
         outcome.inspect_err(|_| self.refuse_call())
     }
 
-    /// Returns whether the call may return the result that `recover` has just found.
+    /// Checks that the call may return the result that `recover` has just found.
     ///
-    /// If the result belongs to a different request, this returns `false`, and the next call to
-    /// `needs_recovery` fails.
-    pub fn accept_found(&mut self) -> bool {
-        let attempt = self.level.held().and_then(|held| held.attempt.as_deref());
-        let (Some(attempt), Some(question)) = (attempt, &mut self.asked) else {
-            return true;
-        };
+    /// # Errors
+    ///
+    /// Returns an error if the result belongs to a different request. The key is then in doubt again.
+    pub fn accept_found(&mut self) -> BoxFuture<'_, Result<(), LockError>> {
+        boxed(async move {
+            // The `question` function has compared the requests, unless the mark has `is_checked` set.
+            let question = self.asked.as_ref().filter(|it| it.earlier.mark.is_checked);
+            let (Ok(attempt), Some(question)) = (self.attempt(), question) else {
+                return Ok(());
+            };
+            let Err(refusal) = settle_for(attempt, &question.earlier) else {
+                return Ok(());
+            };
 
-        // Make sure that the earlier attempt was for the same request as this call. The `question`
-        // function normally verifies this, but skips marks that have `is_checked` set.
-        if question.earlier.mark.is_checked {
-            question.refusal = settle_for(attempt, &question.earlier).err();
-        }
-        question.refusal.is_none()
+            let refusing = async {
+                attempt.state().found_other_result();
+                boxed(attempt.reopen_doubt(&question.earlier.mark)).await;
+                Err(refusal)
+            };
+            self.run_step(attempt, boxed(refusing)).await
+        })
     }
 
     /// Checks that the key's mark, if there is one, belongs to the same request as this call.

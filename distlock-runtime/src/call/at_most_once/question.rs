@@ -32,9 +32,6 @@ pub(super) struct Question {
     pub(super) lookup: Lookup,
     /// When the lookup began.
     at: Time,
-    /// The error that the call must fail with, if `recover` found a result that belongs to a
-    /// different request.
-    pub(super) refusal: Option<LockError>,
 }
 
 /// Tries to write the mark. Returns `None` if the function may start, or a `Question` if `recover`
@@ -83,7 +80,6 @@ pub(super) async fn question(
         lookup: Lookup::begin(&earlier, settle),
         earlier,
         at,
-        refusal: None,
     }))
 }
 

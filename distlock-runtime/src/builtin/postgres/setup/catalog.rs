@@ -43,6 +43,18 @@ pub(crate) struct Catalog<'a> {
     objects: Vec<[String; 3]>,
 }
 
+/// Only older versions of distlock call this function, so it may be outdated or missing.
+const FUNCTION_OF_OLDER_VERSIONS: &str = "distlock_clean";
+
+/// The condition in which a schema should be after its repairs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Goal {
+    /// Every object is as this version creates it.
+    Current,
+    /// This version can use the schema.
+    Usable,
+}
+
 impl<'a> Catalog<'a> {
     /// Reads the objects from the server's catalog.
     pub(crate) async fn read(
@@ -85,6 +97,16 @@ impl<'a> Catalog<'a> {
     /// a newer version of distlock has migrated the schema, the statements only create missing
     /// objects.
     pub(crate) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
+        self.repairs_for(functions, Goal::Current)
+    }
+
+    /// Returns whether this version of distlock can use the schema as it is.
+    pub(crate) fn is_usable(&self) -> Result<bool> {
+        let needed = self.repairs_for(Functions::Replace, Goal::Usable)?;
+        Ok(needed.is_empty())
+    }
+
+    fn repairs_for(&self, functions: Functions, goal: Goal) -> Result<Vec<String>> {
         let found = self
             .details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
@@ -97,6 +119,10 @@ impl<'a> Catalog<'a> {
                 .nth(1)
                 .and_then(|rest| rest.split([' ', '(']).next())
                 .unwrap_or_default();
+            if goal == Goal::Usable && name == FUNCTION_OF_OLDER_VERSIONS {
+                continue;
+            }
+
             // Only a function has a body, so `None` means a table.
             let body = statement.split("$$").nth(1);
             let create = format!("CREATE {statement}\n");
@@ -126,16 +152,6 @@ impl<'a> Catalog<'a> {
             ));
         }
         Ok(repairs)
-    }
-
-    /// Returns whether this version of distlock can use the schema as it is. Only older versions
-    /// call `distlock_clean`, so that function may be outdated.
-    pub(crate) fn is_usable(&self) -> Result<bool> {
-        let is_optional = |repair: &String| {
-            repair.starts_with("CREATE OR REPLACE FUNCTION public.distlock_clean(")
-                || repair.starts_with("COMMENT ")
-        };
-        Ok(self.repairs(Functions::Replace)?.iter().all(is_optional))
     }
 
     /// Returns whether the function exists with this body, apart from formatting.
