@@ -33,7 +33,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), LockError> {
-//!     let locks = LockManager::from_env().await?;
+//!     let locks = LockManager::builder().env().build().await?;
 //!     locks.install()?; // used by every annotated function
 //!     ship(7).await
 //! }

@@ -28,13 +28,12 @@ use std::fmt;
 ///
 /// # Guarantees
 ///
-/// The tokens for a key always increase, even after a release, an expiry or `FLUSHALL`. They also
-/// keep increasing after the store restarts without its data, and after a failover that loses the
-/// latest writes.
+/// The tokens for a key keep increasing after a release or an expiry, as long as the store keeps
+/// its data and its clock isn't set back by more than an hour.
 ///
-/// This works because a token is never lower than the store's current time in microseconds. The
-/// guarantee therefore depends on clocks: after a failover, the new server's clock must not lag
-/// behind the old server's by more than the time that the failover took.
+/// Tokens are based on a clock, so they normally keep increasing after the store loses data too.
+/// However, they can then decrease if a clock is wrong, or if the store is ZooKeeper. See
+/// `docs/concepts/fencing-tokens.md#when-tokens-can-decrease` for the cases and the remedy.
 ///
 /// Tokens for different keys can't be compared. A token is at most 2⁵³, so it fits in an `i64` and
 /// in a JSON number.
