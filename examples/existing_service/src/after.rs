@@ -24,7 +24,7 @@ pub async fn ship(shop: &Shop, id: u64) -> Result<String, Report<ShopError>> {
 /// This provider has no lookup and no idempotency keys, so a crash leaves the order in doubt, and a
 /// retry charges again after 24 hours or if a failover loses the result. For a real payment,
 /// choose a recipe in `docs/recipes/payments.md`. With a provider like this one, follow
-/// `docs/recipes/payments.md#if-you-cant-query-the-provider`.
+/// `docs/recipes/payments-without-keys.md#if-you-cant-query-the-provider`.
 #[once(key = "payment:<id>", skip(shop), wait = "2s", max_hold = "2m", or_else = no_lock)]
 pub async fn pay(shop: Shop, id: u64) -> Result<String, Report<ShopError>> {
     shop.charge(id).await

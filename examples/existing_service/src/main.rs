@@ -51,7 +51,7 @@ async fn serve_after(listener: TcpListener, redis_url: String) -> Result<(), Box
             .configure(routes)
     };
 
-    let locks = LockManager::from_env().await?;
+    let locks = LockManager::builder().env().build().await?;
     locks.install()?;
 
     let mut sigterm = signal(SignalKind::terminate())?;
