@@ -124,7 +124,7 @@ impl Gated<'_> {
         let (before, recover) = options
             .recover
             .as_ref()
-            .map(|recover| self.recover(recover, spec, &source, &gate, &checks))
+            .map(|recover| self.recover(recover, spec, &source, &checks))
             .unzip();
         let finishing = (self.may_detach && recover.is_some())
             .then(|| quote_mixed!(.finishing(&__distlock_start)));
@@ -205,7 +205,6 @@ impl Gated<'_> {
         recover: &Expr,
         spec: &Spec,
         source: &Ident,
-        gate: &Ident,
         checks: &TokenStream,
     ) -> (TokenStream, TokenStream) {
         let place = Span::mixed_site().located_at(recover.span());
@@ -232,7 +231,8 @@ impl Gated<'_> {
 
         let ask = quote_spanned! {place=>
             let __distlock_found: #private::Result<#private::Option<_>, _> = #answer;
-            if let #private::Option::Some(__distlock_found) = __distlock_found? {
+            let __distlock_found = __distlock_found?;
+            if let #private::Option::Some(__distlock_found) = __distlock_found {
                 #checks
                 return #private::Result::Ok(__distlock_found);
             }

@@ -127,6 +127,7 @@ pub(crate) fn is_virtual() -> bool {
 }
 
 /// Returns whether an application's test has made the wall clock follow Tokio's clock.
+#[cfg_attr(not(feature = "idempotent"), allow(dead_code))]
 pub(crate) fn follows_tokio() -> bool {
     #[cfg(feature = "test-util")]
     if paused::now().is_some() {

@@ -174,13 +174,8 @@ impl Engine {
                 answer => return answer,
             };
 
-            if Time::now() < until {
-                let key = request.keys.first().as_str();
-                log.failed(&self.failures, self.shown_keys, key, &error);
-            }
-
             // Most requests never fail, so box the backoff to keep its timers out of their futures.
-            if !boxed(self.back_off(request, retry, until, pause, &error)).await {
+            if !boxed(self.back_off(request, retry, until, pause, &error, &mut log)).await {
                 return Err(error);
             }
             pause = (2 * pause).clamp(MIN_PAUSE, max_pause);
@@ -195,7 +190,13 @@ impl Engine {
         until: Time,
         pause: Duration,
         error: &StoreError,
+        log: &mut RetryLog,
     ) -> bool {
+        if Time::now() < until {
+            let key = request.keys.first().as_str();
+            log.failed(&self.failures, self.shown_keys, key, error);
+        }
+
         match retry {
             // Check the deadline first, so that a caller with no time left fails immediately.
             Retry::Foreground => {

@@ -5,16 +5,13 @@
 //! outage instead. Suppressed warnings are logged at debug level, and a later message says how many
 //! there were. Metrics and listeners still receive every event.
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use tracing::{info, warn};
 
-use super::ShownKeys;
 use super::budget::Budget;
 use crate::base::clock::Time;
 use crate::base::gauge::{Counted, Gauge};
-use crate::base::text::OneLine;
 use crate::store::StoreError;
 
 /// The number of warnings allowed in each period of the budget.
@@ -23,9 +20,6 @@ pub(super) const MAX_WARNINGS: u32 = 10;
 /// The delay before an outage is reported again. The interval then doubles, up to `MAX_SILENCE`.
 const FIRST_REPORT: Duration = Duration::from_secs(5);
 const MAX_SILENCE: Duration = Duration::from_secs(60);
-
-/// The minimum time between two warnings from one [`RetryLog`].
-const RETRY_SILENCE: Duration = Duration::from_secs(10);
 
 /// Limits the rate at which one lock manager logs warnings and slow calls.
 #[derive(Default)]
@@ -87,39 +81,6 @@ impl FailureLog {
             next: Time::after(FIRST_REPORT),
             _counted: self.outages.count(),
         }
-    }
-}
-
-/// Logs the transient errors that one loop retries.
-///
-/// The circuit breaker can't report these, because its probes may succeed while one kind of request
-/// keeps failing.
-#[derive(Default)]
-pub(crate) struct RetryLog {
-    /// The earliest time for the next warning.
-    next: Time,
-}
-
-impl RetryLog {
-    pub(crate) fn failed(
-        &mut self,
-        log: &FailureLog,
-        shown: ShownKeys,
-        key: &str,
-        error: &dyn Display,
-    ) {
-        if Time::now() < self.next || !log.allows_transient_warning() {
-            return;
-        }
-
-        self.next = Time::after(RETRY_SILENCE);
-        warn!(
-            target: "distlock",
-            key = OneLine(&shown.in_event(key)).to_string(),
-            // The message may contain the key.
-            cause = shown.in_events.then(|| error.to_string()),
-            "a request to the store failed; retrying"
-        );
     }
 }
 

@@ -22,6 +22,8 @@ mod mistakes;
 mod replays;
 #[cfg(feature = "tower")]
 pub(crate) mod response;
+#[cfg(feature = "idempotent")]
+mod retries;
 mod revocation;
 pub(crate) mod topic;
 pub(crate) mod meters;
@@ -35,7 +37,7 @@ use tracing::{debug, error, field, info, warn};
 
 pub(crate) use self::context::{CallContext, CallSpans, ShownKeys};
 use self::failures::MAX_WARNINGS;
-pub(crate) use self::failures::{FailureLog, OutageLog, RetryLog, not_connected};
+pub(crate) use self::failures::{FailureLog, OutageLog, not_connected};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::jobs::{JobLog, LoggedRun, job_not_scheduled, triggers_not_read};
 pub(crate) use self::listener::{Callback, Listener};
@@ -49,6 +51,8 @@ pub(crate) use self::mistakes::{
 };
 #[cfg(feature = "idempotent")]
 pub(crate) use self::replays::{dropped_member, ignored_marks, missing_name, shared_name};
+#[cfg(feature = "idempotent")]
+pub(crate) use self::retries::RetryLog;
 pub(crate) use self::revocation::revoked;
 use crate::base::text::OneLine;
 use crate::store::token::Token;

@@ -108,7 +108,7 @@ impl TestStore {
         };
 
         assert!(
-            !victim.is_blocking(),
+            !victim.is_blocking(has_crashed),
             "could not simulate a crash because the call is `blocking`, so it has no `.await` at \
              which it could stop; test it by killing a real process instead"
         );
@@ -210,7 +210,10 @@ impl Drop for Process {
             for holder in lock.holders.iter().filter(is_own) {
                 let token = holder.token.as_deref().unwrap_or_default();
                 let rest = self.0.rest_of_min_hold(token);
-                let lock = [Lock::new(&lock.key, token, rest)];
+                let lock = [Lock {
+                    mode: holder.mode,
+                    ..Lock::new(&lock.key, token, rest)
+                }];
 
                 // The memory store replies without waiting, so one poll completes either request.
                 let _ = if rest.is_zero() {

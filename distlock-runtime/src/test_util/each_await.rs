@@ -39,7 +39,7 @@ const SOCKET_ADVICE: &str = "\nTokio's paused clock jumped forward while the sce
 /// at the point chosen for that run. A crash point is either an `.await`, or the moment before or
 /// after a request to the store. In the last run, the call finishes without crashing. It doesn't
 /// matter whether the function returns `Ok` or `Err`. A later call to `crash` kills its process just
-/// before it saves a result, or else after the call has finished.
+/// before it saves a result, or else after the call has finished, so crash the call under test first.
 ///
 /// **An `.await` is a crash point only if it has to wait.** If you use a fake provider or database,
 /// make it call `tokio::task::yield_now().await` before and after each side effect. Tasks that the

@@ -193,6 +193,10 @@ impl TestStore {
     async fn begin(&self, timeout: Duration) -> Result<bool, StoreError> {
         #[cfg(feature = "idempotent")]
         if self.victim.as_ref().is_some_and(|it| it.has_crashed()) {
+            // A thread that hangs in a blocking call would keep the test from ending.
+            if crate::base::task::parked() > 0 {
+                return Err(StoreError::permanent("the simulated process has crashed"));
+            }
             return pending().await;
         }
 

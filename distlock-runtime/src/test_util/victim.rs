@@ -74,9 +74,9 @@ impl Victim {
 
     /// Returns whether the work under test is a blocking call. A plain blocking lock inside an async
     /// call doesn't count, because it is like any other code between two awaits.
-    pub(super) fn is_blocking(&self) -> bool {
+    pub(super) fn is_blocking(&self, has_crashed: bool) -> bool {
         let is_only_call = self.has_blocked.load(Relaxed) && !self.has_sent_a_request();
-        is_only_call || self.has_blocked_for_result.load(Relaxed)
+        is_only_call && !has_crashed || self.has_blocked_for_result.load(Relaxed)
     }
 
     fn sender(&self) -> Sender {

@@ -41,7 +41,7 @@ const VOUCHERS: Queue = Queue {
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
     let sigterm = sigterm()?;
-    let locks = LockManager::from_env().await?;
+    let locks = LockManager::builder().env().build().await?;
     locks.install()?;
 
     let nats = env::var("NATS_URL").unwrap_or("127.0.0.1:4222".to_owned());

@@ -1,7 +1,7 @@
 //! Checks that the invariants and reading lists in `ARCHITECTURE.md` match the repository.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
 use super::files::{File, files, none_of, root};

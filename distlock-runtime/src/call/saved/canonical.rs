@@ -22,6 +22,7 @@ use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 
+use crate::base::erased::sort_by;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Error, Result};
@@ -237,7 +238,7 @@ impl Entries<'_> {
                 .into_iter()
                 .filter_map(|entry| unsorted.get(entry))
                 .collect();
-            entries.sort_unstable();
+            sort_by(&mut entries, Ord::cmp);
             for entry in entries {
                 out.extend_from_slice(entry);
             }

@@ -264,3 +264,67 @@ async fn a_failing_test_store_also_fails_an_operators_requests() {
     locks.status("order").await.unwrap_err();
     locks.revoke("order").await.unwrap_err();
 }
+
+#[tokio::test]
+async fn a_blocking_function_on_its_own_thread_can_be_crashed_before_its_save() {
+    #[once(key = "order", global, blocking, manager = locks)]
+    fn pay(locks: &LockManager) -> Result<(), LockError> {
+        Ok(())
+    }
+
+    let store = TestStore::new();
+    store
+        .crash(|locks| tokio::task::spawn_blocking(move || pay(&locks)))
+        .await;
+
+    let locks = LockManager::builder().store(store).build().await.unwrap();
+    assert!(locks.doubt("order").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_crashed_calls_permit_does_not_exclude_the_other_permits() {
+    #[distributed_lock(key = "mail", global, permits = 2, min_hold = "1m", wait = "0s")]
+    async fn send() -> Result<(), LockError> {
+        Ok(())
+    }
+
+    follow_tokio_clock(SystemTime::now());
+    crash_at_each_await(async |store| {
+        store.crash(|_| send()).await;
+        let locks = LockManager::builder().store(store).build().await.unwrap();
+        locks.scope(send()).await.unwrap();
+    })
+    .await;
+}
+
+/// This only has to compile. The lookup's error isn't `Send`, so it mustn't be held across an await.
+#[test]
+fn a_call_is_send_even_if_the_error_of_its_lookup_is_not() {
+    #[derive(Debug)]
+    struct PayError;
+
+    impl From<LockError> for PayError {
+        fn from(_: LockError) -> PayError {
+            PayError
+        }
+    }
+
+    impl From<Box<dyn std::error::Error>> for PayError {
+        fn from(_: Box<dyn std::error::Error>) -> PayError {
+            PayError
+        }
+    }
+
+    #[once(key = "order", global, recover = std::future::poll_fn(find), settle = "1m")]
+    async fn pay() -> Result<(), PayError> {
+        Ok(())
+    }
+
+    fn find(
+        _: &mut std::task::Context<'_>,
+    ) -> std::task::Poll<Result<Option<()>, Box<dyn std::error::Error>>> {
+        std::task::Poll::Ready(Ok(None))
+    }
+
+    drop(pay().boxed());
+}

@@ -162,9 +162,10 @@ impl Generator {
     }
 
     fn action(&self, choices: &mut Choices) -> Action {
-        let who = match choices.chance(35) {
-            false => Who::Runner,
-            true => Who::Replica(choices.below(self.replicas)),
+        let who = if choices.chance(35) {
+            Who::Replica(choices.below(self.replicas))
+        } else {
+            Who::Runner
         };
         let time = seconds(choices, &[1, 12, 28, 35, 50, 120, 400]);
 

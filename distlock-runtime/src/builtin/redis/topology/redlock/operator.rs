@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 
 use super::Redlock;
 use super::quorum::Verdict;
-use crate::base::erased::boxed;
+use crate::base::erased::{boxed, sort_by_key};
 use crate::builtin::Result;
 use crate::builtin::redis::protocol::scripts::{STATUS, Script};
 use crate::store::{Holder, Lock, LockStatus};
@@ -91,7 +91,7 @@ impl Redlock {
 
         let mut callers: Vec<_> = by_caller.into_values().collect();
         callers.retain(|own| own.len() + unknown > self.nodes.len() / 2);
-        callers.sort_by_key(|own| Reverse(own.len()));
+        sort_by_key(&mut callers, |own| Reverse(own.len()));
 
         let merge = |own: Vec<&Holder>| {
             Some(Holder {

@@ -232,9 +232,9 @@ async fn a_write_waits_for_more_commands_only_while_many_are_in_flight() {
         let mut replies: Vec<_> = (0..in_flight).map(|number| send(&ask(number))).collect();
 
         // The reader adjusts the size of a write whenever it receives a reply.
-        let mut sent = Vec::new();
-        (0..in_flight).for_each(|number| ask(number).write_to(&mut sent));
-        server.read_exact(&mut sent).await.unwrap();
+        let mut bytes = Vec::new();
+        (0..in_flight).for_each(|number| ask(number).write_to(&mut bytes));
+        server.read_exact(&mut bytes).await.unwrap();
         server.write_all(b":0\r\n").await.unwrap();
         replies.remove(0).await.unwrap();
 
