@@ -22,10 +22,11 @@ use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 
-use crate::base::erased::sort_by;
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Error, Result};
+
+use crate::base::erased::sort_by;
 
 /// The nesting depth at which raw JSON is copied unchanged, to avoid a stack overflow.
 const MAX_DEPTH: usize = 128;
