@@ -224,9 +224,9 @@ impl Plan<'_> {
             _ => return self.by_schedule(now),
         };
 
-        // If this replica didn't see the failure itself, part of the backoff has already passed.
+        // Part of the backoff has already passed, perhaps all of it after a restart or an outage.
         let mut pause = self.schedule.pause_after(due, attempt, failed_on);
-        if let (Some(end), FailedOn::OtherReplica) = (run.end(), failed_on) {
+        if let Some(end) = run.end() {
             pause = pause.saturating_sub(now.wall.since(end));
         }
 

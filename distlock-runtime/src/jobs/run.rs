@@ -259,7 +259,8 @@ impl Run {
 
     /// Returns when the job's function finished, according to its replica's clock.
     pub(super) fn end(&self) -> Option<Millis> {
-        Some(self.start? + self.took?)
+        // `start` is from before the start was recorded, which can take long during an outage.
+        Some((self.start? + self.took?).max(self.ended.unwrap_or_default().millis()))
     }
 
     /// Returns why the run was skipped, if it is one of the reasons that `SkipReason::parse`

@@ -83,6 +83,12 @@ fn each_event_leads_to_the_expected_step() {
     let other = || Box::new(run(Succeeded));
     let (own, state, result) = (Source::OwnRun, Source::State, Source::Result);
     let away = elsewhere(DUE);
+    let long_failure = || {
+        Box::new(Run {
+            took: Some(Duration::from_secs(95)),
+            ..run(Failed)
+        })
+    };
 
     #[rustfmt::skip]
     let table = [
@@ -99,11 +105,12 @@ fn each_event_leads_to_the_expected_step() {
         (Start(DUE), ended(Succeeded, own), 1_010, sleep()),
         (Start(DUE), ended(Skipped, state), 1_010, sleep()),
         (Start(DUE), ended(Succeeded, result), 1_010, Learn(DUE, other())),
-        (Start(DUE), ended(Failed, own), 1_010, AwaitRetry(at(1_020))),
+        (Start(DUE), ended(Failed, own), 1_010, AwaitRetry(at(1_018))),
         (Start(DUE), ended(Failed, result), 1_010, AwaitRetry(at(1_013))),
         (Start(DUE), ended(Failed, result), 1_050, Start(RETRY)),
         (Start(RETRY), ended(Failed, result), 1_030, Record(run(Failed).into())),
-        (Start(DUE), ended(Failed, own), 1_095, AwaitRetry(at(1_100))),
+        (Start(DUE), ended(Failed, own), 1_095, Start(RETRY)),
+        (Start(DUE), Ended(long_failure(), own), 1_095, AwaitRetry(at(1_100))),
         (Start(DUE), ended(Failed, own), 1_100, Start(NEXT)),
         (Start(RETRY), ended(Failed, own), 1_030, sleep()),
         (Start(DUE), Held, 1_010, Follow(DUE)),
@@ -152,16 +159,16 @@ fn each_event_leads_to_the_expected_step() {
 #[test]
 fn a_trigger_during_the_backoff_keeps_the_retry() {
     let path = [
-        (ended(Failed, Source::OwnRun), 1_010, AwaitRetry(at(1_020))),
-        (Woken, 1_011, FindRun(at(1_020))),
-        (Found(TRIGGER), 1_011, Start(triggered(1_020))),
+        (ended(Failed, Source::OwnRun), 1_008, AwaitRetry(at(1_018))),
+        (Woken, 1_011, FindRun(at(1_018))),
+        (Found(TRIGGER), 1_011, Start(triggered(1_018))),
         (
             ended(Succeeded, Source::OwnRun),
             1_012,
-            Leave(triggered(1_020)),
+            Leave(triggered(1_018)),
         ),
-        (Done, 1_012, AwaitRetry(at(1_020))),
-        (Done, 1_020, Start(RETRY)),
+        (Done, 1_012, AwaitRetry(at(1_018))),
+        (Done, 1_018, Start(RETRY)),
         (ended(Succeeded, Source::OwnRun), 1_021, Sleep(at(1_100))),
     ];
     walk(Start(DUE), path);

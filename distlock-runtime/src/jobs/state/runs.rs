@@ -31,7 +31,7 @@ impl State {
         self.trigger.take_if(|trigger| trigger.id == run.id);
         if let Some(due) = run.id.due_time() {
             if due > self.started {
-                self.skip_retry(now);
+                self.skip_retry(schedule, now);
             }
             self.reach(schedule, due, now, now);
             self.started = due;
@@ -41,15 +41,16 @@ impl State {
     }
 
     /// Records that the last due time that has started won't get the retry that it is waiting for.
-    fn skip_retry(&mut self, now: Seconds) {
+    fn skip_retry(&mut self, schedule: &Schedule, now: Seconds) {
         let due = self.started;
-        if self.done < due
-            && !self.has_succeeded(due)
+        if !self.has_succeeded(due)
             && let Some(run) = self
                 .history
                 .iter()
                 .rfind(|it| it.id.due_time() == Some(due))
             && run.outcome == JobOutcome::Failed
+            // Once a later due time has been skipped, `done` no longer tells whether a retry was due.
+            && (self.done < due || self.done > due && run.id.attempt() < schedule.attempts)
         {
             let attempt = run.id.attempt().saturating_add(1);
             let retry = RunId::Due { due, attempt };

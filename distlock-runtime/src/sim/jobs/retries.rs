@@ -223,3 +223,15 @@ fn an_outcome_that_cannot_be_saved_does_not_block_later_runs() {
         assert_eq!(world.dues_at(130).await, [60, 60, 120]);
     });
 }
+
+#[test]
+fn a_failure_is_recorded_after_an_outage_that_outlasts_the_request() {
+    script(async |world| {
+        let replica = world.join_failing(0, hourly()).await;
+        until(HOUR + 4 * SECOND).await;
+        world.server.isolate(&replica.process, 35 * SECOND);
+
+        until(62 * MINUTE).await;
+        assert_eq!(world.status().await.problem, Some(JobProblem::Failed));
+    });
+}
