@@ -122,6 +122,12 @@ impl TestStore {
              build the lock manager with `LockManager::builder().store(store.clone())`"
         );
         assert!(
+            is_tested || self.round.is_none(),
+            "could not simulate a crash because the call sent no request to the store. Check that it \
+             isn't `blocking` and doesn't run in a spawned task, and that its lock request is built \
+             inside the closure"
+        );
+        assert!(
             is_tested,
             "could not simulate a crash because the call finished without trying to save a result. \
              Check that the call is idempotent, succeeds, and isn't replaying a saved result. Also \

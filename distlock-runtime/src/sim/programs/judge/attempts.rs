@@ -254,14 +254,16 @@ impl Judge {
         }
     }
 
-    /// Returns whether a call has just been moved out of the function that held `key`, before it could
-    /// start. Its mark can then arrive after the release, and is cleared a moment later.
+    /// Returns whether a call that hadn't started, or one of its callers, has just been moved out of
+    /// the function that held `key`. Its mark can then arrive after the release, and is cleared a moment later.
     fn may_have_late_mark(&self, key: &str) -> bool {
-        self.calls.iter().any(|record| {
+        self.calls.iter().enumerate().any(|(number, record)| {
+            let lineage = self.lineage(Call(number));
+            let mut moves = lineage.filter_map(|call| self.call(call).moved);
             let is_recent = |moved: Duration| age() < moved + Duration::from_secs(1);
             let marks_key = (record.keys.iter().zip(&record.function.levels))
                 .any(|(keys, level)| keys[0] == key && level.keep_mark().is_some());
-            marks_key && record.leases.is_empty() && record.moved.is_some_and(is_recent)
+            marks_key && record.leases.is_empty() && moves.any(is_recent)
         })
     }
 
