@@ -108,6 +108,8 @@ sentences! {
         WronglyInDoubt: GUARANTEES, "In rare cases, such as a crash just after saving a result, a \
             successful call's key appears to be in doubt";
         Paused: GUARANTEES, "**A process is paused** for longer than its lease";
+        OldRedo: JOBS, "Redoing a run with `--due` clears these states only if you choose the latest \
+            due time.";
     }
 }
 

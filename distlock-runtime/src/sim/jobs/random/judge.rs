@@ -12,7 +12,7 @@ use super::scenario::{Action, Settings};
 use crate::JobOutcome::{Failed, Skipped, Succeeded};
 use crate::sim::jobs::{MINUTE, SECOND, since_beginning};
 use crate::sim::search::Verdict;
-use crate::sim::search::manual::Promise;
+use crate::sim::search::manual::{Excuse, Promise};
 use crate::sim::{APPLICATION, Process, age};
 use crate::{JobProblem, JobRun, JobRunStatus, JobStatus, Lease, LockError, LostReason};
 
@@ -245,7 +245,13 @@ impl Judge {
         if let (Some(JobProblem::Failed), Some(due)) = (status.problem, status.last_due) {
             let due = since_beginning(due);
             self.failed.insert(due);
-            if self.succeeded.contains(&due) {
+            let is_later = |entry: &JobRunStatus| !entry.is_triggered && due_of(entry) > due;
+            let is_redo = |entry: &JobRunStatus| entry.is_triggered && due_of(entry) == due;
+            let is_old_redo = self.entries.iter().any(is_later) && self.entries.iter().any(is_redo);
+
+            if self.succeeded.contains(&due) && is_old_redo {
+                *self.verdict.excuses.entry(Excuse::OldRedo).or_default() += 1;
+            } else if self.succeeded.contains(&due) {
                 self.broke(Promise::StatusIsTrue, "the failed due time has a success");
             }
         }
