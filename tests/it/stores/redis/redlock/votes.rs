@@ -41,7 +41,11 @@ async fn a_lock_that_reaches_a_server_after_the_release_is_removed() {
     let (server, link) = (&five.servers[4], &five.links[4]);
     until_on_all(&five.servers, "k").await;
     let monitor = server.monitor().await;
-    link.arm("\r\nNX\r\n", 0, Trip::Late(TIMEOUT / 2));
+    // A renewal has six words. The script that restores the lock has more.
+    let is_repair = |command: &[u8]| {
+        !command.starts_with(b"*6\r\n") && String::from_utf8_lossy(command).contains("{k}")
+    };
+    link.arm_when(is_repair, 0, Trip::Late(TIMEOUT / 2));
     server.del(&redis_key("k")).await;
     link.tripped(1).await;
     release(guard).await;
