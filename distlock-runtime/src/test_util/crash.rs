@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::select;
 use futures_util::{FutureExt, StreamExt};
 
 use super::TestStore;
@@ -102,9 +102,9 @@ impl TestStore {
             run_to_point(call.as_mut(), &round).await;
             round.crash().is_some()
         } else {
-            let crashed = pin!(victim.crashed());
-            let first = select(call.as_mut(), crashed);
-            first.map(|first| matches!(first, Either::Right(_))).await
+            // A blocking function on its own thread returns just after the crash.
+            select(call.as_mut(), pin!(victim.crashed())).await;
+            victim.has_crashed()
         };
 
         assert!(
