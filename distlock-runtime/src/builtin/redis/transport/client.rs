@@ -22,6 +22,8 @@ pub(crate) struct Setup {
     pub(crate) has_own_client: bool,
     /// Whether batching of scripts is enabled.
     pub(crate) has_batches: bool,
+    /// Whether all locks go to one server, unlike with a cluster or Redlock.
+    pub(crate) has_one_server: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
     /// Whether the keys might be spread across several shards. If so, a command must not combine

@@ -77,6 +77,10 @@ pub(crate) struct Connection {
 impl Connection {
     /// Wraps a link. `handshake` is how long the link took to open.
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>, handshake: Duration) -> Connection {
+        if let (Some(socket), true) = (link.socket(), endpoint.setup.has_one_server) {
+            socket.prefer_small_writes();
+        }
+
         if !link.capabilities.is_standalone {
             endpoint.setup.assume_shards();
         }

@@ -225,9 +225,18 @@ async fn a_command_added_during_a_write_is_also_written() {
 }
 
 #[tokio::test]
-async fn a_write_waits_for_more_commands_only_while_many_are_in_flight() {
-    for (in_flight, is_immediate) in [(2, true), (100, false)] {
+async fn the_size_of_a_write_depends_on_the_servers_and_the_commands_in_flight() {
+    for (has_one_server, in_flight, bytes, is_immediate) in [
+        (false, 2, FLUSH_BYTES, true),
+        (false, 100, FLUSH_BYTES, false),
+        (false, 2, SMALL_FLUSH_BYTES, false),
+        (true, 2, SMALL_FLUSH_BYTES, true),
+        (true, 100, FLUSH_BYTES, false),
+    ] {
         let (socket, _, mut server) = share(100_000);
+        if has_one_server {
+            socket.prefer_small_writes();
+        }
         let send = |command: &Command| socket.send(Outgoing::Command(command), PATIENT);
         let mut replies: Vec<_> = (0..in_flight).map(|number| send(&ask(number))).collect();
 
@@ -238,10 +247,13 @@ async fn a_write_waits_for_more_commands_only_while_many_are_in_flight() {
         server.write_all(b":0\r\n").await.unwrap();
         replies.remove(0).await.unwrap();
 
-        let large = Command::new("ECHO").arg(&"x".repeat(FLUSH_BYTES));
-        let _reply = send(&large);
+        let _reply = send(&Command::new("ECHO").arg(&"x".repeat(bytes)));
         let first_byte = server.read_u8().now_or_never();
-        assert_eq!(first_byte.is_some(), is_immediate, "{in_flight} in flight");
+        assert_eq!(
+            first_byte.is_some(),
+            is_immediate,
+            "{bytes} bytes, {in_flight} in flight, one server: {has_one_server}"
+        );
 
         let rest = tokio::time::timeout(PATIENT, server.read_u8()).await;
         rest.expect("the command was left behind").unwrap();
