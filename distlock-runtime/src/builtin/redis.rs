@@ -110,13 +110,8 @@ fn over(servers: Deployment, config: &StoreConfig) -> Result<Arc<dyn Store>, Loc
     }
 
     let in_cluster = matches!(servers, Deployment::Cluster { .. });
-    let is_redlock = matches!(servers, Deployment::Redlock(_));
     let setup = Arc::new(Setup {
-        // Redlock doesn't use batches. Its callers don't wait for slow servers, so a lock may be
-        // released while a batch with its acquisition is still in flight. If that batch then
-        // failed, the acquisition would be resent and could arrive after the release.
-        has_batches: !is_redlock,
-        has_one_server: !is_redlock && !in_cluster,
+        in_redlock: matches!(servers, Deployment::Redlock(_)),
         in_cluster,
         may_be_sharded: in_cluster.into(),
         ..setup(config)?
@@ -187,8 +182,7 @@ fn setup(config: &StoreConfig) -> Result<Setup, LockError> {
         config: config.clone(),
         tls: Some(tls),
         has_own_client: false,
-        has_batches: true,
-        has_one_server: true,
+        in_redlock: false,
         in_cluster: false,
         may_be_sharded: false.into(),
         identity: Identity::new(prefix, config.keys.unwrap_or_default()),

@@ -130,7 +130,7 @@ impl Connection {
         let setup = &self.endpoint.setup;
         let failed_at = self.batch_failed_at.load(Ordering::Relaxed);
         let is_paused = failed_at != 0 && Time::from_nanos(failed_at).age() < BATCH_PAUSE;
-        if is_paused || !setup.has_batches || !setup.has_one_shard() {
+        if is_paused || !setup.has_batches() || !setup.has_one_shard() {
             return None;
         }
 

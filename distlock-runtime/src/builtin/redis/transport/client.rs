@@ -20,10 +20,8 @@ pub(crate) struct Setup {
     pub(crate) tls: Option<Tls>,
     /// Whether the connection settings come from the application's own client.
     pub(crate) has_own_client: bool,
-    /// Whether batching of scripts is enabled.
-    pub(crate) has_batches: bool,
-    /// Whether all locks go to one server, unlike with a cluster or Redlock.
-    pub(crate) has_one_server: bool,
+    /// Whether the servers are the independent servers of Redlock.
+    pub(crate) in_redlock: bool,
     /// Whether the servers are the nodes of a cluster.
     pub(crate) in_cluster: bool,
     /// Whether the keys might be spread across several shards. If so, a command must not combine
@@ -39,6 +37,20 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
+    /// Returns whether scripts can be batched.
+    ///
+    /// Redlock doesn't use batches. Its callers don't wait for slow servers, so a lock may be
+    /// released while a batch with its acquisition is still in flight. If that batch then failed,
+    /// the acquisition would be resent and could arrive after the release.
+    pub(crate) fn has_batches(&self) -> bool {
+        !self.in_redlock
+    }
+
+    /// Returns whether all locks go to one server.
+    pub(crate) fn has_one_server(&self) -> bool {
+        !self.in_redlock && !self.in_cluster
+    }
+
     /// Returns whether all keys are on one shard, so that a command can combine the keys of any
     /// locks.
     pub(crate) fn has_one_shard(&self) -> bool {

@@ -77,7 +77,7 @@ pub(crate) struct Connection {
 impl Connection {
     /// Wraps a link. `handshake` is how long the link took to open.
     pub(crate) fn new(link: Link, endpoint: Arc<Endpoint>, handshake: Duration) -> Connection {
-        if let (Some(socket), true) = (link.socket(), endpoint.setup.has_one_server) {
+        if let (Some(socket), true) = (link.socket(), endpoint.setup.has_one_server()) {
             socket.prefer_small_writes();
         }
 
