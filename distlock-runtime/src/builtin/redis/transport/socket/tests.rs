@@ -241,9 +241,9 @@ async fn the_size_of_a_write_depends_on_the_servers_and_the_commands_in_flight()
         let mut replies: Vec<_> = (0..in_flight).map(|number| send(&ask(number))).collect();
 
         // The reader adjusts the size of a write whenever it receives a reply.
-        let mut sent = Vec::new();
-        (0..in_flight).for_each(|number| ask(number).write_to(&mut sent));
-        server.read_exact(&mut sent).await.unwrap();
+        let mut commands = Vec::new();
+        (0..in_flight).for_each(|number| ask(number).write_to(&mut commands));
+        server.read_exact(&mut commands).await.unwrap();
         server.write_all(b":0\r\n").await.unwrap();
         replies.remove(0).await.unwrap();
 
