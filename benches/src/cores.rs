@@ -15,7 +15,7 @@ pub(crate) fn split(has_own_core: bool) -> Result<[CpuSet; 2], Failure> {
     let last = (0..CpuSet::MAX_CPU).rfind(|core| all.is_set(*core));
     let last = last
         .filter(|_| all.count() > 1)
-        .ok_or("this needs two cores")?;
+        .ok_or("Redis can only have its own core if at least two cores are available")?;
     let (mut server, mut client) = (CpuSet::new(), all);
     server.set(last);
     client.unset(last);

@@ -48,11 +48,11 @@ Unless a table says otherwise, the locked function does nothing, so you see the 
 the median of rounds in which all took turns, with the quartiles in parentheses. Of all other figures, less is better. `µs a call` \
 is the time of a round divided by its calls, `p99` the latency of a call, and `MB` the peak resident memory of the client.
 
-Every client uses Tokio's default runtime, with a thread for each of its cores. In the cases marked `own core`, Redis has one \
-core to itself, and the client has the others. It has a log subscriber at `info` unless \
-stated, and makes its calls in a span. For Redis, the hand-written code uses one \
+Every client uses Tokio's default runtime, with a thread for each of its cores. It has a log subscriber at `info` unless \
+stated, and makes its calls in a span. The client and the servers share all cores, except in the cases marked `own core`. There, \
+Redis has one core to itself, and the client has the others. For Redis, the hand-written code uses one \
 `MultiplexedConnection`. For free locks on one server, it is measured with and without `TCP_NODELAY`, and each case shows the faster \
-setting.";
+setting. The progress messages say which one that was.";
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -68,21 +68,10 @@ fn main() -> ExitCode {
         }
         (contender.serve)(urls);
     }
-    if let [role, scenario, case, ..] = arguments.as_slice()
-        && role == resilience::ROLE
-    {
-        resilience::play(scenario, case);
-        return ExitCode::SUCCESS;
-    }
 
-    let scenarios: Vec<_> = resilience::scenarios().map(|it| it.name).collect();
-    let outcome = match Options::parse(&arguments, &scenarios) {
-        Ok(Some(options)) => run(&options).and_then(|()| resilience::run(&options)),
-        Ok(None) => {
-            println!("{}", options::HELP);
-            Ok(())
-        }
-        Err(text) => Err(text.into()),
+    let outcome = match arguments.as_slice() {
+        [role, case @ ..] if role == resilience::ROLE => resilience::play(case),
+        _ => run_selected(&arguments),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -91,6 +80,17 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn run_selected(arguments: &[String]) -> Result<(), Failure> {
+    let scenarios: Vec<_> = resilience::scenarios().map(|it| it.name).collect();
+    let Some(options) = Options::parse(arguments, &scenarios)? else {
+        println!("{}", options::HELP);
+        return Ok(());
+    };
+
+    run(&options)?;
+    resilience::run(&options)
 }
 
 /// Installs a typical production log subscriber (`fmt` at `info` level).

@@ -4,6 +4,7 @@ use crate::workloads::kind::Workload;
 
 pub(crate) const HELP: &str = "\
 Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [--write]
+       cargo xtask compare --case <workload> <row> [--quick]
 
   --quick            a first look, in about two minutes; a full run can take an hour
   --only <workload>  only this one; may be repeated: shared, idempotent, atmostonce, twokeys, tls, network,
@@ -13,6 +14,7 @@ Usage: cargo xtask compare [--quick] [--only <workload>].. [--against <path>] [-
                      weight or size, without any other option: what distlock adds to a build and a binary
   --against <path>   also measure distlock in another build of this program, in the same rounds;
                      this applies to the workloads from shared to postgresheld
+  --case             measure one row of recipes, jobs, records, bytes, rates or a table of fleet
   --write            write the reports to target/benchmarks also after a quick or partial run, with what that has measured";
 
 #[derive(Debug, PartialEq, Eq)]

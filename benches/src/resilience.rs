@@ -13,7 +13,7 @@ mod records;
 mod service;
 
 use std::fmt::Write;
-use std::io;
+use std::io::{self, IsTerminal};
 use std::process::{Child, Command, Output, Stdio};
 
 use futures_util::future::LocalBoxFuture;
@@ -150,10 +150,55 @@ fn row<'a>(name: &'a str, cells: impl Iterator<Item = &'a str>) -> Vec<String> {
         .collect()
 }
 
+/// Runs one case in this process, and prints its table cells.
 #[tokio::main]
-pub(crate) async fn play(name: &str, case: &str) {
-    let scenario = scenarios()
-        .find(|scenario| scenario.name == name)
-        .expect("a known scenario");
+pub(crate) async fn play(arguments: &[String]) -> Result<(), Failure> {
+    let (scenario, case) = find_case(arguments)?;
+
+    // A parent process reads only the cells, but a person also needs to know what they are.
+    if io::stdout().is_terminal() {
+        println!("{}", scenario.columns.join(" | "));
+    }
     println!("{}", (scenario.run)(case).await);
+    Ok(())
+}
+
+/// Finds the scenario and the case that the arguments after `--case` name.
+fn find_case(arguments: &[String]) -> Result<(&'static Scenario, &str), String> {
+    let name = arguments.first().map_or("", String::as_str);
+    let Some(scenario) = scenarios().find(|scenario| scenario.name == name) else {
+        let names: Vec<_> = scenarios().map(|scenario| scenario.name).collect();
+        return Err(format!(
+            "`--case` needs one of these workloads: {}. For the others, use `--only`",
+            names.join(", ")
+        ));
+    };
+
+    match arguments.get(1) {
+        Some(case) if scenario.cases.contains(&case.as_str()) => Ok((scenario, case)),
+        _ => Err(format!(
+            "`--case {name}` needs one of these rows, in quotes:\n  {}",
+            scenario.cases.join("\n  ")
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::find_case;
+
+    #[test]
+    fn an_unknown_case_is_rejected_with_the_choices() {
+        let error = |arguments: &[&str]| {
+            let arguments: Vec<_> = arguments.iter().map(ToString::to_string).collect();
+            find_case(&arguments).err()
+        };
+        let row = "Redis, 2000 jobs, 2 replicas";
+
+        assert_eq!(error(&["jobs", row]), None);
+        assert!(error(&[]).unwrap().contains("jobs"));
+        assert!(error(&["shared", "1 task"]).unwrap().contains("--only"));
+        assert!(error(&["jobs"]).unwrap().contains(row));
+        assert!(error(&["jobs", "2,000 jobs"]).unwrap().contains(row));
+    }
 }

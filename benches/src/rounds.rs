@@ -61,7 +61,8 @@ pub(crate) fn measure(
     )
 }
 
-/// Keeps only the faster of two adjacent entries for the same contender.
+/// Keeps only the faster of two adjacent entries for the same contender, and reports which one that
+/// is. The second entry is the one with `TCP_NODELAY`.
 fn fastest_variants(mut measured: Measured) -> Measured {
     let cost = |rounds: &Result<Vec<Vec<f64>>, String>| {
         let costs = rounds.iter().flatten().map(|round| round[0]);
@@ -71,10 +72,17 @@ fn fastest_variants(mut measured: Measured) -> Measured {
     // A failure has no cost, so it is kept and reported.
     measured.dedup_by(|second, first| {
         let is_twin = second.0.name == first.0.name;
-        if is_twin && cost(&second.1) < cost(&first.1) {
-            std::mem::swap(first, second);
+        if !is_twin {
+            return false;
         }
-        is_twin
+
+        if cost(&second.1) < cost(&first.1) {
+            eprintln!("    {}: faster with TCP_NODELAY", first.0.name);
+            std::mem::swap(first, second);
+        } else if first.1.is_ok() {
+            eprintln!("    {}: faster without TCP_NODELAY", first.0.name);
+        }
+        true
     });
     measured
 }

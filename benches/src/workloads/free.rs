@@ -25,8 +25,7 @@ pub(super) fn run(workload: Workload, quick: bool) -> Section {
         ..Setting::default()
     };
     let (setting, tasks, rounds, millis): (_, &[usize], _, _) = match workload {
-        Shared => (one, &[1, 16, 64, 640], 21, 100),
-        AtMostOnce => (one, &[1, 64], 21, 100),
+        Shared | Idempotent | AtMostOnce => (one, &[1, 16, 64, 640], 21, 100),
         Tls => (Setting { tls: true, ..one }, &[1, 64, 640], 21, 100),
         Network => (
             Setting {
@@ -103,9 +102,12 @@ fn case(
     } else {
         ""
     };
+    let name = format!("{tasks} task{plural}{layout}");
+    eprintln!("  {name} ..");
+
     let prepare = |child: &mut Child| calibrate(child, tasks, round);
     Case {
-        name: format!("{tasks} task{plural}{layout}"),
+        name,
         measured: measure(workload, setting, rounds, prepare, |child| {
             calls(child, tasks)
         }),
