@@ -117,6 +117,7 @@ impl Drop for Server {
 
 /// The environment in which a contender is measured.
 #[derive(Clone, Copy, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Setting {
     /// The number of Redis servers.
     pub(crate) servers: usize,
