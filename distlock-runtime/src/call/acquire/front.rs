@@ -30,17 +30,17 @@ impl Acquiring<'_> {
         let request = self.request();
         self.call.begin_to_wait(request)?;
 
-        // If the caller at the front has only just sent its first request, even a very short `wait`
-        // must allow time for the reply. Otherwise, this call would report a store failure.
-        if waiter.queue.refusal(&self.call.engine.owner).is_none() {
-            self.deadline = self.deadline.max(self.started.saturating_add(MIN_WAIT));
-        }
-
         let engine = &self.call.engine;
-        let grace = GRACE.min(self.deadline.saturating_since(self.started) / 2);
-
         loop {
+            // In a new queue, the caller at the front has only just sent its first request. Allow
+            // time for the reply even if little of `wait` is left. Otherwise, this call would report
+            // a store failure.
             let queue = waiter.queue.clone();
+            if queue.refusal(&engine.owner).is_none() {
+                self.deadline = self.deadline_for_an_answer();
+            }
+
+            let grace = GRACE.min(self.deadline.saturating_since(self.started) / 2);
             let mut waiting = pin!(front_or_result(engine, request, waiter));
             let mut was_stuck = false;
             let interval = stretched(MAX_SILENCE, queue.waiting());

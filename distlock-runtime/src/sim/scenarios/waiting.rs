@@ -28,6 +28,25 @@ fn local_waiters_time_out_with_a_store_error_during_an_outage() {
     }
 }
 
+/// The holder loses its lock but keeps its guard, so the waiters move to a new in-process queue. For
+/// some values of `wait`, they do so just before their deadline.
+#[test]
+fn a_waiter_that_moves_to_a_new_queue_near_its_deadline_does_not_blame_the_store() {
+    for wait in (2_000..3_500).step_by(10).map(ms) {
+        scenario(async |locks, store| {
+            let holder = locks.lock("k").wait(wait).max_hold(ms(500));
+            let _lost = holder.acquire().await.unwrap();
+            store.delay(ms(20));
+
+            let outcomes = join_all((0..2).map(|_| locks.lock("k").wait(wait).acquire())).await;
+            for outcome in outcomes {
+                let is_expected = matches!(outcome, Ok(_) | Err(LockError::Busy { .. }));
+                assert!(is_expected, "{wait:?}: {outcome:?}");
+            }
+        });
+    }
+}
+
 /// By the time each waiter reaches the front of the in-process queue, its deadline is too close for
 /// a request to complete.
 #[test]
