@@ -7,8 +7,12 @@ use super::{fencing_token, locks};
 use crate::calls::{FOREVER, hold};
 
 /// Records whether each change to a lock waits for the flush.
+///
+/// It ignores updates that leave the row as it was. After a suspension, the background release of
+/// the old token makes such an update at an unknown time.
 const RECORD_COMMITS: &str = "CREATE TABLE commits (id serial, what text);
     CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF OLD IS NOT DISTINCT FROM NEW THEN RETURN NULL; END IF;
         INSERT INTO commits (what) VALUES (TG_OP || ' ' || current_setting('synchronous_commit'));
         RETURN NULL; END $$;
     CREATE CONSTRAINT TRIGGER record AFTER INSERT OR UPDATE ON distlock_locks
