@@ -125,6 +125,10 @@ impl Tally {
             *self.excuses.entry(excuse).or_default() += count;
         }
         if let Some((promise, _)) = verdict.violation {
+            // Report the first failure immediately, because a search can take half an hour.
+            if self.failures.is_empty() {
+                println!("seed {seed} breaks {promise:?}");
+            }
             self.failures.entry(promise).or_default().push(seed);
         }
     }

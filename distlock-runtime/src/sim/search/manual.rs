@@ -99,6 +99,8 @@ sentences! {
         ResultExpired: GUARANTEES, "The result expires, or you delete it with `forget`";
         NotSaved: GUARANTEES, "The lease expires before the result is saved, and another call \
             acquires the lock";
+        Superseded: GUARANTEES, "The store keeps the result that it receives first, and the work can \
+            run again once that result expires.";
         NoMark: GUARANTEES, "A function without `at_most_once` uses the same key";
         Definite: GUARANTEES, "The key is in doubt, unless the error is `definite`";
         DoubtExpired: GUARANTEES, "Nobody resolves an in-doubt key within `keep_doubt`";

@@ -6,10 +6,12 @@
 
 mod lookups;
 mod commands;
+mod rivals;
 
 use std::time::Duration;
 
 use self::commands::CommandRecord;
+use self::rivals::Rival;
 use super::{Judge, SeenLease, at_least};
 use crate::LockError;
 use crate::sim::age;
@@ -21,6 +23,7 @@ use crate::sim::search::manual::{Excuse, Promise};
 pub(super) struct Attempts {
     all: Vec<Attempt>,
     commands: Vec<CommandRecord>,
+    rivals: Vec<Rival>,
 }
 
 #[derive(Clone)]
@@ -103,7 +106,7 @@ impl Judge {
         let success = record
             .finished
             .filter(|_| record.ending == Ending::Succeeds);
-        let is_unsaved = self.is_disturbed() || record.leases.iter().any(SeenLease::is_lost);
+        let is_unsaved = self.may_save_late(*old);
         let doubt = self.excuses_for_doubt(&earlier, has_marks);
 
         if let Some(finished) = success {
@@ -113,6 +116,7 @@ impl Judge {
             let excuses = [
                 (Excuse::ResultExpired, age() >= end || is_forgotten),
                 (Excuse::NotSaved, is_unsaved && is_decided),
+                (Excuse::Superseded, self.has_expired_rival(&earlier)),
             ];
             let promise = earlier.broken_by_rerun(Promise::WorkIsNotRepeated);
             self.broke_unless(

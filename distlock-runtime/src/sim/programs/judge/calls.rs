@@ -111,6 +111,9 @@ impl Judge {
         let ending = self.call(call).ending;
         self.note(format_args!("the function of {call:?} ends: {ending:?}"));
         self.calls[call.0].finished = Some(age());
+        if ending == Ending::Succeeds {
+            self.has_result_to_save(call);
+        }
     }
 
     /// Checks that a function which has been dropped had a reason to stop.
