@@ -248,8 +248,13 @@ async fn read_and_tidy(record: &SharedValue<List>) -> Result<List, LockError> {
     match record.change(Purpose::Progress, tidy).await {
         // Ignore a failure to shorten the list, because a long list still works.
         Err(_) if list.exists() => Ok(list),
+        // Replicas that start together all try to create the list, and only one of them succeeds.
+        Err(error) => {
+            let found = record.seen().map(|seen| seen.value.clone());
+            found.filter(List::exists).ok_or(error)
+        }
         // Return the list as it was before it was shortened, because this lock manager might not
         // have seen the removed entries yet.
-        tidied => tidied.map(|tidied| if list.exists() { list } else { tidied }),
+        Ok(tidied) => Ok(if list.exists() { list } else { tidied }),
     }
 }

@@ -28,8 +28,11 @@ use crate::{LockError, LockManager, Release};
 /// The maximum pause before a change is repeated after a conflict.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a change is retried after conflicts. Each conflict means that another writer has
-/// succeeded, so the store is working and the writers will finish one by one.
+/// How long a change backs off after conflicts, in total. Each conflict means that another writer
+/// has succeeded, so the store is working and the writers will finish one by one.
+///
+/// This isn't a deadline, because a call that wasn't polled for a while would then fail at its first
+/// conflict.
 const CONFLICT_PATIENCE: Duration = Duration::from_secs(45);
 
 /// A type that can be stored in a [`SharedValue`].
@@ -194,8 +197,7 @@ impl<T: Format> SharedValue<T> {
         purpose: Purpose,
         change: &mut (dyn FnMut(&mut T) -> bool + Send),
     ) -> Result<(), LockError> {
-        let begin = Time::now();
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut backed_off) = (Duration::ZERO, Duration::ZERO);
 
         // `is_confirmed` is true if `old` came from the store during this call, not from the cache.
         let (mut old, mut is_confirmed) = match self.seen() {
@@ -225,7 +227,7 @@ impl<T: Format> SharedValue<T> {
             };
             (old, is_confirmed) = (found, true);
 
-            if self.patience.is_zero() || begin.age() >= CONFLICT_PATIENCE {
+            if self.patience.is_zero() || backed_off >= CONFLICT_PATIENCE {
                 return Err(self.failed("save", key_is_busy()));
             }
 
@@ -234,6 +236,7 @@ impl<T: Format> SharedValue<T> {
             if !pause.is_zero() {
                 let jittered = pause.mul_f64(fastrand::f64());
                 self.locks.engine.pause(jittered).await?;
+                backed_off += jittered;
             }
             pause = (2 * pause).clamp(MAX_PAUSE / 100, MAX_PAUSE);
         }

@@ -1,6 +1,7 @@
 //! Tests scheduled jobs in the simulation, which starts at midnight UTC. A *replica* is one
 //! instance of the service that runs the job.
 
+mod conflicts;
 mod crashes;
 mod interruptions;
 mod load;
