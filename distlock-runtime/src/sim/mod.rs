@@ -13,6 +13,8 @@ mod at_most_once;
 mod each_request;
 mod link;
 #[cfg(feature = "idempotent")]
+mod logs;
+#[cfg(feature = "idempotent")]
 mod programs;
 mod scenarios;
 #[cfg(feature = "idempotent")]

@@ -5,38 +5,21 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 
-use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Level, Metadata, Subscriber};
+use tracing::Level;
 
 use super::traps::{hourly, script};
 use super::*;
-
-/// A subscriber that counts warnings.
-struct Warnings(Arc<AtomicUsize>);
-
-impl Subscriber for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event() && *metadata.level() == Level::WARN
-    }
-
-    fn event(&self, _: &Event<'_>) {
-        self.0.fetch_add(1, Ordering::Relaxed);
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-    fn enter(&self, _: &Id) {}
-    fn exit(&self, _: &Id) {}
-}
+use crate::sim::logs::on_event;
 
 #[test]
 fn replicas_that_start_together_log_no_warning() {
     let count = Arc::new(AtomicUsize::new(0));
-    let _subscriber = tracing::subscriber::set_default(Warnings(count.clone()));
+    let warnings = count.clone();
+    let _subscriber = on_event(move |event| {
+        if *event.metadata().level() == Level::WARN {
+            warnings.fetch_add(1, Ordering::Relaxed);
+        }
+    });
 
     script(async |world| {
         let joining = (0..8).map(|name| world.join(name, hourly(), SECOND));

@@ -6,15 +6,13 @@ use std::pin::pin;
 
 use futures_util::FutureExt;
 use tokio::time::{sleep, timeout};
-use tracing::span::{Attributes, Id, Record};
-use tracing::subscriber::{NoSubscriber, set_default};
-use tracing::{Dispatch, Event, Metadata, Subscriber};
 
 use super::slow_store::{SlowStore, with_slow_store};
 use super::*;
 use crate::Lease;
 use crate::call::HeldLocks;
 use crate::sim::facade;
+use crate::sim::logs::on_event;
 use crate::store::{Acquired, Lock, Store};
 
 const KEEP: Duration = ms(600_000);
@@ -59,40 +57,13 @@ async fn is_held_by(store: &SlowStore, lease: &Lease) -> bool {
     lease.is_held() && matches!(rival, Acquired::Refused(_))
 }
 
-/// A subscriber that panics on the events that contain this text.
-struct PanicsOn(&'static str);
-
-impl PanicsOn {
-    /// Makes this the current thread's subscriber until the returned value is dropped.
-    fn install(self) -> impl Sized {
-        // With only one subscriber in the process, another test's thread could disable a callsite.
-        let second = Dispatch::new(NoSubscriber::new());
-        (set_default(self), second)
-    }
-}
-
-impl Subscriber for PanicsOn {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.is_event()
-    }
-
-    fn event(&self, event: &Event<'_>) {
-        if format!("{event:?}").contains(self.0) {
+/// Panics on the events that contain `text`, until the returned value is dropped.
+fn panic_on(text: &'static str) -> impl Sized {
+    on_event(move |event| {
+        if format!("{event:?}").contains(text) {
             resume_unwind(Box::new("on purpose"));
         }
-    }
-
-    fn new_span(&self, _: &Attributes<'_>) -> Id {
-        Id::from_u64(1)
-    }
-
-    fn record(&self, _: &Id, _: &Record<'_>) {}
-
-    fn record_follows_from(&self, _: &Id, _: &Id) {}
-
-    fn enter(&self, _: &Id) {}
-
-    fn exit(&self, _: &Id) {}
+    })
 }
 
 #[test]
@@ -162,7 +133,7 @@ fn giving_up_a_save_does_not_release_a_lock_that_background_work_retains() {
 
 #[test]
 fn a_panic_during_the_hand_over_after_a_save_does_not_release_the_next_callers_lock() {
-    let _subscriber = PanicsOn("handed over").install();
+    let _subscriber = panic_on("handed over");
     with_slow_store(async |locks, store| {
         let request = || locks.lock("k").wait(ms(60_000));
         // The save outlives both calls, so the lock is handed over when the save ends.
@@ -185,7 +156,7 @@ fn a_panic_during_the_hand_over_after_a_save_does_not_release_the_next_callers_l
 
 #[test]
 fn a_panic_during_a_hand_over_does_not_release_the_next_callers_lock() {
-    let _subscriber = PanicsOn("handed over").install();
+    let _subscriber = panic_on("handed over");
     with_slow_store(async |locks, store| {
         let request = || locks.lock("k").wait(ms(60_000));
         let first = request().acquire().await.unwrap();
@@ -205,7 +176,7 @@ fn a_panic_during_a_hand_over_does_not_release_the_next_callers_lock() {
 
 #[test]
 fn a_save_is_retried_after_the_subscriber_panics() {
-    let _subscriber = PanicsOn("could not be saved").install();
+    let _subscriber = panic_on("could not be saved");
     with_slow_store(async |locks, store| {
         let outer = locks.lock("k").run(async {
             store.lose_next("renew");
@@ -276,7 +247,7 @@ fn a_dropped_calls_result_is_saved_while_background_work_retains_its_lock() {
 #[test]
 fn a_result_is_saved_if_the_release_of_an_inner_lock_panics() {
     with_slow_store(async |locks, store| {
-        let subscriber = PanicsOn("lock released").install();
+        let subscriber = panic_on("lock released");
         let call = pay_with_inner_lock(&locks, async { Ok(1) });
         AssertUnwindSafe(call).catch_unwind().await.unwrap_err();
         drop(subscriber);

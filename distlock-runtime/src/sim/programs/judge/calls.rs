@@ -112,7 +112,7 @@ impl Judge {
         self.note(format_args!("the function of {call:?} ends: {ending:?}"));
         self.calls[call.0].finished = Some(age());
         if ending == Ending::Succeeds {
-            self.has_result_to_save(call);
+            self.record_rival(call);
         }
     }
 

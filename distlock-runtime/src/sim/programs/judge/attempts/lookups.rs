@@ -103,7 +103,7 @@ impl Judge {
     /// Records that a result may be saved for the earlier attempts of the lookup's request.
     fn record_recovery(&mut self, lookup: &Lookup) {
         if let Some((call, _)) = lookup.of {
-            self.has_result_to_save(call);
+            self.record_rival(call);
         }
 
         let own = lookup.of.map(|(call, _)| self.result_keys(call));

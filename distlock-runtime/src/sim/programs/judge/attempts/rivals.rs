@@ -21,7 +21,7 @@ pub(super) struct Rival {
 
 impl Judge {
     /// Records that the function of `call`, or its `recover`, has returned a result.
-    pub(in crate::sim::programs) fn has_result_to_save(&mut self, call: Call) {
+    pub(in crate::sim::programs) fn record_rival(&mut self, call: Call) {
         for (key, level) in self.result_keys(call) {
             self.attempts.rivals.push(Rival {
                 key,
