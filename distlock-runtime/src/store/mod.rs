@@ -400,7 +400,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// The default implementation acquires `lock`, reads the result, and saves the new result as it
     /// releases the lock. This takes four requests. distlock releases `lock` if the future is
-    /// dropped or returns an [unsettled](StoreError::unsettled) error.
+    /// dropped or returns an [unsettled](StoreError::unsettled) error. If the application stops
+    /// polling the future instead, the record stays locked for up to one `ttl`, so override this
+    /// method if your store has a compare-and-swap.
     fn replace_result<'a>(
         &'a self,
         lock: Lock<'a>,

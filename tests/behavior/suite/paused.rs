@@ -72,6 +72,7 @@ kinds!(
     paused_calls_do_not_use_up_the_limits_on_requests_in_flight(Url),
     a_free_lock_can_be_acquired_ahead_of_paused_waiters(Url),
     a_paused_waiter_does_not_hide_a_result_from_the_next_one(Url, Results),
+    a_paused_command_that_lost_a_race_does_not_block_its_job(Url, Results),
     held_locks_are_renewed_beside_paused_calls(Url, Clock),
 );
 
@@ -231,6 +232,34 @@ async fn a_paused_waiter_does_not_hide_a_result_from_the_next_one(cx: &Context) 
 
     assert_eq!(wait().await.unwrap(), 1);
     assert_eq!(paused.await.unwrap(), 1);
+}
+
+/// A store that needs several requests for a compare-and-swap can lose a race between any two of them.
+async fn a_paused_command_that_lost_a_race_does_not_block_its_job(cx: &Context) {
+    let job = kinds::idle_job(cx, "0").await;
+    let mut time = LONG;
+    let mut pause_job = |locks: &'_ LockManager| {
+        // Use a new time for each command, so that each one has to change the job's state.
+        time += LONG;
+        let (locks, job, time) = (locks.clone(), job.clone(), Some(time));
+        async move { locks.pause_job(job, time).await }.boxed_local()
+    };
+
+    let mut cases = 0;
+    for before in 1..=6 {
+        for after in 1..=6 {
+            let racing = poll_each(vec![pause_job(&cx.locks)], before).await;
+            pause_job(&cx.other).await.unwrap();
+            let paused = poll_each(racing, after).await;
+            cases += paused.len();
+
+            let other = pause_job(&cx.other).await;
+            assert!(other.is_ok(), "after {before} and {after} polls: {other:?}");
+            resume(paused).await;
+            cx.restart_deadline();
+        }
+    }
+    assert!(cases > 0, "no call was paused");
 }
 
 async fn held_locks_are_renewed_beside_paused_calls(cx: &Context) {

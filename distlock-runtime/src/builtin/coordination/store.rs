@@ -275,16 +275,22 @@ impl<S: Service> Store for CoordinatedStore<S> {
     ) -> Reply<'a, Option<String>> {
         let replacement = Replacement { old, new, keep };
         boxed(async move {
-            match self.service.replace_result(&lock, replacement).await? {
-                Replaced::Done => {
-                    self.service.sweeping().count_writes(1);
-                    Ok(replacement.done())
+            // If the first attempt has lost a race, the second one finds the winner's result. A race
+            // mustn't make us lock the key, because a caller that isn't polled would keep that lock.
+            for _ in 0..2 {
+                match self.service.replace_result(&lock, replacement).await? {
+                    Replaced::Done => {
+                        self.service.sweeping().count_writes(1);
+                        return Ok(replacement.done());
+                    }
+                    Replaced::Found(found) => return Ok(found),
+                    Replaced::Contended => {}
                 }
-                Replaced::Found(found) => Ok(found),
-                // Fall back to acquiring the lock, because only an acquisition can evict the node
-                // of a crashed holder.
-                Replaced::Contended => boxed(replace_under_lock(self, lock, replacement)).await,
             }
+
+            // Fall back to acquiring the lock, because only an acquisition can evict the node of a
+            // crashed holder.
+            boxed(replace_under_lock(self, lock, replacement)).await
         })
     }
 

@@ -48,7 +48,7 @@ async fn interrupt(locks: &LockManager, key: &str) -> Result<(), LockError> {
 
 /// Returns a job that another process runs. The cases share these jobs, because starting one takes a
 /// while.
-async fn idle_job(cx: &Context, key: &str) -> String {
+pub(super) async fn idle_job(cx: &Context, key: &str) -> String {
     let job = format!("job-{}", key.rsplit('-').next().unwrap());
     let exists = async || cx.other.job_status(&job).await.unwrap().is_some();
     if !exists().await {
