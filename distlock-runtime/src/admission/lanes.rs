@@ -268,7 +268,13 @@ impl Limiter {
     async fn acquire(&self, lane: Lane) -> Option<()> {
         let mut acquiring = pin!(self.slots.acquire_many(lane.permits()));
         loop {
-            let suspicion = pin!(self.suspicion.notified());
+            // Ignore a suspicion that was raised before we began to wait. It didn't wake us, so being
+            // polled now proves nothing about the other request.
+            let mut suspicion = pin!(self.suspicion.notified());
+            if suspicion.as_mut().enable() {
+                continue;
+            }
+
             if let Either::Left((permits, _)) = select(acquiring.as_mut(), suspicion).await {
                 return permits.ok().map(SemaphorePermit::forget);
             }
@@ -314,5 +320,41 @@ impl Drop for LaneSlot {
     fn drop(&mut self) {
         self.limiter.has_moved.store(true, Ordering::Relaxed);
         self.limiter.slots.add_permits(self.lane.permits() as usize);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Poll;
+
+    use futures_util::FutureExt;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// On a busy runtime, calls that were woken earlier than a request are still polled before it.
+    #[tokio::test(start_paused = true)]
+    async fn only_a_waiter_that_was_woken_after_an_unpolled_request_resets_the_lane() {
+        let lanes = Lanes::new(Duration::from_secs(3));
+        lanes.runtime.set(Handle::current()).unwrap();
+        let (shard, lane) = (Shard::new(0, 1), Lane::Upload(MAX_UPLOAD_BYTES));
+
+        let slot = lanes.try_enter(shard, lane).unwrap();
+        let answered = std::future::poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let request = slot.member.as_ref().unwrap().watch(answered);
+        assert!(request.now_or_never().is_none());
+
+        let mut waiter = pin!(lanes.enter(shard, lane));
+        assert!(waiter.as_mut().now_or_never().is_none());
+        sleep(10 * CHECK_INTERVAL).await;
+
+        let mut newcomer = pin!(lanes.enter(shard, lane));
+        assert!(newcomer.as_mut().now_or_never().is_none());
+
+        sleep(2 * CHECK_INTERVAL).await;
+        assert!(matches!(newcomer.now_or_never(), Some(None)));
     }
 }
