@@ -10,8 +10,8 @@
 //! aren't being polled. There are two ways to tell:
 //!
 //! - No slot has been freed for a moment, and a request with a slot was woken but wasn't polled. A
-//!   busy runtime looks the same, so the newest waiter has to confirm this. If that waiter is polled
-//!   first although it was woken later, the other request has been paused.
+//!   busy runtime looks the same, so the newest waiter has to confirm this. It yields once, and if
+//!   the other request still hasn't been polled after that, the request has been paused.
 //! - No slot has been freed for longer than a request can take.
 
 use std::pin::pin;
@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tokio::runtime::{self, Handle};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::task::yield_now;
 
 use crate::base::gauge::Gauge;
 use crate::base::sync::Mutex;
@@ -268,18 +269,14 @@ impl Limiter {
     async fn acquire(&self, lane: Lane) -> Option<()> {
         let mut acquiring = pin!(self.slots.acquire_many(lane.permits()));
         loop {
-            // Ignore a suspicion that was raised before we began to wait. It didn't wake us, so being
-            // polled now proves nothing about the other request.
-            let mut suspicion = pin!(self.suspicion.notified());
-            if suspicion.as_mut().enable() {
-                continue;
-            }
-
+            let suspicion = pin!(self.suspicion.notified());
             if let Either::Left((permits, _)) = select(acquiring.as_mut(), suspicion).await {
                 return permits.ok().map(SemaphorePermit::forget);
             }
 
+            // Yield, so that a runtime that is only busy polls everything that was woken earlier.
             let since = *self.suspect_since.lock();
+            yield_now().await;
             if self.unpolled.any_since(since) {
                 self.slots.close();
             }
@@ -325,36 +322,62 @@ impl Drop for LaneSlot {
 
 #[cfg(test)]
 mod tests {
+    use std::future::{pending, poll_fn};
     use std::task::Poll;
 
     use futures_util::FutureExt;
-    use tokio::time::sleep;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 
-    /// On a busy runtime, calls that were woken earlier than a request are still polled before it.
-    #[tokio::test(start_paused = true)]
-    async fn only_a_waiter_that_was_woken_after_an_unpolled_request_resets_the_lane() {
+    const SHARD: Shard = Shard::new(0, 1);
+    const LANE: Lane = Lane::Upload(MAX_UPLOAD_BYTES);
+
+    /// Returns a lane whose only slot belongs to a request that has been woken but not polled.
+    fn full_lane() -> (Lanes, LaneSlot) {
         let lanes = Lanes::new(Duration::from_secs(3));
         lanes.runtime.set(Handle::current()).unwrap();
-        let (shard, lane) = (Shard::new(0, 1), Lane::Upload(MAX_UPLOAD_BYTES));
 
-        let slot = lanes.try_enter(shard, lane).unwrap();
-        let answered = std::future::poll_fn(|cx| {
+        let slot = lanes.try_enter(SHARD, LANE).unwrap();
+        let answered = poll_fn(|cx| {
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        let request = slot.member.as_ref().unwrap().watch(answered);
-        assert!(request.now_or_never().is_none());
+        poll_once(slot.member.as_ref().unwrap().watch(answered));
+        (lanes, slot)
+    }
 
-        let mut waiter = pin!(lanes.enter(shard, lane));
-        assert!(waiter.as_mut().now_or_never().is_none());
+    #[track_caller]
+    fn poll_once<T>(future: impl Future<Output = T>) {
+        assert!(future.now_or_never().is_none(), "the future has finished");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lane_is_not_reset_if_its_runtime_is_only_busy() {
+        let (lanes, slot) = full_lane();
+        let mut waiter = pin!(lanes.enter(SHARD, LANE));
+        poll_once(waiter.as_mut());
         sleep(10 * CHECK_INTERVAL).await;
 
-        let mut newcomer = pin!(lanes.enter(shard, lane));
-        assert!(newcomer.as_mut().now_or_never().is_none());
+        // The runtime gets to a call that it had queued earlier, and only then to the others.
+        let mut newcomer = pin!(lanes.enter(SHARD, LANE));
+        poll_once(newcomer.as_mut());
+        poll_once(slot.member.as_ref().unwrap().watch(pending::<()>()));
+        poll_once(waiter.as_mut());
 
-        sleep(2 * CHECK_INTERVAL).await;
-        assert!(matches!(newcomer.now_or_never(), Some(None)));
+        poll_once(newcomer);
+        poll_once(waiter);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_newcomer_resets_a_paused_lane_without_waiting_for_the_next_check() {
+        let (lanes, _slot) = full_lane();
+        let mut waiter = pin!(lanes.enter(SHARD, LANE));
+        poll_once(waiter.as_mut());
+        sleep(10 * CHECK_INTERVAL + CHECK_INTERVAL / 2).await;
+
+        let begin = Instant::now();
+        assert!(lanes.enter(SHARD, LANE).await.is_none());
+        assert_eq!(begin.elapsed(), Duration::ZERO);
     }
 }
