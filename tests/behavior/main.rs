@@ -133,6 +133,7 @@ const SAMPLE: &[&str] = &[
     "doubts::only_in_doubt_keys_are_listed",
     "jobs::a_failed_run_is_recorded",
     "jobs::a_job_can_be_triggered_and_paused_from_another_process",
+    "paused::a_paused_command_that_lost_a_race_does_not_block_its_job",
     "standby::a_standby_polls_about_once_a_second",
     "standby::three_candidates_become_leader_one_after_another",
     "names::a_process_switches_to_the_new_server_after_a_dns_change",
