@@ -454,7 +454,13 @@ async fn a_shutdown_closes_the_session_unless_the_store_is_still_in_use() {
             .await
             .unwrap()
     };
-    let is_open = async || dump().await.contains(&format!("{session:#x}"));
+    // Ignore the list of connections, which can still name a connection that has been closed.
+    let is_open = async || {
+        let dump = dump().await;
+        let (sessions, _) = dump.split_once("Connections dump").unwrap();
+        sessions.contains(&format!("{session:#x}"))
+    };
+
     sharing.shutdown(LONG).await;
     assert!(is_open().await);
     release(guard).await;
