@@ -68,10 +68,10 @@ pub enum LockError {
         #[doc(hidden)]
         hints: BusyHints,
     },
-    /// The lock was lost while the function was running.
+    /// The lock was lost during the call.
     ///
-    /// The function was stopped at an `.await` or had already finished, so some of its work may
-    /// have been done.
+    /// If the function had started, it was stopped at an `.await` or had already finished, so some
+    /// of its work may have been done.
     #[non_exhaustive]
     Lost {
         /// The key of the lock.
@@ -372,7 +372,7 @@ impl LockError {
         matches!(self, LockError::Busy { .. })
     }
 
-    /// Returns `true` if the lock was lost while the function was running.
+    /// Returns `true` if the lock was lost during the call.
     ///
     /// Some of the function's work may have been done.
     pub fn is_lost(&self) -> bool {
@@ -391,7 +391,7 @@ impl LockError {
     ///
     /// An error is transient if the lock is busy, too many calls are waiting, the store didn't
     /// respond, or `settle` hasn't passed yet. A lost lock isn't transient, because part of the
-    /// function has already run.
+    /// function may have run.
     pub fn is_transient(&self) -> bool {
         match self {
             LockError::Busy { .. } | LockError::Overloaded { .. } => true,
