@@ -25,6 +25,7 @@ pub(crate) mod wait;
 mod net;
 mod downloads;
 mod expiring_map;
+mod hazard;
 mod leases;
 mod sweeping;
 #[cfg(fuzzing)]

@@ -32,6 +32,9 @@ pub(crate) enum Purpose {
     /// The work can't start until this write completes. Replicas must confirm the write, just as
     /// they confirm a lock.
     Start,
+    /// Like `Start`, for the mark with which an at-most-once function starts. See
+    /// `Lock::starts_attempt`.
+    Attempt,
     /// The work is running or has finished. Like a renewal, the write doesn't wait for replicas.
     Progress,
     /// The write deletes the mark of a key that already has a result. It uses the admission lane
@@ -137,6 +140,7 @@ impl Engine {
         let locks = acquisition.locks(request.settings.command_timeout);
         let lock = Lock {
             is_of_holder: matches!(purpose, Purpose::Progress | Purpose::Deletion),
+            starts_attempt: purpose == Purpose::Attempt,
             result_tail: old_tail,
             ..*locks.first().ok_or_else(key_is_busy)?
         };
@@ -236,7 +240,7 @@ impl Engine {
     /// over acquisitions, so calls can't start faster than their values are written and deleted.
     async fn admit(&self, request: &Request, purpose: Purpose) -> Result<Permit, StoreError> {
         let lane = match purpose {
-            Purpose::Start | Purpose::Progress => Lane::Save,
+            Purpose::Start | Purpose::Attempt | Purpose::Progress => Lane::Save,
             Purpose::Deletion => Lane::Cleanup,
             Purpose::Operator => return Ok(Permit::default()),
         };

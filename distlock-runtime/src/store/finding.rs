@@ -218,16 +218,9 @@ impl Finding {
         mut hosts: impl Iterator<Item = &'a str>,
         fix: &str,
     ) -> Finding {
-        let is_local = |host: &str| {
-            let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
-            host == "localhost"
-                || host.starts_with('/')
-                || address.is_ok_and(|address| address.is_loopback())
-        };
-
         if is_tls {
             Finding::ok("tls", "the connection is encrypted")
-        } else if hosts.all(is_local) {
+        } else if hosts.all(is_loopback) {
             Finding::ok("tls", "the connection is local to this machine")
         } else {
             Finding::warning(
@@ -237,6 +230,12 @@ impl Finding {
             )
         }
     }
+}
+
+/// Returns whether `host` is `localhost`, a loopback address or the path of a Unix socket.
+pub(crate) fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+    host == "localhost" || host.starts_with('/') || address.is_ok_and(|it| it.is_loopback())
 }
 
 #[cfg(test)]

@@ -79,6 +79,10 @@ pub struct Lock<'a> {
     /// request to read or replace a result. Those operations don't wait for the store's replicas,
     /// so this request doesn't either.
     pub(crate) is_of_holder: bool,
+    /// Whether an at-most-once function starts as soon as this `Store::replace_result` succeeds. The
+    /// store must fail if it provably forgets such a write, and must wait until the write can be
+    /// expected to survive a failover.
+    pub(crate) starts_attempt: bool,
     /// Whether [`Store::wait`](super::Store::wait) is allowed to serve waiters in any order instead
     /// of using a queue.
     #[cfg_attr(not(feature = "kubernetes"), allow(dead_code))]
@@ -153,6 +157,7 @@ impl<'a> Lock<'a> {
             result_tail: None,
             replaces_result: false,
             is_of_holder: false,
+            starts_attempt: false,
             allows_any_order: false,
             was_ours: false,
             is_standby: false,

@@ -113,6 +113,7 @@ use std::time::Duration;
 pub use self::answers::{Acquired, Grant, Refusal, Released, Renewed, WaitEvent};
 pub(crate) use self::error::Cause;
 pub use self::error::StoreError;
+pub(crate) use self::finding::is_loopback;
 pub use self::finding::{Finding, Severity};
 pub(crate) use self::holder_kind::HolderKind;
 pub use self::lock::{Lock, LockMode, Save};

@@ -146,7 +146,7 @@ impl MarkedAttempt {
             ),
         };
         let write = self.mark.running(horizon.length);
-        let swap = self.slot.swap(old.text(), &write, Purpose::Start).await;
+        let swap = self.slot.swap(old.text(), &write, Purpose::Attempt).await;
 
         match &swap {
             Ok(Swap::Done) => self.state().mark_confirmed(write.text, horizon),

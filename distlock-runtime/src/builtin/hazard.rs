@@ -1,0 +1,59 @@
+//! Server settings that provably lose the marks of at-most-once calls.
+//!
+//! A store derives its hazards from what the server reports, so a setting that the server hides is
+//! never a hazard. The same list refuses a call and produces the findings of `doctor`.
+
+use super::ServerCheck;
+pub(crate) use crate::store::is_loopback;
+use crate::store::{Finding, Severity, StoreError};
+
+/// A setting with which a server can forget that an attempt has started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Hazard {
+    pub(crate) check: ServerCheck,
+    /// The setting, and what it can lose.
+    found: String,
+    /// How to make the server safe.
+    fix: String,
+}
+
+impl Hazard {
+    pub(crate) fn new(
+        check: ServerCheck,
+        found: impl Into<String>,
+        fix: impl Into<String>,
+    ) -> Hazard {
+        Hazard {
+            check,
+            found: found.into(),
+            fix: fix.into(),
+        }
+    }
+
+    /// Fails with the first hazard that the application hasn't accepted with `skip_check`.
+    pub(crate) fn refusal(hazards: &[Hazard], skipped: &[ServerCheck]) -> Result<(), StoreError> {
+        let Some(hazard) = hazards.iter().find(|it| !skipped.contains(&it.check)) else {
+            return Ok(());
+        };
+
+        let Hazard { check, found, fix } = hazard;
+        let name = format!("{check:?}").to_lowercase();
+        Err(StoreError::permanent(format!(
+            "the work wasn't started, because the store could forget it and let it run twice: \
+             {found}; {fix}. To accept that risk instead, add `skip_check={name}` to the URL's \
+             parameters, or call `skip_check(ServerCheck::{check:?})` on the builder"
+        )))
+    }
+
+    /// Returns what `doctor` reports for this hazard.
+    pub(crate) fn finding(&self, severity: Severity) -> Finding {
+        let check = match self.check {
+            ServerCheck::Version => "version",
+            ServerCheck::Eviction => "eviction",
+            ServerCheck::Persistence => "persistence",
+            ServerCheck::Scripts => "settings",
+            ServerCheck::Role | ServerCheck::Replication => "replicas",
+        };
+        Finding::problem(severity, check, &*self.found, &*self.fix)
+    }
+}
