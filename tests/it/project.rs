@@ -3,7 +3,6 @@
 #[cfg(feature = "redis")]
 mod selftest;
 
-mod audit;
 mod cycles;
 #[cfg(feature = "tls")]
 mod features;

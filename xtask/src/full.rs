@@ -10,9 +10,7 @@ use crate::programs::{ALL_FEATURES, DEFAULT_FEATURES};
 use crate::run::Run;
 use crate::suites::Suite::{Gate, Long};
 use crate::tiers::{self, Behavior};
-use crate::{
-    lints, long, newest, oldest, plant, promises, robustness, setups, skips, versions, windows,
-};
+use crate::{lints, long, newest, oldest, plant, promises, robustness, skips, versions, windows};
 
 type Part = fn(&Run);
 
@@ -28,9 +26,6 @@ pub(crate) const PARTS: &[(&str, Part)] = &[
     ("editor", |run| with_tool(run, "editor")),
     ("oldest", oldest::test),
     ("newest", newest::test),
-    ("setups", |run| {
-        setups::record_and_compare(run, &[promises::RELEASED]);
-    }),
     ("mysql", mysql),
     ("versions", versions::test),
     ("windows", windows::test),

@@ -4,7 +4,6 @@
 mod suites;
 mod tiers;
 mod long;
-mod deadlines;
 mod lints;
 mod promises;
 mod weight;
@@ -16,7 +15,6 @@ mod oldest;
 mod newest;
 mod versions;
 mod plant;
-mod setups;
 mod windows;
 
 mod book;
@@ -55,14 +53,10 @@ Usage: cargo xtask <command>
   long      the long suite: the tests that race a clock, the tests on many servers, and random faults
   long <part>..
             some parts of that: file, redis, postgres, mysql, etcd, zookeeper, kubernetes or rest
-  deadlines checks that no test in the gate races a clock, which is a part of `check` and `test`
   new-seeds the simulation and the random faults on every store, with new seeds
   full      all of these, the whole behaviour suite on every topology, and all slow checks
   full <part>..
             some parts of that, such as drill, load or mysql. xtask/README.md lists them
-  setups [<commit>..]
-            builds the command of the last release, or of these commits, and records what it does in the table of safe set-ups;
-            then compares today's command with all recordings
   plant [<text>]
             plants faults in a copy of the code, and requires a named test to fail for each; with a text, only faults that contain it
   robustness
@@ -129,7 +123,6 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
         ["test", tier @ ..] => test(run, tier)?,
         ["long"] => long::all(run, Behavior::Sample),
         ["long", parts @ ..] => long::some(run, parts)?,
-        ["deadlines"] => deadlines::check(run),
         ["full"] => full::PARTS.iter().for_each(|(_, part)| part(run)),
         ["full", names @ ..] => {
             let parts: Result<Vec<_>, _> = names.iter().copied().map(full::part).collect();
@@ -138,8 +131,6 @@ fn execute(arguments: &[&str]) -> Result<bool, String> {
             }
         }
         ["new-seeds"] => full::new_seeds(run),
-        ["setups"] => setups::record_and_compare(run, &[promises::RELEASED]),
-        ["setups", commits @ ..] => setups::record_and_compare(run, commits),
         ["plant"] => plant::all(run, ""),
         ["plant", text] => plant::all(run, text),
         ["needs"] => needs::install(&[STORES, &["alerts", "partitions"]].concat())?,

@@ -51,15 +51,12 @@ pub(crate) fn of(source: &str, test: &str, is_ignored: bool) -> Suite {
 
     let is_in_long_module = LONG_MODULES.iter().any(|module| test.starts_with(module));
     let is_costly = is_in_long_module && !plant::tests().any(|named| named == test);
-    if is_ignored || is_costly || is_of_long_program(source) {
+    let is_in_long_program = LONG_PROGRAMS.iter().any(|path| source.starts_with(path));
+    if is_ignored || is_costly || is_in_long_program {
         Suite::Long
     } else {
         Suite::Gate
     }
-}
-
-pub(crate) fn is_of_long_program(file: &str) -> bool {
-    LONG_PROGRAMS.iter().any(|path| file.starts_with(path))
 }
 
 #[test]

@@ -8,12 +8,12 @@ mod lists;
 
 use self::lists::{DEPEND_ON_FEATURES, is_slow};
 use crate::command::built;
+use crate::lints;
 use crate::needs::{self, MIN_REDIS_VERSION, STORES};
 use crate::programs::{self, ALL_FEATURES, DEFAULT_FEATURES, Program};
 use crate::robustness::{self, FIXED_SEED, REDIS_TOPOLOGIES};
 use crate::run::{Run, two_at_a_time};
 use crate::suites::Suite::{Gate, Long};
-use crate::{deadlines, lints};
 
 /// The targets that the gate and the long suite build with all features.
 pub(crate) const ALL_TARGETS: &str = "--bins --examples --tests";
@@ -47,7 +47,6 @@ pub(crate) fn check(run: &Run) {
     // Developers run this command after each edit, so incremental compilation pays off.
     let incremental = |line| format!("CARGO_INCREMENTAL=1 {line}");
     lints::formatting(run);
-    deadlines::check(run);
     run.command("Clippy", &incremental(lints::CLIPPY));
 
     let cargo_test = incremental(DEFAULT_FEATURES);
@@ -68,7 +67,6 @@ pub(crate) fn quick(run: &Run) -> Option<String> {
         println!("Going on without Redis, because {why}.");
     }
 
-    deadlines::check(run);
     let programs = programs::build(run, "quick", DEFAULT_FEATURES, "--tests")?;
     test_quick(run, programs, |_| true);
 

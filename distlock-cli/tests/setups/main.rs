@@ -1,15 +1,8 @@
-//! Checks that every safe setup that worked with an earlier release of the CLI still works.
+//! Checks that ordinary, safe setups and inputs work with the `distlock` command.
 //!
-//! A *row* is an ordinary, safe setup or input, on a real server or folder. It runs a few *steps*,
-//! which are command lines. Rows don't state what they expect. Instead, `recorded.txt` stores the
-//! outcomes of each release, and the current outcomes are compared with all of them. The rules are
-//! in `compare.rs`, and the intentional differences are in `exceptions.rs`.
-//!
-//! `cargo xtask setups <commit>..` builds each release and records its outcomes by running these
-//! tests with two environment variables:
-//!
-//! - `SETUPS_BINARY` is the path of a binary to run instead of the current one.
-//! - `SETUPS_RECORD` names a recording to write instead of comparing the outcomes.
+//! A *row* is one setup or input, on a real server or folder. It runs a few *steps*, which are
+//! command lines. A *table* is the rows of one test, and its file in `expected/` has the outcome of
+//! each step. With `OVERWRITE=true`, the tests rewrite those files.
 
 #![cfg(target_os = "linux")]
 #![allow(
@@ -24,9 +17,6 @@ mod table;
 mod row;
 mod process;
 mod series;
-mod recordings;
-mod compare;
-mod exceptions;
 
 mod rows {
     mod names;

@@ -8,15 +8,10 @@ use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::recordings::Verdict;
-
 /// The shell commands that replace the `JOB` and `HOLD` placeholders. Both print `RAN` on startup.
 pub(crate) const JOB: &str = "sh -c 'echo RAN; exit ${1:-0}' job";
 pub(crate) const HOLD: &str = "sh -c 'echo RAN; exec cat'";
 const RAN: &str = "RAN\n";
-
-/// The exit codes that indicate a failure: invalid arguments, a lost lock and a store error.
-const FAILURES: [i32; 3] = [2, 76, 125];
 
 pub(crate) struct Running {
     /// The command line, before its placeholders are expanded.
@@ -86,9 +81,5 @@ impl Ended {
     pub(crate) fn exit(&self) -> String {
         let exit = self.code.map(|code| format!("exit {code}"));
         exit.unwrap_or_else(|| "no exit code".to_owned())
-    }
-
-    pub(crate) fn verdict(&self) -> Verdict {
-        Verdict::of(self.code.is_some_and(|code| !FAILURES.contains(&code)))
     }
 }

@@ -12,8 +12,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use crate::process::{Ended, HOLD, JOB, Running};
-use crate::recordings::{Step, Verdict};
-use crate::table::Table;
+use crate::table::{Step, Table};
 
 /// Limits how many commands run concurrently. All rows run in parallel, and without a limit their
 /// commands would starve the servers and the lock holders of CPU time.
@@ -61,23 +60,21 @@ impl<'a> Row<'a> {
         let first = self.output(line).await;
         let second = self.output(line).await;
         let runs = first.runs() + second.runs();
-        let verdict = match runs {
-            0 | 1 => first.verdict().max(second.verdict()),
-            _ => Verdict::Repeats,
-        };
+        assert!(runs <= 1, "{}: `{line}` has repeated its work", self.name);
+
         let outcome = format!("{}, {}, runs {runs}", first.exit(), second.exit());
-        self.push(&format!("twice: {line}"), verdict, outcome, &second.stderr);
+        self.push(&format!("twice: {line}"), outcome, &second.stderr);
     }
 
     /// Runs a command that must not write to stderr, because cron would email that output.
     pub(crate) async fn run_silently(&self, line: &str) {
         let ended = self.output(line).await;
-        let (verdict, stderr) = match &*ended.stderr {
-            "" => (ended.verdict(), "silent"),
-            _ => (Verdict::Fails, "not silent"),
+        let stderr = match &*ended.stderr {
+            "" => "silent",
+            _ => "not silent",
         };
         let outcome = format!("{}, runs {}, {stderr}", ended.exit(), ended.runs());
-        self.push(line, verdict, outcome, &ended.stderr);
+        self.push(line, outcome, &ended.stderr);
     }
 
     /// Runs a command, and records whether its output contains `text`.
@@ -86,14 +83,13 @@ impl<'a> Row<'a> {
         let has_text = ended.stdout.contains(text);
         let verb = if has_text { "shows" } else { "lacks" };
         let outcome = format!("{}, {verb} {text}", ended.exit());
-        self.push(line, ended.verdict(), outcome, &ended.stderr);
+        self.push(line, outcome, &ended.stderr);
     }
 
     /// Runs `doctor`, which exits with 1 if it rejects the setup.
     pub(crate) async fn doctor(&self) {
         let ended = self.output("doctor").await;
-        let verdict = Verdict::of(ended.code == Some(0));
-        self.push("doctor", verdict, ended.exit(), &ended.stdout);
+        self.push("doctor", ended.exit(), &ended.stdout);
     }
 
     /// Starts a `schedule` command, waits for the job to run, and then stops the command with
@@ -102,12 +98,12 @@ impl<'a> Row<'a> {
         let running = self.start(line).await;
         running.terminate();
         let ended = running.end().await;
-        let (verdict, runs) = match ended.runs() {
-            0 => (Verdict::Fails, "never runs"),
-            _ => (ended.verdict(), "runs"),
+        let runs = match ended.runs() {
+            0 => "never runs",
+            _ => "runs",
         };
         let outcome = format!("{}, {runs}", ended.exit());
-        self.push(line, verdict, outcome, &ended.stderr);
+        self.push(line, outcome, &ended.stderr);
     }
 
     /// Starts a command, and waits until the wrapped program is running or the command has exited.
@@ -124,10 +120,9 @@ impl<'a> Row<'a> {
         self.push_run(&line, &ended);
     }
 
-    /// Records data that the test read directly from the store, such as a list of key names, so
-    /// that it can be compared across releases.
+    /// Records data that the test read directly from the store, such as a list of key names.
     pub(crate) fn observe(&self, name: &str, fact: &[String]) {
-        self.push(name, Verdict::Works, format!("{fact:?}"), "");
+        self.push(name, format!("{fact:?}"), "");
     }
 
     /// Starts a command without waiting for it.
@@ -135,11 +130,10 @@ impl<'a> Row<'a> {
         let expanded = line.replace("JOB", JOB).replace("HOLD", HOLD);
         let words = shlex::split(&expanded).unwrap().into_iter();
         let mut words = words.map(|word| word.replace("$URL", &self.url)).peekable();
-        let binary = std::env::var("SETUPS_BINARY");
         let mut command = Command::new("env");
         command
             .args(&self.wrapper)
-            .arg(binary.as_deref().unwrap_or(env!("CARGO_BIN_EXE_distlock")))
+            .arg(env!("CARGO_BIN_EXE_distlock"))
             .env_clear()
             .env("PATH", std::env::var_os("PATH").unwrap())
             .env("DISTLOCK_URL", &self.url)
@@ -163,14 +157,13 @@ impl<'a> Row<'a> {
         } else {
             ended.exit()
         };
-        self.push(line, ended.verdict(), outcome, &ended.stderr);
+        self.push(line, outcome, &ended.stderr);
     }
 
-    fn push(&self, name: &str, verdict: Verdict, outcome: String, message: &str) {
+    fn push(&self, name: &str, outcome: String, message: &str) {
         self.table.push(Step {
             row: self.name.clone(),
             name: name.to_owned(),
-            verdict,
             outcome,
             message: message.split_whitespace().collect::<Vec<_>>().join(" "),
         });

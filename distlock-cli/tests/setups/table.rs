@@ -1,19 +1,31 @@
-//! Collects the outcomes of all the setups (*rows*) in one test. The outcomes are then either
-//! compared with those of earlier releases, or saved as a new recording.
+//! Collects the outcomes of all the setups (*rows*) in one test, and compares them with the table's
+//! file in `expected/`. That file has one line for each step:
+//!
+//! ```text
+//! a TCP relay | run held JOB | exit 75, runs 0
+//! ```
 
 use std::cell::RefCell;
-use std::io::Write;
+use std::fmt::Write;
+use std::{env, fs};
 
-use crate::compare::{differences, report};
-use crate::exceptions::{EXCEPTIONS, apply};
-use crate::recordings::{self, Step, Verdict};
 use crate::row::Row;
+
+const EXPECTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/setups/expected");
 
 /// A group of setups that are tested together. They are all skipped if the machine is missing a
 /// dependency.
 pub(crate) struct Table {
     name: &'static str,
     steps: RefCell<Vec<Step>>,
+}
+
+pub(crate) struct Step {
+    pub(crate) row: String,
+    pub(crate) name: String,
+    pub(crate) outcome: String,
+    /// The command's diagnostic output. It is shown in reports, but isn't compared.
+    pub(crate) message: String,
 }
 
 impl Table {
@@ -26,7 +38,7 @@ impl Table {
 
     /// Adds a setup whose commands use `url` as their `DISTLOCK_URL`.
     pub(crate) fn row(&self, name: &str, url: impl Into<String>) -> Row<'_> {
-        Row::new(self, format!("{}: {name}", self.name), url.into())
+        Row::new(self, name.to_owned(), url.into())
     }
 
     /// Records the outcome of a command line. If the same line runs more than once in a setup, the
@@ -35,55 +47,77 @@ impl Table {
         let mut steps = self.steps.borrow_mut();
         let line = step.name.clone();
         let mut count = 1;
-        while steps.iter().any(|other| other.is_same(&step)) {
+        while steps
+            .iter()
+            .any(|it| it.row == step.row && it.name == step.name)
+        {
             count += 1;
             step.name = format!("{line} #{count}");
         }
         steps.push(step);
     }
 
-    /// Finishes the test. Fails if the CLI behaved differently from an earlier release, unless the
-    /// difference is listed in `exceptions.rs`.
+    /// Finishes the test. Fails unless exactly the expected steps ran, with the expected outcomes.
     pub(crate) fn finish(&self) {
         let mut steps = self.steps.take();
         steps.sort_by(|one, other| one.row.cmp(&other.row));
-        match std::env::var("SETUPS_RECORD") {
-            Ok(release) => self.record(&release, steps),
-            Err(_) => self.compare(&steps),
-        }
-    }
 
-    fn record(&self, release: &str, steps: Vec<Step>) {
-        // Print the error messages, so that the test's author can tell whether the release really
-        // rejected a setup or the test itself has a mistake.
-        for step in steps.iter().filter(|step| step.verdict != Verdict::Works) {
-            let _ = writeln!(std::io::stderr(), "{step}\n    {}", step.message);
-        }
-        recordings::replace(release, self.name, steps);
-    }
+        let file = format!("{EXPECTED}/{}.txt", self.name.replace(' ', "_"));
+        let report = differences(&fs::read_to_string(&file).unwrap_or_default(), &steps);
 
-    fn compare(&self, today: &[Step]) {
-        let mut found = Vec::new();
-        for release in recordings::releases() {
-            let mut recorded = recordings::read(&release);
-            recorded.retain(|step| step.table() == self.name);
-            found.extend(differences(&release, &recorded, today));
+        if env::var("OVERWRITE").is_ok_and(|value| value == "true") {
+            let lines: Vec<_> = steps.iter().map(Step::line).collect();
+            fs::write(&file, lines.join("\n") + "\n").unwrap();
+            print!("{report}");
+            return;
         }
-        let exceptions = EXCEPTIONS.iter();
-        let exceptions = exceptions.filter(|it| recordings::table_of(it.row) == self.name);
-        let stale = apply(exceptions, &mut found);
         assert!(
-            found.is_empty() && stale.is_empty(),
-            "today's command differs from a release:\n\n{}{}\n\
-             Make it work again. If the set-up was unsafe, give the reason in exceptions.rs.\n\
-             After a change to the rows, run `cargo xtask setups {}`.",
-            report(&found, "today"),
-            stale.concat(),
-            recordings::releases().join(" ")
+            report.is_empty(),
+            "the outcomes differ from {file}:\n\n{report}\n\
+             If the change is intended, accept it with OVERWRITE=true."
         );
-        // Use `--nocapture` to see the current outcomes.
-        for step in today {
-            println!("{step}");
+    }
+}
+
+impl Step {
+    fn line(&self) -> String {
+        format!("{} | {} | {}", self.row, self.name, self.outcome)
+    }
+}
+
+/// Lists the expected lines that no step produced, and then the steps that weren't expected.
+fn differences(expected: &str, steps: &[Step]) -> String {
+    let actual: Vec<_> = steps.iter().map(Step::line).collect();
+    let mut report = String::new();
+
+    for line in expected.lines() {
+        if !actual.iter().any(|it| it == line) {
+            writeln!(report, "- {line}").unwrap();
         }
     }
+
+    for (step, line) in steps.iter().zip(&actual) {
+        if !expected.lines().any(|it| it == line) {
+            writeln!(report, "+ {line}\n    {:.300}", step.message).unwrap();
+        }
+    }
+    report
+}
+
+#[test]
+fn changed_missing_and_added_steps_are_reported() {
+    let step = |name: &str, outcome: &str| Step {
+        row: "row".to_owned(),
+        name: name.to_owned(),
+        outcome: outcome.to_owned(),
+        message: "why".to_owned(),
+    };
+    let expected = "row | same | 0\nrow | changed | 0\nrow | missing | 0\n";
+    let steps = [step("same", "0"), step("changed", "2"), step("added", "0")];
+
+    assert_eq!(
+        differences(expected, &steps),
+        "- row | changed | 0\n- row | missing | 0\n\
+         + row | changed | 2\n    why\n+ row | added | 0\n    why\n"
+    );
 }

@@ -21,8 +21,7 @@ const URLS: &[&str] = &[
 ];
 
 /// The `etcdctl` commands that create the users. The `narrow` role can only write one lock key and
-/// its saved result. The `app` role has the permissions that earlier releases (33a606b, 2e3d392)
-/// documented. If the documented permissions change, keep this role and add a new one.
+/// its saved result. The `app` role has the permissions that the manual recommends.
 const LOGINS: &[&str] = &[
     "user add root:root",
     "user add app:secret",
@@ -44,7 +43,7 @@ const LOGINS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn etcd_setups_that_worked_in_earlier_releases_still_work() {
+async fn etcd_setups_work() {
     let table = Table::new("etcd");
     let server = Options::single("").start().await;
     tokio::join!(

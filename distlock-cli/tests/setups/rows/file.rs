@@ -36,7 +36,7 @@ const GROUP: u32 = 7_000;
 const MEMBER: &str = "setpriv --groups=7000 --bounding-set=-all --inh-caps=-all";
 
 #[tokio::test]
-async fn file_store_paths_that_worked_in_earlier_releases_still_work() {
+async fn file_store_paths_work() {
     let table = Table::new("file");
     tokio::join!(
         new_folder(&table),
@@ -47,7 +47,7 @@ async fn file_store_paths_that_worked_in_earlier_releases_still_work() {
 }
 
 #[tokio::test]
-async fn full_and_read_only_file_systems_behave_as_in_earlier_releases() {
+async fn full_and_read_only_file_systems_have_the_expected_outcomes() {
     if !has_namespaces().await {
         return;
     }
@@ -61,7 +61,7 @@ async fn full_and_read_only_file_systems_behave_as_in_earlier_releases() {
 }
 
 #[tokio::test]
-async fn folders_shared_with_a_group_behave_as_in_earlier_releases() {
+async fn folders_shared_with_a_group_have_the_expected_outcomes() {
     if !rustix::process::geteuid().is_root() {
         return skip("it needs the superuser");
     }

@@ -92,7 +92,7 @@ const FLAGS: &[(&str, &[&str])] = &[
 ];
 
 #[tokio::test]
-async fn flags_and_environment_variables_behave_as_in_earlier_releases() {
+async fn flags_and_environment_variables_have_the_expected_outcomes() {
     let table = Table::new("flags");
     tokio::join!(
         join_all(FLAGS.iter().map(|(name, it)| lines(&table, name, it))),

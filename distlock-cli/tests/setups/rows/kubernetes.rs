@@ -9,12 +9,11 @@ use serde_json::json;
 
 use crate::table::Table;
 
-/// The RBAC verbs that earlier releases (33a606b, 2e3d392) documented as required. If the
-/// documented verbs change, keep this list and add a setup for the new one.
+/// The RBAC verbs that the manual requires.
 const VERBS: [&str; 6] = ["get", "list", "watch", "create", "patch", "delete"];
 
 #[tokio::test]
-async fn kubernetes_setups_that_worked_in_earlier_releases_still_work() {
+async fn kubernetes_setups_work() {
     if kubernetes::is_missing() {
         return skip("the API server of Kubernetes is missing");
     }

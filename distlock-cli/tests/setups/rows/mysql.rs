@@ -9,8 +9,7 @@ use harness::server::free_port;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges that earlier releases (33a606b, 2e3d392) documented as required. If the
-/// documented privileges change, keep this list and add a setup for the new one.
+/// The privileges that the manual requires.
 const GRANTS: &str = "SELECT, INSERT, UPDATE, DELETE";
 
 /// The URL formats to test. `{}` stands for the server's address.
@@ -26,7 +25,7 @@ const URLS: &[&str] = &[
 
 #[tokio::test]
 #[ignore = "races a clock"]
-async fn mysql_setups_that_worked_in_earlier_releases_still_work() {
+async fn mysql_setups_work() {
     let table = Table::new("mysql");
     let (server, replica) = tokio::join!(Mysql::start(""), Mysql::start(""));
     for server in [&server, &replica] {

@@ -37,7 +37,7 @@ const KEYS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn key_and_prefix_encoding_is_compatible_with_earlier_releases() {
+async fn prefixes_and_keys_are_stored_under_the_expected_names() {
     let table = Table::new("names");
     tokio::join!(
         join_all(PREFIXES.iter().map(|it| prefix(&table, it))),
@@ -46,8 +46,8 @@ async fn key_and_prefix_encoding_is_compatible_with_earlier_releases() {
     table.finish();
 }
 
-/// Checks that a prefix produces the same Redis keys as in earlier releases, whether it is set in
-/// an environment variable, a flag or the URL.
+/// Checks that a prefix produces the expected Redis keys, whether it is set in an
+/// environment variable, a flag or the URL.
 async fn prefix(table: &Table, [prefix, encoded]: &[&str; 2]) {
     let pay = "run paid --idempotent 1h JOB";
     let server = durable().start().await;

@@ -8,8 +8,7 @@ use harness::proxy::Proxy;
 use crate::row::Row;
 use crate::table::Table;
 
-/// The privileges that earlier releases (33a606b, 2e3d392) documented as required. If the
-/// documented privileges change, keep these grants and add a setup for the new ones.
+/// The privileges that the manual requires.
 const GRANTS: &str = "REVOKE ALL ON SCHEMA public FROM PUBLIC;
     GRANT USAGE ON SCHEMA public TO app;
     GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO app";
@@ -77,7 +76,7 @@ const URLS: &[&str] = &[
 
 #[tokio::test]
 #[ignore = "races a clock"]
-async fn postgres_setups_that_worked_in_earlier_releases_still_work() {
+async fn postgres_setups_work() {
     let table = Table::new("postgres");
     // Turn `fsync` on, because `doctor` would otherwise reject every setup.
     let server = Postgres::options().setting("fsync", "on").start().await;

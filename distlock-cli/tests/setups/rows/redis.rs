@@ -12,8 +12,7 @@ use redis::cmd;
 
 use crate::table::Table;
 
-/// The ACL rules that earlier releases (33a606b, 2e3d392) documented. If the documented rules
-/// change, keep these and add a setup for the new ones.
+/// The ACL rules that the manual recommends.
 pub(super) const ACL: &str = "locks on >password resetkeys ~lock:* &lock:* -@all +set +get +getrange +del \
     +pexpire +pttl +eval +evalsha +time +zadd +zrem +zscore +zrange +zrangebyscore +zcard +exists \
     +publish +subscribe +wait +scan";
@@ -57,7 +56,7 @@ pub(super) fn durable() -> Options {
 
 #[tokio::test]
 #[ignore = "races a clock"]
-async fn single_server_redis_setups_that_worked_in_earlier_releases_still_work() {
+async fn single_server_redis_setups_work() {
     let table = Table::new("redis");
     let refusing = "a sharding proxy that refuses a script without a key";
     let closing = "a sharding proxy that disconnects at a script without a key";

@@ -10,7 +10,7 @@ use super::redis::{ACL, durable};
 use crate::table::Table;
 
 #[tokio::test]
-async fn sentinel_cluster_and_redlock_setups_that_worked_in_earlier_releases_still_work() {
+async fn sentinel_cluster_and_redlock_setups_work() {
     let table = Table::new("redis topologies");
     tokio::join!(sentinel(&table), cluster(&table), redlock(&table));
     table.finish();

@@ -21,7 +21,7 @@ const URLS: &[&str] = &[
 ];
 
 #[tokio::test]
-async fn zookeeper_setups_that_worked_in_earlier_releases_still_work() {
+async fn zookeeper_setups_work() {
     let table = Table::new("zookeeper");
     let server = Options::single("").start().await;
     let crw = Permission::CREATE | Permission::READ | Permission::WRITE;
@@ -48,8 +48,8 @@ async fn root(table: &Table, server: &ZooKeeper, letters: &str, rights: Permissi
     row.use_everything().await;
 }
 
-/// Tests a root znode with an unreadable parent. Earlier releases (33a606b, 2e3d392) didn't
-/// document any required permissions on the parent, so users may rely on this setup.
+/// Tests a root znode with an unreadable parent. The manual doesn't require any permissions on
+/// the parent, so users may rely on this setup.
 async fn closed_parent(table: &Table, server: &ZooKeeper) {
     create(server, "/closed", Permission::CREATE).await;
     create(server, "/closed/locks", Permission::ALL).await;
