@@ -121,11 +121,11 @@ impl Store for Map {
 
     fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
         let mut status = LockStatus::new(lock.key);
-        status.holders.extend(
-            rows()
-                .get(&self.name(&lock))
-                .map(|row| Holder::new(&row.owner, lock.mode)),
-        );
+        if let Some(row) = rows().get(&self.name(&lock)) {
+            let mut holder = Holder::new(&row.owner, lock.mode);
+            holder.token = Some(row.token.clone());
+            status.holders.push(holder);
+        }
         Box::pin(async { Ok(status) })
     }
 }

@@ -251,18 +251,6 @@ pub use distlock_macros::key as __key;
 #[doc(hidden)]
 pub use distlock_runtime::private as __private;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use distlock_runtime::backend;
-
-#[doc(hidden)]
-#[deprecated(note = "this documentation has moved to docs/stores/redis.md")]
-pub mod topologies {}
-
-#[doc(hidden)]
-#[deprecated(note = "this documentation has moved to docs/reference/monitoring.md")]
-pub mod observability {}
-
 /// Compiles the examples in the Markdown files as doc tests, and runs those that don't need a
 /// server. The recipes are run by `tests/recipes`.
 #[cfg(doctest)]

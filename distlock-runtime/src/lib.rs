@@ -43,7 +43,6 @@ mod operator;
 pub mod private;
 
 // These modules may import any layer, but no layer imports them.
-mod compat;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 #[cfg(feature = "test-util")]
@@ -55,9 +54,6 @@ pub use builtin::{Credentials, KeyLayout, MemoryStore, ServerCheck, StoreConfig,
 #[cfg(feature = "idempotent")]
 pub use call::track_replay;
 pub use call::{BlockingGuard, LockGuard};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::backend;
 pub use events::{LockEvent, LockEventKind};
 #[cfg(feature = "idempotent")]
 pub use jobs::{

@@ -196,7 +196,7 @@ impl fmt::Debug for Spy {
 #[deny(clippy::missing_trait_methods)]
 impl Store for Spy {
     harness::forward_store!(inner: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, has_polling_standbys, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
-    harness::forward_store!(inner: status, list, list_results, list_marks, diagnose, run_in_background);
+    harness::forward_store!(inner: status, list, list_results, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         self.note(locks, Caller::Other);
@@ -309,11 +309,6 @@ impl Store for Spy {
         Box::pin(async move { self.send("forget", self.inner.forget(lock)).await? })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        Box::pin(async move { self.send("revoke", self.inner.revoke(lock)).await? })
-    }
-
-    /// Shares its name with `revoke`, so that a fault applies to either kind of revocation.
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         Box::pin(async move { self.send("revoke", self.inner.revoke_token(lock)).await? })
     }

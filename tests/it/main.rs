@@ -26,7 +26,6 @@ mod observing;
 mod test_util;
 mod stores;
 
-mod compat;
 // Don't rename this module, because the saved results in the fixtures contain its path.
 #[cfg(feature = "redis")]
 mod format1;

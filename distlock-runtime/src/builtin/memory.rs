@@ -351,12 +351,8 @@ impl Store for MemoryStore {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(async move { Ok(self.step_one(lock.key, |record, now| record.revoke(None, now))) })
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        let revoke = move |record: &mut Record, now| record.revoke(Some(lock.token), now);
+        let revoke = move |record: &mut Record, now| record.revoke(lock.token, now);
         boxed(async move { Ok(self.step_one(lock.key, revoke)) })
     }
 

@@ -36,9 +36,6 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{sleep, timeout};
 
 use crate::base::sync::Mutex;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::conformance::check_backend;
 use crate::events::panic_text;
 use crate::store::{
     Acquired, Grant, Lock, LockMode, Refusal, Released, Renewed, Store, StoreError,

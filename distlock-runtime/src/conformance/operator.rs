@@ -50,26 +50,26 @@ async fn status_names_the_holder(store: Tested) {
         timeout: MAX_WAIT,
         ..store.lock("anna")
     };
-    let owners = async || {
+    let holders = async || {
         let status = implemented("status", store.status(Lock { token: "", ..held }).await)?;
-        Some(
-            status
-                .holders
-                .into_iter()
-                .map(|holder| holder.owner)
-                .collect::<Vec<_>>(),
-        )
+        Some(status.holders)
     };
 
     store.granted(held).await;
-    assert!(
-        owners().await.is_none_or(|owners| owners == ["anna"]),
-        "expected `status` to list exactly one holder, the caller that acquired the lock"
-    );
+    if let Some(holders) = holders().await {
+        assert!(
+            matches!(&holders[..], [holder] if holder.owner == "anna"),
+            "expected `status` to list exactly one holder, the caller that acquired the lock"
+        );
+        assert!(
+            holders[0].has_token(held.token),
+            "expected `status` to include the holder's token, which distlock needs to revoke a lock"
+        );
+    }
 
     store.released(held).await;
     assert!(
-        owners().await.is_none_or(|owners| owners.is_empty()),
+        holders().await.is_none_or(|holders| holders.is_empty()),
         "`status` still lists a holder after the lock was released"
     );
 }
@@ -108,11 +108,11 @@ async fn a_revoked_lock_stays_held(store: Tested) {
     };
     store.granted(held).await;
 
-    if let Some(holders) = implemented("revoke", store.revoke(Lock { token: "", ..held }).await) {
+    if let Some(holders) = implemented("revoke_token", store.revoke_token(held).await) {
         assert_eq!(
             holders.len(),
             1,
-            "expected `revoke` to return exactly one holder"
+            "expected `revoke_token` to return exactly one holder"
         );
         store.held().await;
         let answers = store.renew_answers(&[held]).await;

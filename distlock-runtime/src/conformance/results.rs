@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use super::{Rule, Tested, in_time, rules};
-use crate::store::{Acquired, Cause, Lock, Save, StoreError};
+use crate::store::{Acquired, Lock, Save, StoreError};
 
 const ONE: Save<'static> = Save {
     result: r#"{"result":"one"}"#,
@@ -384,12 +384,8 @@ async fn a_result_is_replaced_only_if_it_is_the_expected_one(store: Tested) {
     );
     store.released(holder).await;
 
-    match replace(&store, one, OTHER.result, ONE.keep).await {
-        // A store that never overwrites a key's first result still passes, but it can't be used
-        // with `at_most_once`.
-        Err(error) if error.is(Cause::NotImplemented) => return forgotten(&store).await,
-        found => assert_eq!(found.expect(RULE).as_deref(), one, "{RULE}"),
-    }
+    let found = swap(one, OTHER.result, ONE.keep).await;
+    assert_eq!(found.as_deref(), one, "{RULE}");
     has_result(&store, Some(OTHER), RULE).await;
 
     assert_eq!(

@@ -10,8 +10,8 @@ use super::check;
 use crate::MemoryStore;
 use crate::events::panic_text;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Renewed, Store, StoreError,
-    Unsupported,
+    Acquired, Answer, Boxed, Grant, Lock, LockStatus, Refusal, Released, Renewed, Store,
+    StoreError, Unsupported,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +33,8 @@ enum Flaw {
     MigratesOnce,
     /// Transfers a lock without comparing its token.
     TransfersAnybody,
+    /// Lists holders without their tokens.
+    OmitsTokens,
 }
 
 /// Each flaw, with a substring of the failure message that should explain it.
@@ -71,6 +73,7 @@ const FLAWS: &[(Flaw, &str)] = &[
         Flaw::TransfersAnybody,
         "expected exactly one concurrent `transfer` to succeed, but 8 did",
     ),
+    (Flaw::OmitsTokens, "to include the holder's token"),
 ];
 
 #[tokio::test]
@@ -185,6 +188,18 @@ impl Store for Flawed {
             );
         };
         Box::pin(async move { self.memory.renew(&self.read(locks), &answer).await })
+    }
+
+    fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
+        Box::pin(async move {
+            let mut status = self.memory.status(self.read(&[lock])[0]).await?;
+            if matches!(self.flaw, Flaw::OmitsTokens) {
+                for holder in &mut status.holders {
+                    holder.token = None;
+                }
+            }
+            Ok(status)
+        })
     }
 
     fn transfer<'a>(

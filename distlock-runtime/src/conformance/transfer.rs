@@ -140,12 +140,11 @@ async fn only_a_held_lock_is_transferred(store: Tested) {
 
     let revoked = store.lock("dan");
     store.granted(revoked).await;
-    let all = Lock {
-        token: "",
+    let holder = Lock {
         timeout: MAX_WAIT,
         ..revoked
     };
-    if implemented("revoke", store.revoke(all).await).is_some() {
+    if implemented("revoke_token", store.revoke_token(holder).await).is_some() {
         let why = "the lock was revoked";
         store.not_transferred(revoked, new, why).await;
     }

@@ -20,10 +20,10 @@ use crate::base::sync::Mutex;
 use crate::base::task;
 use crate::call::{Purpose, Retry, Swap, member};
 use crate::request::{Identity, Request};
-use crate::store::{Cause, Replacement, StoreError, key_is_busy, result_tail};
+use crate::store::{Replacement, StoreError, key_is_busy, result_tail};
 use crate::types::options::Options;
 use crate::types::reserved::RESULT_NAME;
-use crate::{LockError, LockManager, Release};
+use crate::{LockError, LockManager};
 
 /// The maximum pause before a change is repeated after a conflict.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -261,12 +261,8 @@ impl<T: Format> SharedValue<T> {
         let engine = &self.locks.engine;
         let old_tail = replacement.old.and_then(unique_tail);
         let replace = || engine.replace_value(&self.request, replacement, old_tail, purpose);
-        let swap = match self.retry(replace).await {
-            Err(error) if error.is(Cause::NotImplemented) => {
-                return boxed(self.delete_and_save(old, replacement)).await;
-            }
-            swap => swap.map_err(|source| self.failed("save", source))?,
-        };
+        let swap = self.retry(replace).await;
+        let swap = swap.map_err(|source| self.failed("save", source))?;
 
         // If a reply was lost, the retry finds the record that we just wrote. Treat this as a
         // success, because treating it as a conflict would apply the change twice.
@@ -278,34 +274,6 @@ impl<T: Format> SharedValue<T> {
 
         self.keep(Some(new), value);
         Ok(None)
-    }
-
-    /// Like [`replace`](Self::replace), for a custom store that never overwrites a result. This
-    /// replaces the value by deleting it and then saving the new one. The key's lock excludes other
-    /// writers, but a crash between the delete and the save loses the value.
-    async fn delete_and_save(
-        &self,
-        old: &Seen<T>,
-        Replacement { new, keep, .. }: Replacement<'_>,
-    ) -> Result<Option<Arc<Seen<T>>>, LockError> {
-        let lock = || {
-            let request = self.locks.lock(self.key()).release(Release::Confirmed);
-            request.with(Options::own_record)
-        };
-
-        let replace = async {
-            let found = self.read().await?;
-            if found.text != old.text {
-                return Ok(Some(found));
-            }
-
-            self.delete().await?;
-            let save = lock().idempotent(keep).name(RESULT_NAME);
-            save.run(async { parse(self.key(), Some(new)) }).await?;
-            self.read().await.map(|_| None)
-        };
-
-        lock().wait(self.patience).run(boxed(replace)).await
     }
 
     /// Retries a request after transient errors, until `patience` runs out or a shutdown begins. No

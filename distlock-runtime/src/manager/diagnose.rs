@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::ok;
 
-use super::operator::revoke_all;
+use super::operator::revoke_by_tokens;
 use crate::base::clock::{Time, unix_millis};
 use crate::base::erased::sort_by;
 use crate::base::task;
@@ -166,13 +166,7 @@ async fn lock_features(store: &dyn Store, lock: Lock<'_>) -> Vec<Probed> {
         results.push(("read locks and semaphores", probed.map(drop)));
     }
 
-    let inspect = async {
-        store
-            .status(revoked)
-            .await
-            .and(revoke_all(store, revoked).await)
-            .map(drop)
-    };
+    let inspect = async { revoke_by_tokens(store, revoked).await.map(drop) };
     let inspected = probe(store, revoked, inspect).await;
     results.push(("`status` and `revoke`", inspected.map(drop)));
 

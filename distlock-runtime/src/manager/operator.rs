@@ -26,7 +26,7 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 
 use crate::base::erased::{boxed, join_all};
 use crate::store::token::Token;
-use crate::store::{Cause, Holder, Lock, LockStatus, MARK_SUFFIX, Store, StoreError, last_answer};
+use crate::store::{Holder, Lock, LockStatus, MARK_SUFFIX, Store, StoreError, last_answer};
 use crate::types::key::Key;
 use crate::{LockError, LockManager, events};
 
@@ -138,7 +138,7 @@ impl LockManager {
         let (store, lock) = (&self.engine.store, self.lock_for(&key));
         let holders = match token {
             Some(token) => store.revoke_token(Lock { token, ..lock }).await,
-            None => revoke_all(&**store, lock).await,
+            None => boxed(revoke_by_tokens(&**store, lock)).await,
         };
         let holders = holders.map_err(|error| failed("revoke", &key, error))?;
 
@@ -203,20 +203,11 @@ impl LockManager {
 
 /// Revokes all holders of a lock, and returns them along with any holders that can't be revoked.
 ///
-/// A delayed [`Store::revoke`] would stop whoever holds the lock when it arrives, so it is only
-/// used for a custom store that can't revoke by token.
-pub(super) async fn revoke_all(
+/// Each request names one holder's token, so a delayed request can't stop a later holder.
+pub(super) async fn revoke_by_tokens(
     store: &dyn Store,
     lock: Lock<'_>,
 ) -> Result<Vec<Holder>, StoreError> {
-    match boxed(revoke_by_tokens(store, lock)).await {
-        Err(error) if error.is(Cause::NotImplemented) => store.revoke(lock).await,
-        holders => holders,
-    }
-}
-
-/// Reads the holders of a lock, and revokes each one by its token.
-async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holder>, StoreError> {
     for _ in 0..MAX_REVOKE_ROUNDS {
         let mut holders = store.status(lock).await?.holders;
         let mut tokens = Vec::new();
@@ -226,9 +217,6 @@ async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holde
 
         // A holder without a token is another program, which can't be revoked.
         holders.retain(|holder| holder.token.is_none());
-        if !holders.is_empty() && may_omit_tokens(store, lock) {
-            return store.revoke(lock).await;
-        }
         if tokens.is_empty() {
             return revoke_nobody(store, lock).await.map(|()| holders);
         }
@@ -252,14 +240,6 @@ async fn revoke_by_tokens(store: &dyn Store, lock: Lock<'_>) -> Result<Vec<Holde
     Err(StoreError::transient(
         "the lock keeps changing hands faster than its holders can be revoked; try again",
     ))
-}
-
-/// Returns whether the store might list one of distlock's own holders without its token.
-///
-/// Only a custom store does that. Every built-in store that another program can share has shards, so
-/// a store without them is either custom, or never lists a holder without a token.
-fn may_omit_tokens(store: &dyn Store, lock: Lock<'_>) -> bool {
-    store.shard(lock.key).is_none()
 }
 
 /// Sends a revocation that matches no holder, for a lock that has nobody to revoke.

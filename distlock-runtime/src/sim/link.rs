@@ -436,12 +436,6 @@ impl Store for Link {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        let owned = OwnedLock::new(&lock);
-        let request = move |server: &Server| server.step(|store| now(store.revoke(owned.get())));
-        Box::pin(async move { self.ask(lock.timeout, request).await? })
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         let owned = OwnedLock::new(&lock);
         let request =

@@ -127,7 +127,7 @@ impl StoreError {
         StoreError::new(Kind::Foreign, found)
     }
 
-    /// Creates the error for an attempt to renew a [revoked](super::Store::revoke) lock.
+    /// Creates the error for an attempt to renew a [revoked](super::Store::revoke_token) lock.
     pub fn revoked() -> StoreError {
         StoreError::new(Kind::Revoked, "the lock was revoked")
     }

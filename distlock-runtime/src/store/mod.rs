@@ -152,7 +152,7 @@ use crate::base::erased::boxed;
 /// | Shared locks, a FIFO queue and fencing tokens | [`check`](Self::check), [`wait`](Self::wait), [`fencing_token`](Self::fencing_token) |
 /// | Suspended locks | [`transfer`](Self::transfer) |
 /// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result), [`longest_result`](Self::longest_result) |
-/// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`list_marks`](Self::list_marks), [`revoke`](Self::revoke), [`revoke_token`](Self::revoke_token), [`diagnose`](Self::diagnose) |
+/// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`revoke_token`](Self::revoke_token), [`diagnose`](Self::diagnose) |
 /// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
 /// | PostgreSQL transactions | [`schema`](Self::schema) |
 ///
@@ -429,6 +429,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the holders and waiters of a key's lock, and whether the key has a saved result.
     ///
+    /// Each holder must include its [token](Holder::token), unless it is a program that doesn't use
+    /// distlock.
+    ///
     /// distlock also uses this method to work out how old a mark is. Without it, a lock manager
     /// can't tell how much of a function's `settle` period has already passed, so it waits for the
     /// whole period, starting when it first sees the mark.
@@ -460,34 +463,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         pages((), |()| ready(Err(lacks("list_results"))))
     }
 
-    /// Lists the keys under which `at_most_once` calls have saved their marks.
+    /// Marks the holder that has the token of `lock` as revoked, and returns it.
     ///
-    /// The default implementation calls [`list_results`](Self::list_results) with the suffix
-    /// `%distlock.mark`.
-    fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-        self.list_results(prefix, MARK_SUFFIX, timeout)
-    }
-
-    /// Marks the holders of a key as revoked, and returns them.
+    /// Returns an empty list if there is no such holder. To revoke a whole lock, distlock calls this
+    /// method for each [token](Holder::token) that [`status`](Self::status) returns, so a delayed
+    /// request can't revoke a later holder.
     ///
     /// Revoking doesn't release a lock or shorten its lease. Instead, [`renew`](Self::renew)
-    /// reports [`StoreError::revoked`] for these holders from then on. They can still release their
-    /// locks and save their results, because no other caller has acquired the lock in the meantime.
-    ///
-    /// If this request is delayed, it can revoke a later holder. A lock manager therefore calls
-    /// [`revoke_token`](Self::revoke_token) for each [token](Holder::token) that
-    /// [`status`](Self::status) returns, and only uses this method if the store doesn't implement
-    /// both of those.
+    /// reports [`StoreError::revoked`] for this holder from then on. The holder can still release
+    /// its lock and save its result, because no other caller has acquired the lock in the meantime.
     ///
     /// The default implementation returns an error.
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-        boxed(ready(Err(lacks("revoke"))))
-    }
-
-    /// Like [`revoke`](Self::revoke), but only for the holder that has the token of `lock`.
-    ///
-    /// Returns an empty list if there is no such holder. The default implementation returns an
-    /// error.
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
         boxed(ready(Err(lacks("revoke_token"))))
     }

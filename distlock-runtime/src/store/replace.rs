@@ -17,7 +17,7 @@
 use std::slice::from_ref;
 use std::time::Duration;
 
-use super::{Acquired, Answer, Boxed, Cause, Lock, Released, Renewed, Save, Store, StoreError};
+use super::{Acquired, Answer, Boxed, Lock, Released, Renewed, Save, Store, StoreError};
 use crate::base::sync::Mutex;
 
 /// How long to store the tombstone that replaces a deleted result. We can't delete the result with
@@ -125,7 +125,7 @@ pub(crate) async fn replace_under_lock<S: Store + ?Sized>(
     // Read the result back, because a custom store might report success without overwriting an
     // existing result.
     if replacement.old != Some(replacement.new) && store.result(lock).await? == found {
-        return Err(StoreError::permanent(NOT_REPLACED).because(Cause::NotImplemented));
+        return Err(StoreError::permanent(NOT_REPLACED));
     }
 
     Ok(found)

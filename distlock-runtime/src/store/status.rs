@@ -129,9 +129,8 @@ impl Holder {
         self.token.as_deref().is_some_and(is_suspended)
     }
 
-    /// Returns whether this holder has `token`. `None` matches any holder.
-    pub(crate) fn matches(&self, token: Option<&str>) -> bool {
-        token.is_none() || self.token.as_deref() == token
+    pub(crate) fn has_token(&self, token: &str) -> bool {
+        self.token.as_deref() == Some(token)
     }
 }
 

@@ -56,9 +56,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub use self::each_await::crash_at_each_await;
 pub use self::store::TestStore;
 use crate::base::clock;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use crate::compat::test_util::TestBackend;
 use crate::{LockManager, call};
 
 /// Makes distlock use the current Tokio runtime's clock, with the wall-clock time set to `start`.

@@ -437,10 +437,6 @@ impl Store for TestStore {
         self.memory.list_results(prefix, suffix, timeout)
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        self.unless_failing(|| self.memory.revoke(lock))
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
         self.unless_failing(|| self.memory.revoke_token(lock))
     }

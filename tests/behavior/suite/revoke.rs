@@ -17,7 +17,7 @@ tests![
     a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free,
     revoke_fails_if_every_holder_is_gone_before_it_can_be_revoked,
     every_holder_of_a_crowded_lock_is_revoked(Shared),
-    a_custom_store_can_revoke_without_tokens,
+    revoke_fails_on_a_custom_store_that_cannot_revoke_by_token,
     revoked_lock_stays_held_until_its_lease_expires(Clock),
     result_is_saved_even_if_the_lock_was_revoked(Results),
     a_revoked_lock_stays_revoked_when_it_is_handed_to_a_waiter_in_the_same_process(Clock),
@@ -158,7 +158,7 @@ async fn a_lock_that_changes_hands_during_a_revocation_is_not_reported_as_free(c
     drop(next);
 }
 
-/// Defines a wrapper that forwards the required methods, `revoke` and the listed methods. If
+/// Defines a wrapper that forwards the required methods and the listed methods. If
 /// `token` is given, its `status` reports that value as the token of every holder.
 macro_rules! wrapper {
     ($name:ident $(, $method:ident)* $(; token = $token:expr)?) => {
@@ -166,7 +166,7 @@ macro_rules! wrapper {
         struct $name(Arc<dyn Store>);
 
         impl Store for $name {
-            harness::forward_store!(0: acquire, renew, release, revoke $(, $method)*);
+            harness::forward_store!(0: acquire, renew, release $(, $method)*);
 
             $(fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
                 Box::pin(async move {
@@ -210,22 +210,33 @@ async fn every_holder_of_a_crowded_lock_is_revoked(cx: &Context) {
     assert_eq!(revoked.count(), 20, "{holders:?}");
 }
 
-async fn a_custom_store_can_revoke_without_tokens(cx: &Context) {
+async fn revoke_fails_on_a_custom_store_that_cannot_revoke_by_token(cx: &Context) {
     wrapper!(WithoutStatus, revoke_token);
     wrapper!(WithoutRevokeToken, status);
     wrapper!(WithoutTokens, revoke_token; token = None);
 
+    let guard = hold(cx.locks.lock("k")).await;
     let store = || cx.other.store();
-    for revoking in [
-        revoke_through(WithoutStatus(store())).boxed_local(),
-        revoke_through(WithoutRevokeToken(store())).boxed_local(),
-        revoke_through(WithoutTokens(store())).boxed_local(),
+    for (revoking, cause) in [
+        (
+            revoke_through(WithoutStatus(store())).boxed_local(),
+            "`Store::status`",
+        ),
+        (
+            revoke_through(WithoutRevokeToken(store())).boxed_local(),
+            "`Store::revoke_token`",
+        ),
+        (
+            revoke_through(WithoutTokens(store())).boxed_local(),
+            "doesn't use distlock",
+        ),
     ] {
-        let guard = hold(cx.locks.lock("k").wait(LONG)).await;
-        assert_eq!(revoking.await.unwrap().len(), 1);
-        assert!(cx.other.status("k").await.unwrap().holders[0].is_revoked);
-        guard.release().await.unwrap();
+        let error = revoking.await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
     }
+
+    assert!(!cx.other.status("k").await.unwrap().holders[0].is_revoked);
+    guard.release().await.unwrap();
 }
 
 async fn revoked_lock_stays_held_until_its_lease_expires(cx: &Context) {

@@ -57,9 +57,8 @@ const SEAMS: &[(&str, &[&str])] = &[
     ("tokio::spawn", &["task"]),
 ];
 
-/// The deprecated API and the test helpers. They may import any layer, but no layer may import
-/// them.
-const OUTSIDE: &[&str] = &["compat", "conformance", "sim", "test_util"];
+/// The test helpers. They may import any layer, but no layer may import them.
+const OUTSIDE: &[&str] = &["conformance", "sim", "test_util"];
 
 #[test]
 fn each_layer_imports_only_the_layers_below_it() {

@@ -127,7 +127,7 @@ async fn revoke_shortens_an_old_format_lease_after_the_clock_is_set_back() {
         let is_queued = async || table.rows.lock().unwrap()["k"].contains("written");
         tokio::select! { _ = &mut waiter => panic!("granted"), _ = eventually("the waiter", is_queued) => {} }
         drop(waiter);
-        store.revoke(lock("")).await.unwrap();
+        store.revoke_token(lock("t")).await.unwrap();
         assert_eq!(refusal(&store).await, Some(2));
         assert!(table.rows.lock().unwrap()["k"].ends_with(&result));
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::attempt::{MAX_ROUNDS, lost_races};
@@ -65,31 +64,19 @@ impl<S: Service> CoordinatedStore<S> {
         )
     }
 
-    /// Revokes all current holders of a key, or only the one with `token`, and returns them.
-    pub(super) async fn revoke_holders(
-        &self,
-        lock: &Lock<'_>,
-        token: Option<&str>,
-    ) -> Result<Vec<Holder>> {
+    /// Revokes the holder of a key that has `token`, and returns it.
+    pub(super) async fn revoke_holders(&self, lock: &Lock<'_>, token: &str) -> Result<Vec<Holder>> {
         let view = repeat_if_interrupted(|| self.service.read(lock)).await?;
         let nodes: Vec<_> = holding(&view)
-            .filter(|(node, holds)| *holds && holder(&node.entry).matches(token))
+            .filter(|(node, holds)| *holds && holder(&node.entry).has_token(token))
             .map(|(node, _)| node.clone())
             .collect();
 
         let mut holders = Vec::new();
-        for chunk in nodes.chunks(MAX_CONCURRENT) {
-            holders.extend(
-                try_join_all(
-                    chunk
-                        .iter()
-                        .map(|node| self.revoke_node(lock, node.clone())),
-                )
-                .await?,
-            );
+        for node in nodes {
+            holders.extend(self.revoke_node(lock, node).await?);
         }
-
-        Ok(holders.into_iter().flatten().collect())
+        Ok(holders)
     }
 
     /// Marks a holder's node as revoked, and returns the holder, or `None` if the node is gone. If

@@ -316,12 +316,8 @@ impl<S: Service> Store for CoordinatedStore<S> {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(async move { self.revoke_holders(&lock, None).await })
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        let token = Some(lock.token);
+        let token = lock.token;
         let lock = Lock { token: "", ..lock };
         boxed(async move { self.revoke_holders(&lock, token).await })
     }

@@ -267,12 +267,8 @@ impl Store for PostgresStore {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(self.revoke_holders(lock, None))
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        boxed(self.revoke_holders(lock, Some(lock.token)))
+        boxed(self.revoke_holders(lock))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

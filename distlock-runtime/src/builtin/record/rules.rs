@@ -403,16 +403,16 @@ impl Record {
         self.result.as_ref().map(|saved| saved.text.to_string())
     }
 
-    /// Marks all holders as revoked, or only the one with `token`, and returns them.
-    pub(crate) fn revoke(&mut self, token: Option<&str>, now: Now) -> Vec<Holder> {
+    /// Marks the holder with `token` as revoked, and returns it.
+    pub(crate) fn revoke(&mut self, token: &str, now: Now) -> Vec<Holder> {
         for holder in &mut self.holders {
-            if token.is_none_or(|token| holder.token == token) {
+            if holder.token == token {
                 holder.role = CallerRole::Revoked;
             }
         }
 
         let mut holders = self.status("", now).holders;
-        holders.retain(|holder| holder.matches(token));
+        holders.retain(|holder| holder.has_token(token));
         holders
     }
 

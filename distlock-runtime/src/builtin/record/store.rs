@@ -247,23 +247,6 @@ impl<B: Backend> RecordStore<B> {
         }
     }
 
-    /// Revokes all holders, or only the one with `token`.
-    fn revoke_holders<'a>(
-        &'a self,
-        lock: Lock<'a>,
-        token: Option<String>,
-    ) -> Reply<'a, Vec<Holder>> {
-        // If the clock has been set back, a step corrects the times in the record. The `REVOKER`
-        // token makes it do so even for a record written by an older version of distlock.
-        let lock = Lock {
-            token: REVOKER,
-            ..lock
-        };
-        boxed(self.step_one(lock, move |record, _, now| {
-            record.revoke(token.as_deref(), now)
-        }))
-    }
-
     async fn keys(
         &self,
         search: Search,
@@ -584,12 +567,16 @@ impl<B: Backend> Store for RecordStore<B> {
         })
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        self.revoke_holders(lock, None)
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, Vec<Holder>> {
-        self.revoke_holders(lock, Some(lock.token.to_owned()))
+        let token = lock.token.to_owned();
+
+        // If the clock has been set back, a step corrects the times in the record. The `REVOKER`
+        // token makes it do so even for a record written by an older version of distlock.
+        let lock = Lock {
+            token: REVOKER,
+            ..lock
+        };
+        boxed(self.step_one(lock, move |record, _, now| record.revoke(&token, now)))
     }
 
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {

@@ -55,7 +55,7 @@ impl Engine {
     ) -> Result<Vec<Doubt>, StoreError> {
         let marks = self
             .store
-            .list_marks(cut(prefix), timeout)
+            .list_results(cut(prefix), MARK_SUFFIX, timeout)
             .map_ok(|page| stream::iter(page).map(Ok))
             .try_flatten();
 

@@ -196,8 +196,7 @@ fn a_run_whose_lock_is_revoked_by_an_older_version_is_not_retried_if_the_next_ru
         let world = World::new();
         world.hang_until(hourly(), 125).await;
 
-        let lock = crate::request::key_only("job", SECOND);
-        let revoke = async move |locks: LockManager| locks.store().revoke(lock).await;
+        let revoke = async |locks: LockManager| locks.revoke_holders("job".to_owned(), None).await;
         world.operate(revoke).await.unwrap();
         assert_eq!(world.dues_at(127).await, [60, 120]);
     });

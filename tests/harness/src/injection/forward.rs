@@ -73,16 +73,6 @@ macro_rules! forward_store {
             self.$inner.list_results(prefix, suffix, timeout)
         }
     };
-    (@list_marks $inner:tt) => {
-        fn list_marks<'a>(&'a self, prefix: &'a str, timeout: Duration) -> Pages<'a, String> {
-            self.$inner.list_marks(prefix, timeout)
-        }
-    };
-    (@revoke $inner:tt) => {
-        fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
-            self.$inner.revoke(lock)
-        }
-    };
     (@revoke_token $inner:tt) => {
         fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>, StoreError>> {
             self.$inner.revoke_token(lock)

@@ -40,18 +40,31 @@ impl Store for Minimal {
 #[tokio::test(start_paused = true)]
 async fn a_job_runs_on_a_store_that_cannot_compare_and_swap() {
     follow_tokio_clock(UNIX_EPOCH + 20_000 * DAY + SECOND);
-    for keeps_first_result in [false, true] {
-        let store = Minimal {
-            keeps_first_result,
-            ..Minimal::default()
-        };
-        let locks = LockManager::builder().store(store).build().await.unwrap();
-        let job = locks.lock("job");
-        tokio::spawn(job.schedule(Schedule::every(DAY), |_| async { Err("no paper") }));
-        sleep(3 * DAY).await;
-        let status = locks.job_status("job").await.unwrap().unwrap();
-        assert_eq!(status.history.len(), 3, "{status:?}");
-    }
+    let builder = LockManager::builder().store(Minimal::default());
+    let locks = builder.build().await.unwrap();
+    let job = locks.lock("job");
+    tokio::spawn(job.schedule(Schedule::every(DAY), |_| async { Err("no paper") }));
+    sleep(3 * DAY).await;
+    let status = locks.job_status("job").await.unwrap().unwrap();
+    assert_eq!(status.history.len(), 3, "{status:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_keeps_its_state_if_the_store_never_overwrites_a_result() {
+    follow_tokio_clock(UNIX_EPOCH + 20_000 * DAY + SECOND);
+    let store = Minimal {
+        keeps_first_result: true,
+        ..Minimal::default()
+    };
+    let locks = LockManager::builder().store(store).build().await.unwrap();
+    let job = locks.lock("job");
+    tokio::spawn(job.schedule(Schedule::every(DAY), |_| async { Err("no paper") }));
+    sleep(60 * SECOND).await;
+
+    let error = locks.pause_job("job", None).await.unwrap_err();
+    assert!(error.to_string().contains("`Store::release`"), "{error}");
+    let status = locks.job_status("job").await.unwrap().unwrap();
+    assert!(status.pause.is_none(), "{status:?}");
 }
 
 /// A wrapper that transforms the results it reads from its inner store, as an encrypting wrapper

@@ -253,11 +253,8 @@ async fn revoking_frees_a_suspended_lock_even_if_the_reply_is_lost() {
     acquire_and_release(locks.lock("k")).await;
 }
 
-#[rstest]
-#[case::manager(false)]
-#[case::store(true)]
 #[tokio::test]
-async fn a_lock_that_is_resumed_during_a_revocation_is_revoked(#[case] is_direct: bool) {
+async fn a_lock_that_is_resumed_during_a_revocation_is_revoked() {
     let database = Database::create().await;
     let proxy = database.proxy().await;
     let (locks, operator) = (locks(&database.url()).await, locks(&proxy.url()).await);
@@ -265,15 +262,7 @@ async fn a_lock_that_is_resumed_during_a_revocation_is_revoked(#[case] is_direct
     let ticket = guard.suspend(FOREVER).await.unwrap();
 
     proxy.arm(REVOKE, 0, Trip::Hold(Way::Requests));
-    let revokes = async {
-        let mut lock = Lock::new("k", "", Duration::ZERO);
-        lock.timeout = LONG;
-        if is_direct {
-            operator.store().revoke(lock).await.unwrap()
-        } else {
-            operator.revoke("k").await.unwrap()
-        }
-    };
+    let revokes = async { operator.revoke("k").await.unwrap() };
     let resumes = async {
         proxy.tripped(1).await;
         let guard = hold(locks.lock("k").resume(&ticket)).await;

@@ -39,28 +39,19 @@ impl PostgresStore {
         Ok(by_key.into_values().collect())
     }
 
-    /// Revokes the holders of a lock. Returns the revoked holders, and any whose lock is held by an
-    /// open transaction.
-    ///
-    /// If there is a `token`, all other holders are ignored.
-    pub(super) async fn revoke_holders(
-        &self,
-        lock: Lock<'_>,
-        token: Option<&str>,
-    ) -> Result<Vec<Holder>> {
+    /// Revokes the holder that has the token of `lock`, and returns it. A holder whose lock is held
+    /// by an open transaction is returned without being revoked.
+    pub(super) async fn revoke_holders(&self, lock: Lock<'_>) -> Result<Vec<Holder>> {
         let deadline = Instant::now() + lock.timeout;
         let mut done = Vec::new();
-        let mut missed = HashSet::new();
 
         // `revoke.sql` doesn't return a holder whose row is locked, whose token has changed, or
         // that was revoked by a request whose reply was lost. Only the status tells these apart.
         loop {
-            let status = self.statuses(vec![lock.key.to_owned()], token, lock.timeout);
+            let status = self.statuses(vec![lock.key.to_owned()], Some(lock.token), lock.timeout);
             let mut holders = status.await?.pop().map_or_else(Vec::new, |it| it.holders);
 
-            // Once we have revoked a holder, leave alone the callers that acquire the lock later.
-            holders
-                .retain(|it| it.matches(token) && (done.is_empty() || missed.contains(&it.token)));
+            holders.retain(|it| it.has_token(lock.token));
             done.extend(holders.extract_if(.., |it| it.is_revoked || it.is_kept_by_transaction));
             if holders.is_empty() {
                 return Ok(done);
@@ -76,8 +67,7 @@ impl PostgresStore {
                 holder.is_revoked
             }));
 
-            missed = holders.into_iter().map(|holder| holder.token).collect();
-            if missed.is_empty() {
+            if holders.is_empty() {
                 return Ok(done);
             }
             if Instant::now() > deadline {

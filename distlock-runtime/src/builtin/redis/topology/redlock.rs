@@ -37,7 +37,6 @@ mod round;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -356,18 +355,7 @@ impl Store for Redlock {
         Box::pin(pages.try_flatten_stream())
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        boxed(async move {
-            let all = Lock { token: "", ..lock };
-            Ok(self.inspect(&REVOKE, &all).await?.holders)
-        })
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        // The script would take an empty token to mean all holders.
-        if lock.token.is_empty() {
-            return boxed(ready(Ok(Vec::new())));
-        }
         boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 

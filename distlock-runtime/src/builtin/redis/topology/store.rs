@@ -5,7 +5,6 @@
 //! requests, acquires locks across slots, and runs the waiters' subscription and heartbeats.
 
 use std::fmt;
-use std::future::ready;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -461,18 +460,7 @@ impl<S: Servers> Store for RedisStore<S> {
         Box::pin(pages.try_flatten_stream())
     }
 
-    fn revoke<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        boxed(async move {
-            let all = Lock { token: "", ..lock };
-            Ok(self.inspect(&REVOKE, &all).await?.holders)
-        })
-    }
-
     fn revoke_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Vec<Holder>>> {
-        // The script would take an empty token to mean all holders.
-        if lock.token.is_empty() {
-            return boxed(ready(Ok(Vec::new())));
-        }
         boxed(async move { Ok(self.inspect(&REVOKE, &lock).await?.holders) })
     }
 

@@ -250,6 +250,10 @@ async fn cleared_marks_are_not_listed() {
     clear(&locks, "cleared%distlock.mark", "mark").await;
 
     let store = locks.store();
-    let listed = store.list_marks("", LONG).try_concat().await.unwrap();
+    let listed = store
+        .list_results("", "%distlock.mark", LONG)
+        .try_concat()
+        .await
+        .unwrap();
     assert_eq!(listed, ["open%distlock.mark"]);
 }

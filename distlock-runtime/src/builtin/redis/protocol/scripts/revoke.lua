@@ -1,11 +1,11 @@
--- Marks the values of a lock's holders as revoked. Every version of distlock refuses to renew a
+-- Marks the value of a lock's holder as revoked. Every version of distlock refuses to renew a
 -- revoked value, but treats it as a holder until it expires. Values written by other programs are
 -- left unchanged.
 --
 -- KEYS[1]  the lock
 -- ARGV[1]  unused
 -- ARGV[2]  1 if the lock has a bare key, else 0
--- ARGV[3]  the token of the only holder to revoke and return, or '' for all holders
+-- ARGV[3]  the token of the holder to revoke and return
 --
 -- Returns {holders, {}, -2}, which has the same shape as the reply of `status.lua`. The holders are
 -- listed as they are after the revocation, in the format of `holders()`.
@@ -27,7 +27,7 @@ end
 
 local found = {}
 for _, holder in ipairs(holders(lock, now, ARGV[2] == '1')) do
-  if ARGV[3] == '' or string.sub(holder[2], 1, 36) == ARGV[3] then
+  if string.sub(holder[2], 1, 36) == ARGV[3] then
     found[#found + 1] = holder
   end
 end
