@@ -8,8 +8,8 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Grant, Holder, Lock, LockStatus, Refusal, Released, Renewed, Store,
-    StoreError, Unsupported, each, one_by_one,
+    Acquired, Answer, Boxed, Capabilities, Grant, Holder, Lock, LockStatus, Refusal, Released,
+    Renewed, Store, StoreError, Unsupported, each, one_by_one,
 };
 use distlock::{LockError, LockManager, StoreConfig};
 
@@ -62,6 +62,10 @@ fn rows() -> MutexGuard<'static, Rows> {
 }
 
 impl Store for Map {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         one_by_one(self, locks, move |lock| async move {
             let mut rows = rows();

@@ -138,8 +138,9 @@ pub(crate) async fn resolve(target: &Target, key: &str, result: &RawValue) -> Ou
 
 /// Reports the migration, which ran when the command connected.
 pub(crate) fn migrated(Target { locks, output, .. }: &Target) -> Outcome {
-    let schema = locks.store().schema();
-    let text = || match &schema {
+    let store = locks.store();
+    let schema = store.capabilities("").schema();
+    let text = || match schema {
         Some(schema) => format!(
             "the tables in the schema `{}` are up to date\n",
             printable(schema)

@@ -33,7 +33,7 @@ impl Target {
         json!({
             "name": self.store(),
             "prefix": self.prefix,
-            "schema": self.locks.store().schema().as_deref(),
+            "schema": self.locks.store().capabilities("").schema(),
         })
     }
 
@@ -72,7 +72,8 @@ impl Target {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let place = match (self.locks.store().schema(), &self.prefix) {
+        let store = self.locks.store();
+        let place = match (store.capabilities("").schema(), &self.prefix) {
             (Some(schema), _) => format!("schema `{schema}`"),
             (None, Some(prefix)) => format!("prefix `{prefix}`"),
             (None, None) => "no prefix".to_owned(),

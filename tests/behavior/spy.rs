@@ -8,7 +8,7 @@ use std::time::Duration;
 use distlock::FencingToken;
 use distlock::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
+    Renewed, Store, StoreError, Unsupported, WaitEvent,
 };
 use tokio::sync::watch;
 
@@ -195,7 +195,7 @@ impl fmt::Debug for Spy {
 
 #[deny(clippy::missing_trait_methods)]
 impl Store for Spy {
-    harness::forward_store!(inner: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, has_polling_standbys, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
+    harness::forward_store!(inner: check, connect, disconnect, capabilities, is_wrapper, ping, migrate);
     harness::forward_store!(inner: status, list, list_results, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

@@ -91,6 +91,14 @@ async fn a_listener_is_notified_when_a_lock_is_acquired_and_released() {
 }
 
 #[tokio::test]
+async fn a_listener_is_notified_of_a_nested_call() {
+    let (locks, heard) = heard().await;
+    let inner = locks.lock("k").run(async { Ok::<_, LockError>(()) });
+    locks.lock("k").run(Box::pin(inner)).await.unwrap();
+    assert_eq!(names(&heard, 2), ["Acquired", "Nested"]);
+}
+
+#[tokio::test]
 async fn a_listener_is_notified_of_each_refused_attempt_and_when_the_caller_gives_up() {
     let (locks, heard) = heard().await;
     let guard = locks.lock("k").permits(1).acquire().await.unwrap();

@@ -23,3 +23,4 @@ mod statements;
 mod moving;
 mod clock_steps;
 mod custom_backend;
+mod wrappers;

@@ -284,7 +284,10 @@ impl Breaker {
     }
 
     fn shard(&self, key: &Key) -> Option<u64> {
-        self.store.shard(key.as_str()).map(|shard| shard.id)
+        self.store
+            .capabilities(key.as_str())
+            .shard
+            .map(|shard| shard.id)
     }
 }
 

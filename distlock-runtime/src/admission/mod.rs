@@ -99,7 +99,7 @@ impl Admission {
 
     /// Returns a permit if one is available without waiting.
     pub(crate) fn try_admit(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
-        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+        let Some(shard) = self.store.capabilities(keys.first().as_str()).shard else {
             return Some(Permit::default());
         };
 
@@ -155,7 +155,7 @@ impl Admission {
 
     /// Queues for the slots of one request. Returns `None` if the lane is reset meanwhile.
     async fn enter(&self, keys: &Keys, lane: Lane) -> Option<Permit> {
-        let Some(shard) = self.store.shard(keys.first().as_str()) else {
+        let Some(shard) = self.store.capabilities(keys.first().as_str()).shard else {
             return Some(Permit::default());
         };
 

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -20,8 +20,9 @@ use crate::base::erased::boxed;
 use crate::base::sync::Mutex;
 use crate::builtin::Result;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, Pages,
-    Released, Renewed, Replacement, Reply, Store, Unsupported, WaitEvent, each, paged, pages,
+    Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, MarkChange,
+    OnWaitEvent, Pages, Released, Renewed, Replacement, Reply, Store, Unsupported, WaitEvent, each,
+    paged, pages,
 };
 
 /// A store that keeps locks in this process's memory, for tests and for trying out distlock.
@@ -223,18 +224,12 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn warn_if_in_memory(&self) {
-        if !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                target: "distlock",
-                "locks are kept in memory (`memory://` or `in_memory`), so they aren't shared \
-                 with other processes; in production, connect to a store that all replicas share"
-            );
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities {
+            carries_marks: true,
+            memory_warning: Some(&self.has_warned),
+            ..Capabilities::standalone(self)
         }
-    }
-
-    fn carries_marks(&self) -> bool {
-        true
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

@@ -281,7 +281,7 @@ fn open_memory(config: &StoreConfig) -> Opened {
     config.check("`memory://`", &[], HARMLESS)?;
 
     let store = MemoryStore::new();
-    store.warn_if_in_memory();
+    store.capabilities("").warn_if_in_memory();
     Ok(Arc::new(store))
 }
 

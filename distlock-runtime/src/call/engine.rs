@@ -37,7 +37,7 @@ use crate::lease::Watchdog;
 use crate::queue::LocalQueues;
 use crate::request::{Identity, Request, Site, key_only};
 use crate::store::{
-    Lock, LockMode, MAX_RESULT_BYTES, ReplicaWarning, Store, StoreError, Unsupported, result_tail,
+    Capabilities, Lock, LockMode, ReplicaWarning, Store, StoreError, Unsupported, result_tail,
 };
 use crate::types::error::{RetryPause, invalid};
 use crate::types::key::{self, Key, Keys};
@@ -52,6 +52,8 @@ pub(crate) struct Engine {
     /// Identifies the engine within the process.
     pub(crate) number: u64,
     pub(crate) store: Arc<dyn Store>,
+    /// Whether `store` wraps another store.
+    is_wrapped: bool,
     /// The holder's display name.
     pub(crate) owner: Arc<str>,
     pub(crate) watchdog: Arc<Watchdog>,
@@ -108,6 +110,7 @@ impl Engine {
         Engine {
             number: NUMBER.fetch_add(1, Ordering::Relaxed),
             watchdog: Arc::new(Watchdog::start(store.clone(), admission)),
+            is_wrapped: store.is_wrapper(),
             store,
             owner: owner.into(),
             queues: Arc::default(),
@@ -144,6 +147,16 @@ impl Engine {
             listener: listener.map(Arc::new),
             shown_keys,
             ..self
+        }
+    }
+
+    /// Returns what this lock manager can rely on when it sends requests for `key` to its store.
+    pub(crate) fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        let capabilities = self.store.capabilities(key);
+        if self.is_wrapped {
+            capabilities.behind_wrapper()
+        } else {
+            capabilities
         }
     }
 
@@ -224,6 +237,7 @@ impl Engine {
             context.asked = Time::now();
         }
 
+        let capabilities = self.capabilities(keys.given_first().as_str());
         let request = Request {
             engine: self.number,
             origin: AssertUnwindSafe(Arc::downgrade(self) as Weak<dyn Any + Send + Sync>),
@@ -231,8 +245,8 @@ impl Engine {
             keys,
             settings,
             owner: self.owner.clone(),
-            schema: self.store.schema(),
-            max_result_bytes: self.store.longest_result().min(MAX_RESULT_BYTES),
+            schema: capabilities.schema.cloned(),
+            max_result_bytes: capabilities.longest_result,
             identity,
             context,
             attempts: 0.into(),
@@ -269,7 +283,8 @@ impl Engine {
     /// Only the attributes log this warning. The `key!` macro doesn't.
     pub(crate) fn warn_of_escaping(&self, keys: &Keys, site: &Site) {
         if let Some(key) = &keys.escaped
-            && self.store.has_bare_keys()
+            && let Some(shard) = self.capabilities(key.as_str()).shard
+            && shard.has_bare_keys
         {
             events::key_is_escaped(site.function, key.as_str(), self.shown_keys);
         }

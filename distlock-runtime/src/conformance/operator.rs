@@ -36,9 +36,10 @@ async fn a_ping_takes_no_lock(store: Tested) {
 
     assert!(
         store
-            .shard(probe.key)
+            .capabilities(probe.key)
+            .shard
             .is_none_or(|shard| shard.max_in_flight > 0),
-        "`shard` returned a `max_in_flight` of 0; it must be at least 1"
+        "the key's shard has a `max_in_flight` of 0; it must be at least 1"
     );
 
     store.not_released(probe).await;

@@ -10,8 +10,8 @@ use super::check;
 use crate::MemoryStore;
 use crate::events::panic_text;
 use crate::store::{
-    Acquired, Answer, Boxed, Grant, Lock, LockStatus, Refusal, Released, Renewed, Store,
-    StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Grant, Lock, LockStatus, Refusal, Released, Renewed,
+    Store, StoreError, Unsupported,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -126,6 +126,10 @@ impl Flawed {
 }
 
 impl Store for Flawed {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
+
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         let is_supported = matches!(self.flaw, Flaw::NoOptions)
             || !(lock.mode.is_shared() || lock.fenced || lock.idempotent);

@@ -311,9 +311,7 @@ impl Reporter<'_> {
 
     /// Reports that the lock is held by somebody else.
     pub(crate) fn refused(self, refusal: &Refusal, finality: Finality) {
-        let Refusal {
-            holder, remaining, ..
-        } = refusal;
+        let remaining = &refusal.remaining;
 
         // Skip the event if the caller only waited in the local queue, and never sent a request.
         if self.attempts() > 0 {
@@ -327,22 +325,22 @@ impl Reporter<'_> {
             self.result_key.is_some() && self.result_key == self.keys.iter().nth(refusal.index);
         match finality {
             Finality::Interim => {
-                event!(debug, self, "refused", { holder, ?remaining, }, "lock is busy; retrying");
+                event!(debug, self, "refused", { holder = refusal.description(), ?remaining, }, "lock is busy; retrying");
             }
             // Use debug level if the refusal is expected. All but one of a job's replicas are
             // refused at each due time, and a try-lock is meant to skip a busy lock.
             Finality::Last if self.context.origin.is_quiet() || self.context.skips_if_busy => {
-                event!(debug, self, "refused", { holder, ?remaining, }, "lock is already held");
+                event!(debug, self, "refused", { holder = refusal.description(), ?remaining, }, "lock is already held");
             }
             Finality::Last if is_duplicate => event!(
                 info,
                 self,
                 "refused",
-                { holder, ?remaining, },
+                { holder = refusal.description(), ?remaining, },
                 "lock is busy: the same work is already in progress"
             ),
             Finality::Last => {
-                event!(warn, self, "refused", { holder, ?remaining, }, "lock is already held");
+                event!(warn, self, "refused", { holder = refusal.description(), ?remaining, }, "lock is already held");
             }
         }
     }

@@ -133,7 +133,7 @@ impl StepLimiter {
     pub(super) fn of(locks: &LockManager, key: &str) -> Arc<StepLimiter> {
         static ALL: Mutex<Vec<(u64, Weak<StepLimiter>)>> = Mutex::new(Vec::new());
         per_manager(&ALL, locks, || {
-            let shard = locks.engine.store.shard(key);
+            let shard = locks.engine.capabilities(key).shard;
             let max_steps = shard.map_or(DEFAULT_MAX_STEPS, |shard| shard.max_in_flight / 4 * 3);
 
             let steps = Steps {

@@ -13,7 +13,7 @@ use crate::base::clock::Time;
 use crate::call::Purpose;
 use crate::events::JobLog;
 use crate::store::{Holder, HolderKind, StoreError};
-use crate::types::error::{BusyHints, RetryPause, invalid};
+use crate::types::error::{BusyHints, HolderHint, RetryPause, invalid};
 use crate::types::options::{Options, TRIGGER_POLL};
 use crate::{LockError, LockManager};
 
@@ -157,7 +157,10 @@ impl LockManager {
                 waited: Duration::ZERO,
                 held: Box::default(),
                 pause: RetryPause::MIN,
-                hints: BusyHints::default(),
+                hints: BusyHints {
+                    holder: HolderHint::Waiter,
+                    ..BusyHints::default()
+                },
             });
         }
 

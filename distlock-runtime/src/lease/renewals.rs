@@ -120,7 +120,8 @@ impl Renewals {
         let has_pings = self
             .shared
             .store
-            .shard(first.keys.first().as_str())
+            .capabilities(first.keys.first().as_str())
+            .shard
             .is_some();
         let timeout = if has_pings { left } else { left / 2 }.max(command_timeout);
 

@@ -40,7 +40,7 @@ impl LockManager {
     /// As an exception, a forked child process can replace its parent's lock manager.
     pub fn install(&self) -> Result<(), LockError> {
         scope::install(self)?;
-        self.engine.store.warn_if_in_memory();
+        self.engine.capabilities("").warn_if_in_memory();
         Ok(())
     }
 

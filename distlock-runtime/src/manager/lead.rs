@@ -164,9 +164,8 @@ fn first_campaign(engine: &Engine, key: &str) -> Option<Time> {
         .rfind(|(ended, _)| ended == key)
         .map(|(_, end)| end.saturating_add(STEP_DOWN_PAUSE));
 
-    let shard = engine.store.shard(key);
-    let standbys_poll =
-        shard.is_some_and(|it| it.has_polling_standbys) || engine.store.has_polling_standbys();
+    let shard = engine.capabilities(key).shard;
+    let standbys_poll = shard.is_some_and(|it| it.has_polling_standbys);
     last_term.max(standbys_poll.then(|| Time::after(PAUSE)))
 }
 

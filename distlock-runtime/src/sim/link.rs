@@ -17,8 +17,8 @@ use super::{Process, tokens};
 use crate::FencingToken;
 use crate::builtin::MemoryStore;
 use crate::store::{
-    Acquired, Answer, Boxed, Holder, Lock, LockStatus, MarkChange, OnWaitEvent, OwnedLock,
-    Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Capabilities, Holder, Lock, LockStatus, MarkChange, OnWaitEvent,
+    OwnedLock, Released, Renewed, Shard, Store, StoreError, Unsupported, WaitEvent,
 };
 
 /// A store behind a simulated network, which delays or drops requests and replies. A request in
@@ -297,16 +297,18 @@ impl Store for Link {
         Ok(())
     }
 
-    fn carries_marks(&self) -> bool {
-        self.server.carries_marks.load(Ordering::Relaxed)
-    }
-
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        let shard = Shard {
             has_polling_standbys: true,
             acquires_atomically: true,
             ..Shard::new(0, 4)
-        })
+        };
+
+        Capabilities {
+            shard: Some(shard),
+            carries_marks: self.server.carries_marks.load(Ordering::Relaxed),
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {

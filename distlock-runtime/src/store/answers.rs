@@ -47,6 +47,8 @@ pub struct Refusal {
     pub index: usize,
     /// The name of the holder.
     pub holder: String,
+    /// Why the lock is busy.
+    pub kind: HolderKind,
     /// The time until the holder's lease expires, unless it is renewed.
     pub remaining: Duration,
     /// Whether the refused attempt might have left a lock in the store, or still have a request in
@@ -55,12 +57,13 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// Creates a refusal with the holder's name, for an attempt that left nothing behind in the
-    /// store.
+    /// Creates a refusal that names an ordinary holder, for an attempt that left nothing behind in
+    /// the store.
     pub fn by(holder: impl Into<String>, remaining: Duration) -> Refusal {
         Refusal {
             index: 0,
             holder: holder.into(),
+            kind: HolderKind::Lease,
             remaining,
             unsettled: false,
         }
@@ -71,22 +74,47 @@ impl Refusal {
         Refusal::by(ANOTHER_CALLER, remaining)
     }
 
-    /// Returns whether `holder` is a real name rather than the `ANOTHER_CALLER` placeholder.
-    pub(crate) fn has_name(&self) -> bool {
-        self.holder != ANOTHER_CALLER
+    /// Creates a refusal for a lock that is free, but reserved for `waiter`.
+    pub(crate) fn by_waiter(waiter: &str, remaining: Duration) -> Refusal {
+        Refusal {
+            kind: HolderKind::Waiter,
+            ..Refusal::by(waiter, remaining)
+        }
     }
 
-    /// Returns `holder` without the suffix that marks a revoked lock, for programs that compare it
-    /// with an owner's name.
+    /// Creates a refusal from the text that a server-side script returns: the holder's name,
+    /// followed by the suffix of its kind.
+    pub(crate) fn from_server(text: &str, remaining: Duration) -> Refusal {
+        let (holder, kind) = HolderKind::split(text);
+        Refusal {
+            kind,
+            ..Refusal::by(holder, remaining)
+        }
+    }
+
+    /// Returns `false` if the store hasn't looked up who holds the lock.
+    pub(crate) fn has_name(&self) -> bool {
+        self.holder != ANOTHER_CALLER || self.kind != HolderKind::Lease
+    }
+
+    /// Returns the holder's name followed by the reason, for a log or a message.
+    pub(crate) fn description(&self) -> String {
+        format!("{}{}", self.holder, self.kind.suffix())
+    }
+
+    /// Returns the holder that errors and events report. A revoked holder has no suffix there,
+    /// because programs compare it with an owner's name.
     pub(crate) fn plain_holder(&self) -> String {
-        let name = self.holder.strip_suffix(HolderKind::Revoked.suffix());
-        name.unwrap_or(&self.holder).to_owned()
+        match self.kind {
+            HolderKind::Revoked => self.holder.clone(),
+            _ => self.description(),
+        }
     }
 
     /// Records whether an operator has revoked the holder's lock.
     pub(crate) fn revoked_if(mut self, is_revoked: bool) -> Refusal {
         if is_revoked {
-            self.holder.push_str(HolderKind::Revoked.suffix());
+            self.kind = HolderKind::Revoked;
         }
         self
     }

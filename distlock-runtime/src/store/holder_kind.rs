@@ -1,59 +1,70 @@
-//! The format of `Refusal::holder`: a name, followed by a suffix that explains why the lock is
-//! busy.
+//! `HolderKind`, which says why a lock is busy.
 //!
-//! The reason is part of the string because it can't be a separate field. Other crates construct a
-//! `Refusal` by listing all of its fields, so a new field would break them. PostgreSQL's stored
-//! functions also return this string, and several versions of distlock share those functions.
+//! Messages show the kind as a suffix after the holder's name. PostgreSQL's stored functions and
+//! the Redis scripts also return it in that form, and several versions of distlock share the stored
+//! functions, so the suffixes must not change.
 
-/// The reason why a lock is busy, as given by a refusal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HolderKind {
+/// The reason why a lock is busy, as given by a [`Refusal`](super::Refusal).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum HolderKind {
     /// An ordinary holder, whose lease has a remaining time.
     Lease,
     /// The lock is free, but reserved for the named waiter.
     Waiter,
-    /// An open PostgreSQL transaction holds the lock.
+    /// An open database transaction holds the lock.
     Transaction,
-    /// Another program's lock, which never expires.
+    /// Another program holds the lock, and it never expires.
     WithoutExpiry,
     /// An operator has revoked the lock, and its holder hasn't released it yet.
     Revoked,
-    Unknown,
 }
 
 impl HolderKind {
-    /// Returns the suffix that follows the holder's name. `schema.sql` and the Redis scripts write
-    /// the same suffixes.
+    /// Returns the suffix that follows the holder's name.
     pub(crate) const fn suffix(self) -> &'static str {
         match self {
             HolderKind::Waiter => ", which waits for it",
             HolderKind::Transaction => ", whose transaction is still open",
             HolderKind::WithoutExpiry => ", whose value has no expiry",
             HolderKind::Revoked => ", whose lock was revoked",
-            HolderKind::Lease | HolderKind::Unknown => "",
+            HolderKind::Lease => "",
         }
     }
 
-    pub(crate) fn parse(holder: &str) -> HolderKind {
-        if holder.is_empty() {
-            return HolderKind::Unknown;
-        }
+    /// Splits the text that a server-side script returns into the holder's name and its kind.
+    pub(super) fn split(text: &str) -> (&str, HolderKind) {
+        let (text, otherwise) = match text.strip_suffix(HolderKind::Revoked.suffix()) {
+            Some(rest) => (rest, HolderKind::Revoked),
+            None => (text, HolderKind::Lease),
+        };
 
-        [
-            HolderKind::Waiter,
-            HolderKind::Transaction,
-            HolderKind::WithoutExpiry,
-            HolderKind::Revoked,
-        ]
-        .into_iter()
-        .find(|kind| holder.ends_with(kind.suffix()))
-        .unwrap_or(HolderKind::Lease)
+        [HolderKind::Waiter, HolderKind::Transaction]
+            .into_iter()
+            .find_map(|kind| Some((text.strip_suffix(kind.suffix())?, kind)))
+            .unwrap_or((text, otherwise))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::HolderKind::{Revoked, Transaction, Waiter};
+    use super::HolderKind::{self, Lease, Revoked, Transaction, Waiter};
+
+    #[test]
+    fn a_servers_suffix_becomes_the_kind() {
+        for (text, kind) in [
+            ("anna", Lease),
+            ("anna, which waits for it", Waiter),
+            ("anna, whose transaction is still open", Transaction),
+            ("anna, whose lock was revoked", Revoked),
+            (
+                "anna, whose transaction is still open, whose lock was revoked",
+                Transaction,
+            ),
+        ] {
+            assert_eq!(HolderKind::split(text), ("anna", kind));
+        }
+    }
 
     #[test]
     fn server_side_scripts_use_the_same_suffixes() {

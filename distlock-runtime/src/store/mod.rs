@@ -14,8 +14,8 @@
 //!
 //! use distlock::{LockManager, conformance};
 //! use distlock::store::{
-//!     Acquired, Answer, Boxed, Grant, Lock, Refusal, Released, Renewed, Store, StoreError, each,
-//!     one_by_one,
+//!     Acquired, Answer, Boxed, Capabilities, Grant, Lock, Refusal, Released, Renewed, Store,
+//!     StoreError, each, one_by_one,
 //! };
 //!
 //! #[derive(Debug)]
@@ -37,6 +37,10 @@
 //! }
 //!
 //! impl Store for Map {
+//!     fn capabilities(&self, _key: &str) -> Capabilities<'_> {
+//!         Capabilities::standalone(self)
+//!     }
+//!
 //!     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
 //!         one_by_one(self, locks, move |lock| async move {
 //!             let mut holders = self.holders();
@@ -91,6 +95,7 @@
 //! ```
 
 mod answers;
+mod capabilities;
 mod error;
 pub(crate) mod fence;
 mod finding;
@@ -111,11 +116,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::answers::{Acquired, Grant, Refusal, Released, Renewed, WaitEvent};
+pub use self::capabilities::{Capabilities, Shard};
 pub(crate) use self::error::Cause;
 pub use self::error::StoreError;
 pub(crate) use self::finding::is_loopback;
 pub use self::finding::{Finding, Severity};
-pub(crate) use self::holder_kind::HolderKind;
+pub use self::holder_kind::HolderKind;
 pub use self::lock::{Lock, LockMode, Save};
 pub(crate) use self::lock::{MAX_RESERVATION, RESERVATION_SLACK, WILL_QUEUE, result_tail};
 #[cfg(feature = "idempotent")]
@@ -136,8 +142,9 @@ use crate::base::erased::boxed;
 /// A store provides atomic compare-and-set operations, and expires locks that aren't renewed. It
 /// deals only with keys, tokens and times, and knows nothing about functions, callers or lock
 /// managers. A simple store only needs to implement [`acquire`](Self::acquire),
-/// [`renew`](Self::renew) and [`release`](Self::release). The [`one_by_one`] helper is useful for
-/// the first method, and [`each`] for the other two.
+/// [`renew`](Self::renew) and [`release`](Self::release), and a one-line
+/// [`capabilities`](Self::capabilities). The [`one_by_one`] helper is useful for the first method,
+/// and [`each`] for the next two.
 ///
 /// Locks are acquired and released on the caller's Tokio runtime. Renewals run on the lock
 /// manager's own runtime, as do the releases for calls that were dropped. Give each runtime its own
@@ -147,21 +154,34 @@ use crate::base::erased::boxed;
 ///
 /// | Purpose | Methods |
 /// |---|---|
+/// | Description (required) | [`capabilities`](Self::capabilities) |
 /// | Locks (required) | [`acquire`](Self::acquire), [`renew`](Self::renew), [`release`](Self::release) |
 /// | Setup and shutdown | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background) |
 /// | Shared locks, a FIFO queue and fencing tokens | [`check`](Self::check), [`wait`](Self::wait), [`fencing_token`](Self::fencing_token) |
 /// | Suspended locks | [`transfer`](Self::transfer) |
-/// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result), [`longest_result`](Self::longest_result) |
+/// | Saved results | [`result`](Self::result), [`forget`](Self::forget), [`replace_result`](Self::replace_result) |
 /// | Operator commands | [`status`](Self::status), [`list`](Self::list), [`list_results`](Self::list_results), [`revoke_token`](Self::revoke_token), [`diagnose`](Self::diagnose) |
-/// | Outages and reordered requests | [`shard`](Self::shard), [`ping`](Self::ping), [`may_overtake`](Self::may_overtake) |
-/// | PostgreSQL transactions | [`schema`](Self::schema) |
-///
-/// If your store wraps another one, forward every documented method. If you leave a method out, you
-/// lose the feature that it provides.
+/// | Outages | [`ping`](Self::ping) |
 ///
 /// If you register your store for a URL scheme, the function that creates it must return an error
 /// if its `StoreConfig` includes a prefix or certificate that the store can't use. distlock doesn't
 /// check the separators between the parameters of your URLs.
+///
+/// # Wrapping a store
+///
+/// If your store wraps another one, return the inner store's [`capabilities`](Self::capabilities),
+/// and forward every other method. distlock then recognizes your store as a wrapper, and a method
+/// that you leave out behaves as follows:
+///
+/// | Method | If a wrapper leaves it out |
+/// |---|---|
+/// | [`connect`](Self::connect), [`check`](Self::check), [`replace_result`](Self::replace_result) | It fails and names the method, because skipping the inner store's checks would be unsafe |
+/// | [`disconnect`](Self::disconnect), [`migrate`](Self::migrate), [`run_in_background`](Self::run_in_background), [`diagnose`](Self::diagnose), [`ping`](Self::ping) | It calls the innermost store |
+/// | [`wait`](Self::wait) | Callers poll instead of joining the store's queue |
+/// | Any other method | It fails and names the method, so the feature is unavailable |
+///
+/// A wrapper around several stores must implement the methods in the second row, so that they reach
+/// all of its stores.
 ///
 /// # Time
 ///
@@ -190,6 +210,15 @@ use crate::base::erased::boxed;
     reason = "the default methods document their parameters by name"
 )]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
+    /// Describes how the store handles `key`.
+    ///
+    /// If your store talks to a database itself, return [`Capabilities::standalone`]. **If it wraps
+    /// another store, return that store's capabilities**, for the key as that store sees it.
+    ///
+    /// distlock calls this method for every request, so it must be cheap, and must not send a
+    /// request. The key is empty if distlock is asking about the store as a whole.
+    fn capabilities(&self, key: &str) -> Capabilities<'_>;
+
     /// Acquires either all of the given locks or none of them.
     ///
     /// This method doesn't wait for a lock that another caller holds, but responds immediately. If
@@ -216,7 +245,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// The timeout is normally half of the time left on the leases.
     ///
-    /// For a store with [shards](Self::shard), the timeout is all of the remaining time. distlock
+    /// For a store with [shards](Capabilities::with_shard), the timeout is all of the remaining time. distlock
     /// sends [pings](Self::ping) to such a store while a slow renewal is pending, and retries the
     /// renewal if a ping is answered first.
     fn renew<'a>(&'a self, locks: &'a [Lock<'a>], answer: Answer<'a, Renewed>) -> Boxed<'a, ()>;
@@ -249,23 +278,35 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// If only some calls need a permission, such as the permission to save results, you can
     /// instead check it when those calls reach [`acquire`](Self::acquire).
+    ///
+    /// The default implementation does nothing. In a [wrapper](#wrapping-a-store), it fails.
     fn connect(&self) -> Boxed<'_, Result<(), StoreError>> {
+        if wrapped(self, "").is_some() {
+            return boxed(ready(Err(StoreError::permanent(not_forwarded("connect")))));
+        }
         boxed(ready(Ok(())))
     }
 
     /// Closes the store's connections gracefully at the end of a shutdown.
     ///
     /// Another lock manager may share the store, so the store must reconnect if it is used again.
-    /// The default implementation does nothing.
+    /// The default implementation does nothing, except in a [wrapper](#wrapping-a-store).
     fn disconnect(&self) -> Boxed<'_, ()> {
-        boxed(ready(()))
+        match wrapped(self, "") {
+            Some(inner) => inner.disconnect(),
+            None => boxed(ready(())),
+        }
     }
 
     /// Creates the resources that the store needs, such as tables.
     ///
-    /// This method may be called more than once. The default implementation does nothing.
+    /// This method may be called more than once. The default implementation does nothing, except in
+    /// a [wrapper](#wrapping-a-store).
     fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> {
-        boxed(ready(Ok(())))
+        match wrapped(self, "") {
+            Some(inner) => inner.migrate(),
+            None => boxed(ready(Ok(()))),
+        }
     }
 
     /// Runs the store's background work.
@@ -276,18 +317,29 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// If the future panics, distlock calls this method again.
     fn run_in_background(&self, lost: Lost) -> Boxed<'_, ()> {
-        boxed(pending())
+        match wrapped(self, "") {
+            Some(inner) => inner.run_in_background(lost),
+            None => boxed(pending()),
+        }
     }
 
     /// Checks that the store supports a lock, before any request is sent.
     ///
     /// The default implementation rejects shared locks, locks that need a fencing token, and
-    /// [`idempotent`](Lock::idempotent) locks.
+    /// [`idempotent`](Lock::idempotent) locks. In a [wrapper](#wrapping-a-store), it rejects every
+    /// lock.
     ///
     /// # Errors
     ///
     /// Returns the option that the store doesn't support, along with the reason.
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
+        if wrapped(self, lock.key).is_some() {
+            return Err(Unsupported {
+                option: "store",
+                reason: not_forwarded("check"),
+            });
+        }
+
         let (option, reason) = match lock.mode {
             LockMode::Exclusive if lock.idempotent => {
                 ("idempotent", "this store doesn't support saving results")
@@ -325,8 +377,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// with a new token.
     ///
     /// If the store has no shards, distlock polls the future at least twice a second. Otherwise,
-    /// polls can be much less frequent, as described under `shard`. If the polling stops, the store
-    /// eventually skips this caller.
+    /// polls can be much less frequent, as [`Capabilities::with_shard`] describes. If the polling
+    /// stops, the store eventually skips this caller.
     fn wait<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -346,8 +398,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         &'a self,
         lock: Lock<'a>,
     ) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {
-        let text = "this store can't issue a fencing token for a lock that is already held; \
-                    request the token in the calling function instead";
+        let text = "this store can't issue a fencing token for a lock that is already held, \
+                    because it doesn't implement `Store::fencing_token`; request the token in the \
+                    calling function instead";
         boxed(ready(Err(
             StoreError::permanent(text).because(Cause::NotImplemented)
         )))
@@ -378,12 +431,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the saved result of a key, if there is one.
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
-        boxed(ready(Err(no_results())))
+        boxed(ready(Err(no_results("result"))))
     }
 
     /// Removes the saved result of a key, and returns whether there was one.
     fn forget<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<bool, StoreError>> {
-        boxed(ready(Err(no_results())))
+        boxed(ready(Err(no_results("forget"))))
     }
 
     /// Atomically replaces a key's saved result with `new` if the current result is `old`.
@@ -404,6 +457,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// dropped or returns an [unsettled](StoreError::unsettled) error. If the application stops
     /// polling the future instead, the record stays locked for up to one `ttl`, so override this
     /// method if your store has a compare-and-swap.
+    ///
+    /// In a [wrapper](#wrapping-a-store), the default implementation fails. The built-in stores use
+    /// this method to make sure that a mark is durable before its work starts.
     fn replace_result<'a>(
         &'a self,
         lock: Lock<'a>,
@@ -411,20 +467,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         new: &'a str,
         keep: Duration,
     ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        if wrapped(self, lock.key).is_some() {
+            let error = StoreError::permanent(not_forwarded("replace_result"));
+            return boxed(ready(Err(error)));
+        }
+
         boxed(replace_under_lock(
             self,
             lock,
             Replacement { old, new, keep },
         ))
-    }
-
-    /// Returns the maximum size of a result, in bytes of JSON.
-    ///
-    /// The default is 1 MiB. A store can lower this limit, but can't raise it. When you choose a
-    /// limit, leave room for the rest of the saved record, which contains the call's keys and a few
-    /// hundred bytes of metadata.
-    fn longest_result(&self) -> usize {
-        MAX_RESULT_BYTES
     }
 
     /// Returns the holders and waiters of a key's lock, and whether the key has a saved result.
@@ -480,102 +532,31 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Checks the settings of the store's servers.
     ///
-    /// Each request must take at most `timeout`. The default implementation returns no findings.
+    /// Each request must take at most `timeout`. The default implementation returns no findings,
+    /// except in a [wrapper](#wrapping-a-store).
     fn diagnose(&self, timeout: Duration) -> Boxed<'_, Vec<Finding>> {
-        boxed(ready(Vec::new()))
-    }
-
-    /// Returns the shard that stores a key, without sending a request.
-    ///
-    /// Returning a shard enables distlock's outage handling, which gives each shard a circuit
-    /// breaker and a limit on requests in flight. The default implementation returns `None`, so the
-    /// store has neither.
-    ///
-    /// A store with shards must implement [`ping`](Self::ping). Its [`wait`](Self::wait) future
-    /// must report every request and every response. That future also needs its own timer, because
-    /// distlock may poll it only rarely between requests, and not at all during an outage.
-    ///
-    /// If your store wraps another store, return the inner store's shard unchanged, because the
-    /// shard also tells distlock which keys are replicated together.
-    ///
-    /// This matters when an at-most-once call saves its result and then deletes its mark (the
-    /// record that the attempt started). If the two keys are replicated separately, a failover
-    /// could lose the result but preserve the deletion, and the work could run again.
-    ///
-    /// The shard also tells distlock whether a restarted leader has to give the standbys time to
-    /// take over, and whether [`acquire`](Self::acquire) handles several keys in one atomic step. A
-    /// wrapper that forwards the shard should therefore forward each `acquire` call as a whole.
-    fn shard(&self, key: &str) -> Option<Shard> {
-        None
+        match wrapped(self, "") {
+            Some(inner) => inner.diagnose(timeout),
+            None => boxed(ready(Vec::new())),
+        }
     }
 
     /// Checks that the server for the lock's key is responding and accepts writes.
     ///
     /// The request should be cheap, and must not change anything. The default implementation calls
-    /// [`connect`](Self::connect).
+    /// [`connect`](Self::connect), except in a [wrapper](#wrapping-a-store).
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {
-        self.connect()
+        match wrapped(self, lock.key) {
+            Some(inner) => inner.ping(lock),
+            None => self.connect(),
+        }
     }
 
-    /// Returns whether a request can overtake an earlier request from the same process.
-    ///
-    /// If this returns `true`, distlock waits for any background release of a lock before it
-    /// requests the same lock again. Without that wait, the new request could arrive before the
-    /// release and be refused. The default implementation returns `false`.
-    fn may_overtake(&self) -> bool {
-        false
-    }
-
-    /// For a PostgreSQL store, returns the schema that contains the SQL functions that a
-    /// transaction can call.
-    fn schema(&self) -> Option<Arc<str>> {
-        None
-    }
-
-    /// Returns whether a lock request can also carry a change to the key's mark.
-    ///
-    /// Only built-in stores may return `true`. If a wrapper that rewrites or routes keys returned
-    /// `true`, the mark would bypass that logic, and later calls wouldn't find it.
+    /// Returns whether this store gets its capabilities from another store. Don't override this
+    /// method: it has to be in the trait so that an `Arc` answers for the store inside it.
     #[doc(hidden)]
-    fn carries_marks(&self) -> bool {
-        false
-    }
-
-    /// Returns whether standbys poll for the lock once a second, instead of joining the store's
-    /// queue through [`wait`](Self::wait).
-    #[doc(hidden)]
-    fn has_polling_standbys(&self) -> bool {
-        false
-    }
-
-    /// Returns whether the store preserves the order of writes to `key` and `other` across a
-    /// failure.
-    ///
-    /// If it does, a failure that loses a confirmed write to `key` also loses every later write to
-    /// `other`. This is the case if both keys use the same replication stream.
-    #[doc(hidden)]
-    fn keeps_write_order(&self, key: &str, other: &str) -> bool {
-        // A store without shards has a single replication stream.
-        let stream = |key| self.shard(key).map_or(Some(0), |shard| shard.stream);
-        stream(key).is_some() && stream(key) == stream(other)
-    }
-
-    /// Returns whether the store uses keys as they are, so that other programs can acquire the same
-    /// locks.
-    #[doc(hidden)]
-    fn has_bare_keys(&self) -> bool {
-        self.shard("").is_some_and(|shard| shard.has_bare_keys)
-    }
-
-    /// Logs a warning if the store's locks don't exclude other processes. Each store warns only
-    /// once.
-    #[doc(hidden)]
-    fn warn_if_in_memory(&self) {}
-
-    /// Returns `self` if this is the store from `test_util`.
-    #[doc(hidden)]
-    fn as_test_store(&self) -> Option<&dyn std::any::Any> {
-        None
+    fn is_wrapper(&self) -> bool {
+        wrapped(self, "").is_some()
     }
 }
 
@@ -586,8 +567,23 @@ pub(crate) const MAX_RESULT_BYTES: usize = 1 << 20;
 /// subject to a limit on the bytes in flight. The Redis scripts use the same number.
 pub(crate) const SHORT_RESULT: usize = 8 << 10;
 
-fn no_results() -> StoreError {
-    StoreError::permanent("this store doesn't support saving results")
+/// Returns the innermost store that holds `key`, if `store` is a wrapper.
+fn wrapped<'a, S: Store + ?Sized>(store: &'a S, key: &str) -> Option<&'a dyn Store> {
+    store.capabilities(key).wrapped_by::<S>()
+}
+
+/// Returns the message for a method that no wrapper may leave out.
+fn not_forwarded(method: &str) -> String {
+    format!(
+        "this store wraps another store, but doesn't implement `Store::{method}`, so it would skip \
+         that store's safety checks; forward `{method}` to the inner store"
+    )
+}
+
+fn no_results(method: &str) -> StoreError {
+    StoreError::permanent(format!(
+        "this store doesn't support saving results, because it doesn't implement `Store::{method}`"
+    ))
 }
 
 /// Returns the error for an optional method that the store doesn't implement.
@@ -616,44 +612,6 @@ pub type Lost = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// A callback that receives the events reported by [`Store::wait`].
 pub type OnWaitEvent<'a> = &'a (dyn Fn(WaitEvent<'_>) + Send + Sync);
-
-/// A part of a store that fails as a unit, such as one node of a Redis Cluster or an entire
-/// PostgreSQL database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Shard {
-    /// A number that uniquely identifies the shard within its store.
-    pub id: u64,
-    /// The maximum number of concurrent acquisitions to send to the shard. Additional acquisitions
-    /// are queued within the process.
-    pub max_in_flight: usize,
-    /// The replication stream that carries writes to the key passed to [`Store::shard`], or `None`
-    /// if a proxy hides it. This is a field rather than a hidden `Store` method, because a store
-    /// that wraps another store forwards `shard` but not the hidden methods.
-    pub(crate) stream: Option<u64>,
-    /// Whether the store uses keys as they are, so that other programs can acquire the same locks.
-    /// This is stored in the shard for the same reason as `stream`.
-    pub(crate) has_bare_keys: bool,
-    /// Whether standbys poll for a lock instead of joining the store's queue.
-    pub(crate) has_polling_standbys: bool,
-    /// Whether the store acquires any set of keys in one atomic step. Other stores roll back a
-    /// refused acquisition, which also releases the locks that the caller already held.
-    pub(crate) acquires_atomically: bool,
-}
-
-impl Shard {
-    /// Creates a shard with the given ID and concurrency limit.
-    pub const fn new(id: u64, max_in_flight: usize) -> Shard {
-        Shard {
-            id,
-            max_in_flight,
-            stream: Some(id),
-            has_bare_keys: false,
-            has_polling_standbys: false,
-            acquires_atomically: false,
-        }
-    }
-}
 
 /// The error returned when a store doesn't support one of a lock's options.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,6 +1,5 @@
 //! `TestStore`: a `MemoryStore` with fault injection.
 
-use std::any::Any;
 use std::future::pending;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,8 +15,8 @@ use crate::FencingToken;
 use crate::base::sync::Mutex;
 use crate::builtin::memory::MemoryStore;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Refusal,
-    Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent,
+    Pages, Refusal, Released, Renewed, Reply, Store, StoreError, Unsupported, WaitEvent,
 };
 
 /// How long a waiting caller sleeps after an attempt fails or is rejected.
@@ -143,10 +142,13 @@ impl TestStore {
     /// Returns whether `store` is a clone of this one.
     #[cfg(feature = "idempotent")]
     pub(super) fn is(&self, store: &dyn Store) -> bool {
-        let other = store
-            .as_test_store()
-            .and_then(<dyn Any>::downcast_ref::<TestStore>);
-        other.is_some_and(|other| Arc::ptr_eq(&self.memory, &other.memory))
+        let memory = |store: &dyn Store| {
+            store
+                .capabilities("")
+                .memory_warning
+                .map(std::ptr::from_ref)
+        };
+        !store.is_wrapper() && memory(store) == memory(self)
     }
 
     /// Executes `request`. In `crash_at_each_await`, this adds a crash point before and after the
@@ -325,16 +327,12 @@ impl Store for TestStore {
         self.memory.check(lock)
     }
 
-    fn warn_if_in_memory(&self) {
-        self.memory.warn_if_in_memory();
-    }
-
-    fn as_test_store(&self) -> Option<&dyn Any> {
-        Some(self)
-    }
-
-    fn carries_marks(&self) -> bool {
-        true
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        Capabilities {
+            carries_marks: true,
+            memory_warning: self.memory.capabilities(key).memory_warning,
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

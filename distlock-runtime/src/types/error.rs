@@ -288,6 +288,10 @@ pub(crate) enum HolderHint {
     None,
     SameName,
     Revoked,
+    /// The lock is free, but reserved for a waiter.
+    Waiter,
+    /// The lock doesn't become free when its remaining time has passed.
+    WithoutExpiry,
 }
 
 /// The recommended delay before a retry, in seconds. It is a single byte to keep the error small.

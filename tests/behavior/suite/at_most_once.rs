@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use distlock::AtMostOnceRequest;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Lock, LockStatus, Released, Renewed, Store, StoreError,
+    Unsupported,
 };
 use harness::proxy::Way;
 
@@ -33,6 +34,7 @@ tests![
     many_concurrent_calls_do_not_lose_their_locks(Results, Servers, Clock),
     lock_is_not_lost_on_a_slow_link(Results, Proxies, Clock),
     result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_the_lock(Results),
+    a_wrapper_must_forward_replace_result(Results),
     at_most_once_works_on_a_store_that_does_not_implement_replace_result(Results),
     retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(Results),
     a_late_cleanup_does_not_delete_the_in_progress_marker_of_a_newer_attempt(Results),
@@ -97,7 +99,7 @@ pub(super) async fn mark(cx: &Context) -> serde_json::Value {
 pub(super) async fn assert_mark_ends_with_result(cx: &Context, case: &str) {
     let mark = mark(cx).await;
     let store = cx.other.store();
-    if store.shard("k") == store.shard("k%distlock.mark") {
+    if store.capabilities("k").shard() == store.capabilities("k%distlock.mark").shard() {
         return assert!(mark.is_null(), "{case}: {mark}");
     }
     let keep = Duration::from_millis(mark["keep"].as_u64().unwrap());
@@ -627,8 +629,8 @@ async fn result_is_saved_after_the_lock_expires_even_if_a_retry_briefly_holds_th
     );
 }
 
-/// Wraps a store without forwarding `replace_result`. In-progress markers are therefore updated by
-/// the trait's default implementation, which works the same way as earlier versions of distlock.
+/// Stands in for a custom store that has no compare-and-swap. In-progress markers are therefore
+/// updated by the default implementation of `replace_result`.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -637,6 +639,10 @@ struct Wrapper {
 impl Store for Wrapper {
     harness::forward_store!(inner: acquire, renew, release, result);
     harness::forward_store!(inner: check, connect, forget, status);
+
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
 }
 
 async fn at_most_once_works_on_a_store_that_does_not_implement_replace_result(cx: &Context) {
@@ -658,6 +664,23 @@ async fn at_most_once_works_on_a_store_that_does_not_implement_replace_result(cx
     assert_eq!(rerun.await.unwrap(), 2);
     wrapped.shutdown(LONG).await;
     assert_ne!(mark(cx).await["state"], "running");
+}
+
+async fn a_wrapper_must_forward_replace_result(cx: &Context) {
+    #[derive(Debug)]
+    struct Forgetful(Arc<dyn Store>);
+
+    impl Store for Forgetful {
+        harness::forward_store!(0: capabilities, acquire, renew, release);
+        harness::forward_store!(0: check, connect, result, forget, status);
+    }
+
+    let builder = LockManager::builder().store(Forgetful(cx.manager().await.store()));
+    let wrapped = builder.command_timeout(LONG).build().await.unwrap();
+    let error = charge(wrapped.lock("k"), must_not_run()).await.unwrap_err();
+    let text = format!("{error:?}");
+    assert!(text.contains("forward `replace_result`"), "{text}");
+    assert!(mark(cx).await.is_null());
 }
 
 async fn retrying_an_in_doubt_key_with_a_different_fingerprint_is_rejected(_: &Context) {

@@ -148,7 +148,7 @@ async fn blocked_runtime_does_not_leak_a_lock(cx: &Context) {
 async fn large_results_on_a_slow_link_do_not_block_other_calls(cx: &Context) {
     const CALLS: usize = 40;
     // Kubernetes doesn't support large results.
-    if cx.locks.store().longest_result() <= 8 << 10 {
+    if cx.locks.store().capabilities("").longest_result() <= 8 << 10 {
         return;
     }
     let proxies = cx.servers().proxies();

@@ -200,7 +200,7 @@ async fn the_run_command_shares_a_semaphore_with_library_calls(cx: &Context) {
 async fn migrate_reports_the_schema_and_doctor_confirms_the_permissions(cx: &Context) {
     assert_eq!(
         json(cx, "migrate").await["schema"].as_str(),
-        cx.locks.store().schema().as_deref()
+        cx.locks.store().capabilities("").schema()
     );
     let Output { status, stdout, .. } = distlock(cx, "doctor --json").output().await.unwrap();
     let report: Value = serde_json::from_slice(&stdout).unwrap();

@@ -163,7 +163,7 @@ async fn forget_handles_keys_with_special_characters(cx: &Context) {
 /// `forget` must not assume that the stored value is a valid record that ends with a token.
 async fn forget_deletes_malformed_results(cx: &Context) {
     let store = cx.locks.store();
-    let long = "x".repeat(store.longest_result());
+    let long = "x".repeat(store.capabilities("").longest_result());
     for result in ["no record", &"ä".repeat(50), &"€".repeat(50), &long] {
         save_text(cx, "k", result).await;
         assert!(cx.other.forget("k").await.unwrap());

@@ -180,7 +180,13 @@ async fn a_loop_can_lock_while_its_stream_is_paused(cx: &Context) {
 
 /// The limits are otherwise lifted only after a command timeout, which is longer than this test waits.
 async fn paused_calls_do_not_use_up_the_limits_on_requests_in_flight(cx: &Context) {
-    let limit = cx.locks.store().shard("k").unwrap().max_in_flight;
+    let limit = cx
+        .locks
+        .store()
+        .capabilities("k")
+        .shard()
+        .unwrap()
+        .max_in_flight;
     let mut kinds: Vec<(Kind, usize)> = vec![
         (|cx, key| Box::pin(kinds::locking(cx, key)), 1),
         (|cx, key| Box::pin(kinds::waiting(cx, key)), 2),

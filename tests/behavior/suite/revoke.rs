@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use distlock::store::{
     Acquired, Answer, Boxed, Holder, Lock, LockStatus, Released, Renewed, Store, StoreError,
+    Unsupported,
 };
 
 use super::*;
@@ -166,7 +167,7 @@ macro_rules! wrapper {
         struct $name(Arc<dyn Store>);
 
         impl Store for $name {
-            harness::forward_store!(0: acquire, renew, release $(, $method)*);
+            harness::forward_store!(0: capabilities, connect, check, acquire, renew, release $(, $method)*);
 
             $(fn status<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<LockStatus, StoreError>> {
                 Box::pin(async move {

@@ -184,7 +184,7 @@ async fn time_out<T>(timeout: Duration) -> Result<T, StoreError> {
 }
 
 impl Store for Frozen {
-    harness::forward_store!(inner: check, renew, release);
+    harness::forward_store!(inner: capabilities, connect, check, renew, release);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(time_out(locks[0].timeout))

@@ -8,7 +8,8 @@ use std::time::Duration;
 use async_recursion::async_recursion;
 use async_trait::async_trait;
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, Pages, Released, Renewed, Store, StoreError,
+    Acquired, Answer, Boxed, Capabilities, Lock, LockStatus, Pages, Released, Renewed, Store,
+    StoreError,
 };
 use distlock::{Lease, LockError, LockManager, MemoryStore, distributed_lock};
 use harness::eventually::soon;
@@ -27,6 +28,10 @@ struct Recorder {
 
 impl Store for Recorder {
     harness::forward_store!(memory: renew, status, list);
+
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         self.requests

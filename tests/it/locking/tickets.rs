@@ -115,7 +115,7 @@ async fn suspend_and_resume_fail_on_a_custom_store_that_does_not_implement_trans
     struct Custom(MemoryStore);
 
     impl Store for Custom {
-        harness::forward_store!(0: check, acquire, renew, release);
+        harness::forward_store!(0: capabilities, connect, check, acquire, renew, release);
     }
 
     let builder = base_builder().store(Custom(MemoryStore::new()));

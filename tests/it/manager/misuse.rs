@@ -4,7 +4,9 @@ use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distlock::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError};
+use distlock::store::{
+    Acquired, Answer, Boxed, Capabilities, Lock, Released, Renewed, Store, StoreError,
+};
 use distlock::{Backoff, LockError, LockManager, distributed_lock};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, SubscriberExt};
@@ -207,6 +209,10 @@ async fn a_hidden_key_does_not_leak_into_the_log_through_a_server_error() {
 struct QuotesKeys;
 
 impl Store for QuotesKeys {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         Box::pin(async move { Err(StoreError::permanent(format!("no row `{}`", locks[0].key))) })
     }

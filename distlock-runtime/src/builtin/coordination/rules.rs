@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use super::{Entry, EntryState};
-use crate::store::{HolderKind, LockMode, Refusal};
+use crate::store::{LockMode, Refusal};
 
 /// Returns how many entries at the front of a queue may hold the lock together.
 pub(super) fn admitted(modes: impl IntoIterator<Item = LockMode>) -> usize {
@@ -61,10 +61,7 @@ pub(super) fn refusal(ahead: &[(&Entry, Duration)], mode: LockMode) -> Option<Re
         } else {
             &waiter.owner
         };
-        return Some(Refusal::by(
-            format!("{owner}{}", HolderKind::Waiter.suffix()),
-            *remaining,
-        ));
+        return Some(Refusal::by_waiter(owner, *remaining));
     }
 
     // Report the holder that determines how long the caller must wait. A caller in the same mode as
@@ -164,7 +161,7 @@ mod tests {
                 .map(|(entry, left)| (*entry, second * left))
                 .collect();
             refusal(&ahead, mode)
-                .map(|refusal| refusal.holder)
+                .map(|refusal| refusal.description())
                 .unwrap_or_default()
         };
         assert_eq!(named(&[&anna, &ben], Read), "");

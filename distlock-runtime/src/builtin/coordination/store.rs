@@ -21,8 +21,8 @@ use crate::base::turns::Turns;
 
 use crate::builtin::Result;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, OwnedLock,
-    Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent,
+    OwnedLock, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
     concurrently, pages, replace_under_lock,
 };
 
@@ -206,8 +206,11 @@ impl<S: Service> Store for CoordinatedStore<S> {
         })
     }
 
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard::new(0, S::MAX_IN_FLIGHT))
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+            .with_shard(Shard::new(0, S::MAX_IN_FLIGHT))
+            .with_overtaking()
+            .with_longest_result(S::MAX_RESULT_BYTES)
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {
@@ -218,14 +221,6 @@ impl<S: Service> Store for CoordinatedStore<S> {
             }
             answer
         })
-    }
-
-    fn may_overtake(&self) -> bool {
-        true
-    }
-
-    fn longest_result(&self) -> usize {
-        S::MAX_RESULT_BYTES
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

@@ -14,7 +14,6 @@ mod requests;
 
 use std::fmt;
 use std::slice::from_ref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -36,8 +35,9 @@ use crate::base::erased::boxed;
 use crate::base::task;
 use crate::builtin::wait::waiters;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported, paged, pages,
+    Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent,
+    Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported, paged,
+    pages,
 };
 
 impl fmt::Debug for PostgresStore {
@@ -55,19 +55,6 @@ impl Store for PostgresStore {
             });
         }
         Ok(())
-    }
-
-    fn carries_marks(&self) -> bool {
-        true
-    }
-
-    fn schema(&self) -> Option<Arc<str>> {
-        Some(self.schema.clone())
-    }
-
-    /// Returns `true`, because requests may use different connections and arrive out of order.
-    fn may_overtake(&self) -> bool {
-        true
     }
 
     fn migrate(&self) -> Reply<'_, ()> {
@@ -103,13 +90,22 @@ impl Store for PostgresStore {
         })
     }
 
-    fn shard(&self, _: &str) -> Option<Shard> {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
         // Admit enough requests to fill two batches: one in flight and one waiting.
-        Some(Shard {
+        let shard = Shard {
             has_polling_standbys: true,
             acquires_atomically: true,
             ..Shard::new(0, 2 * self.pools.size.max(MAX_BATCH_LEN))
-        })
+        };
+
+        Capabilities {
+            shard: Some(shard),
+            // Requests may use different connections and arrive out of order.
+            may_overtake: true,
+            schema: Some(&self.schema),
+            carries_marks: true,
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {

@@ -41,8 +41,8 @@ use crate::FencingToken;
 use crate::base::clock::{Time, from_unix_millis};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::store::{
-    Acquired, Grant, Holder, HolderKind, Lock, LockMode, LockStatus, RESERVATION_SLACK, Refusal,
-    Renewed, Replacement, Save, SavedResult, StoreError, Waiter, key_is_busy,
+    Acquired, Grant, Holder, Lock, LockMode, LockStatus, RESERVATION_SLACK, Refusal, Renewed,
+    Replacement, Save, SavedResult, StoreError, Waiter, key_is_busy,
 };
 
 /// The token of the cooldown entry, which stays in the queue longer than its reservation. Nobody
@@ -558,8 +558,8 @@ impl Record {
         if self.has_room_for(lock.mode) {
             let first = self.reservation_against(lock.mode).or(self.next_waiter());
             let first = first.filter(|first| first.token != lock.token)?;
-            return Some(Refusal::by(
-                format!("{}{}", first.owner, HolderKind::Waiter.suffix()),
+            return Some(Refusal::by_waiter(
+                &first.owner,
                 first.until.saturating_since(now.time),
             ));
         }

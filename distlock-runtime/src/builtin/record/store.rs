@@ -30,9 +30,9 @@ use crate::builtin::wait::heartbeats::{Refusals, SendHeartbeats};
 use crate::builtin::wait::pace::waiter_timeout;
 use crate::builtin::wait::waiters;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, MarkChange, OnWaitEvent,
-    Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError, Unsupported,
-    WILL_QUEUE, concurrently, is_listed, paged, pages,
+    Acquired, Answer, Boxed, Capabilities, Finding, Holder, Lock, LockStatus, Lost, MarkChange,
+    OnWaitEvent, Pages, Released, Renewed, Replacement, Reply, Shard, Store, StoreError,
+    Unsupported, WILL_QUEUE, concurrently, is_listed, paged, pages,
 };
 use crate::{FencingToken, LockError};
 
@@ -340,10 +340,6 @@ impl<B: Backend> Store for RecordStore<B> {
         Ok(())
     }
 
-    fn carries_marks(&self) -> bool {
-        B::DELETES_MARKS
-    }
-
     fn connect(&self) -> Reply<'_, ()> {
         boxed(self.on_thread(self.connect_timeout, |steps| async move {
             let connected = steps.backend.connect().await;
@@ -369,11 +365,17 @@ impl<B: Backend> Store for RecordStore<B> {
         }))
     }
 
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        let shard = Shard {
             has_polling_standbys: true,
             ..Shard::new(0, MAX_IN_FLIGHT)
-        })
+        };
+
+        Capabilities {
+            shard: Some(shard),
+            carries_marks: B::DELETES_MARKS,
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Reply<'a, ()> {

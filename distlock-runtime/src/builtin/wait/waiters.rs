@@ -85,7 +85,7 @@ impl Waiters {
             self.wakeups.need();
 
             // The queue has moved if our position or the holder changed since the last refusal.
-            if seen.replace((ahead, refusal.holder)) != seen {
+            if seen.replace((ahead, refusal.kind, refusal.holder)) != seen {
                 moved = Time::now();
             }
 

@@ -230,8 +230,8 @@ impl<'a> Acquiring<'a> {
                 // the key. Other stores might not set a timer in `Store::wait`, and rely on each
                 // heartbeat to poll that future.
                 let has_timers = engine
-                    .store
-                    .shard(self.request().keys.first().as_str())
+                    .capabilities(self.request().keys.first().as_str())
+                    .shard
                     .is_some();
                 let interval = if has_timers {
                     stretched(HEARTBEAT, engine.queues.len())

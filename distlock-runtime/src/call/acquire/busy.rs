@@ -61,8 +61,11 @@ fn wait_hint(request: &Request, waited: Duration) -> Option<WaitHint> {
 }
 
 fn holder_hint(engine: &Engine, refusal: &Refusal, ttl: Duration) -> HolderHint {
-    if HolderKind::parse(&refusal.holder) == HolderKind::Revoked {
-        return HolderHint::Revoked;
+    match refusal.kind {
+        HolderKind::Lease => {}
+        HolderKind::Waiter => return HolderHint::Waiter,
+        HolderKind::Transaction | HolderKind::WithoutExpiry => return HolderHint::WithoutExpiry,
+        HolderKind::Revoked => return HolderHint::Revoked,
     }
 
     // A matching name doesn't prove that this process is the holder, because a restarted container

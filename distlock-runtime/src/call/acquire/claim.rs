@@ -118,9 +118,8 @@ impl Claim {
 
             // The request could reach the store before the release does and be refused needlessly,
             // so wait for the release first.
-            if self.engine.store.may_overtake()
-                && let Some(last) = pending.take()
-            {
+            let key = self.acquisition.request.keys.first().as_str();
+            if let Some(last) = pending.take_if(|_| self.engine.capabilities(key).may_overtake) {
                 boxed(
                     self.engine
                         .watchdog
@@ -259,7 +258,7 @@ impl Claim {
             // A refusal doesn't say whether the store had to release the call's other locks. Rely
             // on an atomic store only where a new token would give up locks that the call holds.
             Refused::Held(_) if keys.len() > 1 => {
-                let shard = self.engine.store.shard(keys.first().as_str());
+                let shard = self.engine.capabilities(keys.first().as_str()).shard;
                 !(self.acquisition.has_parts() && shard.is_some_and(|it| it.acquires_atomically))
             }
             Refused::Held(_) | Refused::Late | Refused::Done(_) => false,
@@ -271,7 +270,11 @@ impl Claim {
     fn first_mark(&mut self, was_unsettled: bool) -> Option<Arc<MarkChange>> {
         let request = &self.acquisition.request;
         let is_first = request.attempts() <= 1 && !was_unsettled;
-        if !(request.settings.marks_with_lock && is_first && self.engine.store.carries_marks()) {
+        let key = request.keys.given_first().as_str();
+        if !(request.settings.marks_with_lock
+            && is_first
+            && self.engine.capabilities(key).carries_marks)
+        {
             return None;
         }
 

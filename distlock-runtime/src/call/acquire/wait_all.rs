@@ -144,7 +144,7 @@ impl Acquiring<'_> {
     /// keys don't have, because the request bypasses the local queues of the remaining keys.
     fn may_try_early(&self) -> bool {
         let key = self.request().keys.first();
-        let shard = self.call.engine.store.shard(key.as_str());
+        let shard = self.call.engine.capabilities(key.as_str()).shard;
         shard.is_some_and(|shard| shard.acquires_atomically && !shard.has_bare_keys)
     }
 

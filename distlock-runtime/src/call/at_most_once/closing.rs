@@ -59,7 +59,7 @@ impl MarkedAttempt {
         let report = self.state().returned_result(Some(result_end));
         self.log(report);
 
-        let carries_marks = self.slot.engine.store.carries_marks();
+        let carries_marks = self.slot.engine.capabilities(self.slot.key()).carries_marks;
         let deletion = carries_marks.then(|| self.known_deletion()).flatten();
         let deletion = deletion.map(|new| self.deletion.get_or_init(|| Arc::new(new)).clone());
 

@@ -97,7 +97,7 @@ pub(super) fn first_horizon(
     mark_key: &str,
     lease: Duration,
 ) -> Duration {
-    let is_remote = engine.store.shard(key) != engine.store.shard(mark_key);
+    let is_remote = engine.capabilities(key).shard != engine.capabilities(mark_key).shard;
     let shortest = if is_remote {
         MIN_REMOTE_HORIZON
     } else {

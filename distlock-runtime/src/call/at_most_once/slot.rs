@@ -168,11 +168,9 @@ impl MarkSlot {
         text: &str,
         result_end: Option<Time>,
     ) -> Result<Option<Write>, StoreError> {
-        if self
-            .engine
-            .store
-            .keeps_write_order(self.key(), &mark_key(self.key()))
-        {
+        let of_result = self.engine.capabilities(self.key());
+        let of_mark = self.engine.capabilities(&mark_key(self.key()));
+        if of_result.keeps_write_order(&of_mark) {
             return Ok(None);
         }
 

@@ -75,7 +75,9 @@ impl BusyKeys {
             periods.clear();
         }
 
-        let id = periods.hasher().hash_one((key, &refusal.holder));
+        let id = periods
+            .hasher()
+            .hash_one((key, &refusal.holder, refusal.kind));
         if let Some(earlier) = periods.get(&id)
             && earlier.last_seen.age() < MAX_GAP + waited
             && !earlier.has_new_hold(refusal.remaining, ttl)

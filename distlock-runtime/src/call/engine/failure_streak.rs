@@ -66,6 +66,6 @@ impl Engine {
     }
 
     fn shard_of(&self, key: &Key) -> Option<u64> {
-        self.store.shard(key.as_str()).map(|shard| shard.id)
+        self.capabilities(key.as_str()).shard.map(|shard| shard.id)
     }
 }

@@ -7,7 +7,8 @@ use tokio::time::sleep;
 use super::*;
 use crate::sim::here;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Lock, OnWaitEvent, Released, Renewed, Store, StoreError,
+    Unsupported,
 };
 use crate::{FencingToken, MemoryStore, Severity};
 
@@ -56,6 +57,10 @@ impl Faulty {
 }
 
 impl Store for Faulty {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
+
     fn check(&self, lock: &Lock<'_>) -> Result<(), Unsupported> {
         self.memory.check(lock)
     }

@@ -6,7 +6,8 @@ use super::*;
 use crate::MemoryStore;
 use crate::sim::advance_between_readings;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, LockStatus, Released, Renewed, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Lock, LockStatus, Released, Renewed, Store, StoreError,
+    Unsupported,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -49,6 +50,10 @@ impl PolledStore {
 }
 
 impl Store for PolledStore {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
+
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
     }

@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 use super::*;
 use crate::LockRequest;
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Refusal, Released, Renewed, Reply, Shard, Store,
-    Unsupported, one_by_one,
+    Acquired, Answer, Boxed, Capabilities, Lock, OnWaitEvent, Refusal, Released, Renewed, Reply,
+    Shard, Store, Unsupported, one_by_one,
 };
 
 /// A store that records each request to acquire locks.
@@ -52,11 +52,13 @@ impl Store for Recorder {
         Ok(())
     }
 
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        let shard = Shard {
             acquires_atomically: self.is_atomic,
             ..Shard::new(0, 64)
-        })
+        };
+
+        Capabilities::standalone(self).with_shard(shard)
     }
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Reply<'a, Acquired> {

@@ -13,8 +13,8 @@ use crate::sim::here;
 use crate::sim::link::{look, now, owned};
 use crate::sim::tokens::{check_acquisition, check_release};
 use crate::store::{
-    Acquired, Answer, Boxed, Lock, OnWaitEvent, Released, Renewed, Shard, Store, StoreError,
-    Unsupported, WaitEvent,
+    Acquired, Answer, Boxed, Capabilities, Lock, OnWaitEvent, Released, Renewed, Shard, Store,
+    StoreError, Unsupported, WaitEvent,
 };
 
 pub(super) const MAX_IN_FLIGHT: usize = 8;
@@ -188,12 +188,14 @@ impl Store for SlowStore {
         Ok(())
     }
 
-    fn carries_marks(&self) -> bool {
-        true
-    }
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        let shard = Shard::new(key.starts_with('b').into(), MAX_IN_FLIGHT);
 
-    fn shard(&self, key: &str) -> Option<Shard> {
-        Some(Shard::new(key.starts_with('b').into(), MAX_IN_FLIGHT))
+        Capabilities {
+            shard: Some(shard),
+            carries_marks: true,
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> {

@@ -27,19 +27,15 @@ macro_rules! forward_store {
     };
     (@connect $inner:tt) => { fn connect(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.connect() } };
     (@disconnect $inner:tt) => { fn disconnect(&self) -> Boxed<'_, ()> { self.$inner.disconnect() } };
-    (@shard $inner:tt) => { fn shard(&self, key: &str) -> Option<Shard> { self.$inner.shard(key) } };
+    (@capabilities $inner:tt) => {
+        fn capabilities(&self, key: &str) -> distlock::store::Capabilities<'_> { self.$inner.capabilities(key) }
+    };
+    // A wrapper that passes on every request unchanged can forward this hidden method. distlock then
+    // sends it the same requests as it would send to the inner store.
+    (@is_wrapper $inner:tt) => { fn is_wrapper(&self) -> bool { self.$inner.is_wrapper() } };
     (@ping $inner:tt) => {
         fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<(), StoreError>> { self.$inner.ping(lock) }
     };
-    (@may_overtake $inner:tt) => { fn may_overtake(&self) -> bool { self.$inner.may_overtake() } };
-    (@longest_result $inner:tt) => { fn longest_result(&self) -> usize { self.$inner.longest_result() } };
-    (@carries_marks $inner:tt) => { fn carries_marks(&self) -> bool { self.$inner.carries_marks() } };
-    (@has_polling_standbys $inner:tt) => { fn has_polling_standbys(&self) -> bool { self.$inner.has_polling_standbys() } };
-    (@keeps_write_order $inner:tt) => { fn keeps_write_order(&self, key: &str, other: &str) -> bool { self.$inner.keeps_write_order(key, other) } };
-    (@has_bare_keys $inner:tt) => { fn has_bare_keys(&self) -> bool { self.$inner.has_bare_keys() } };
-    (@warn_if_in_memory $inner:tt) => { fn warn_if_in_memory(&self) { self.$inner.warn_if_in_memory(); } };
-    (@as_test_store $inner:tt) => { fn as_test_store(&self) -> Option<&dyn std::any::Any> { self.$inner.as_test_store() } };
-    (@schema $inner:tt) => { fn schema(&self) -> Option<Arc<str>> { self.$inner.schema() } };
     (@migrate $inner:tt) => { fn migrate(&self) -> Boxed<'_, Result<(), StoreError>> { self.$inner.migrate() } };
     (@fencing_token $inner:tt) => {
         fn fencing_token<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<FencingToken>, StoreError>> {

@@ -4,7 +4,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Save, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Lock, Released, Renewed, Save, Store, StoreError,
+    Unsupported,
 };
 use distlock::test_util::follow_tokio_clock;
 use distlock::{LockError, LockManager, MemoryStore, Schedule, distributed_lock};
@@ -21,6 +22,10 @@ struct Minimal {
 
 impl Store for Minimal {
     harness::forward_store!(memory: acquire, renew, result, forget);
+
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        Capabilities::standalone(self)
+    }
 
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
@@ -73,7 +78,7 @@ async fn a_job_keeps_its_state_if_the_store_never_overwrites_a_result() {
 struct Decoding(MemoryStore);
 
 impl Store for Decoding {
-    harness::forward_store!(0: acquire, renew, release, forget);
+    harness::forward_store!(0: capabilities, connect, acquire, renew, release, forget);
 
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
@@ -112,6 +117,12 @@ impl Tenant {
 }
 
 impl Store for Tenant {
+    harness::forward_store!(0: connect);
+
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        self.0.capabilities(&format!("tenant/{key}"))
+    }
+
     fn check(&self, _: &Lock<'_>) -> Result<(), Unsupported> {
         Ok(())
     }
@@ -138,6 +149,20 @@ impl Store for Tenant {
     fn result<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<Option<String>, StoreError>> {
         let key = Tenant::key(&lock);
         Box::pin(async move { self.0.result(Tenant::moved(lock, &key)).await })
+    }
+
+    fn replace_result<'a>(
+        &'a self,
+        lock: Lock<'a>,
+        old: Option<&'a str>,
+        new: &'a str,
+        keep: Duration,
+    ) -> Boxed<'a, Result<Option<String>, StoreError>> {
+        let key = Tenant::key(&lock);
+        Box::pin(async move {
+            let lock = Tenant::moved(lock, &key);
+            self.0.replace_result(lock, old, new, keep).await
+        })
     }
 }
 

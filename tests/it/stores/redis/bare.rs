@@ -2,7 +2,7 @@
 //! application's own data.
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
 };
 use distlock::{Config, KeyLayout, Schedule, Severity};
 
@@ -309,33 +309,13 @@ async fn a_wrapped_store_also_warns_about_an_escaped_key() {
         Ok(())
     }
 
-    /// A custom store that forwards only the methods that the docs tell wrappers to forward.
+    /// A wrapper that forwards only the methods that a plain lock needs.
     #[derive(Debug)]
     struct Wrapper {
         inner: Arc<dyn Store>,
     }
     impl Store for Wrapper {
-        harness::forward_store!(inner: check, shard);
-
-        fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
-            self.inner.acquire(locks)
-        }
-
-        fn renew<'a>(
-            &'a self,
-            locks: &'a [Lock<'a>],
-            answer: Answer<'a, Renewed>,
-        ) -> Boxed<'a, ()> {
-            self.inner.renew(locks, answer)
-        }
-
-        fn release<'a>(
-            &'a self,
-            locks: &'a [Lock<'a>],
-            answer: Answer<'a, Released>,
-        ) -> Boxed<'a, ()> {
-            self.inner.release(locks, answer)
-        }
+        harness::forward_store!(inner: capabilities, connect, check, acquire, renew, release);
     }
 
     events::capture_logs();

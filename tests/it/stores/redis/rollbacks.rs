@@ -5,7 +5,8 @@ use std::slice::from_ref;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, one_by_one,
+    Acquired, Answer, Boxed, Capabilities, Lock, Released, Renewed, Store, StoreError, Unsupported,
+    one_by_one,
 };
 use harness::monitor::Monitor;
 
@@ -166,11 +167,13 @@ async fn a_call_changes_its_token_after_too_few_replicas_confirm(
 struct OneByOne {
     inner: Arc<dyn Store>,
     is_failing: AtomicBool,
-    /// Whether to pass on the inner store's shard, which says that it acquires keys atomically.
+    /// Whether to return the capabilities of the inner store, which acquires keys atomically.
     has_shard: bool,
 }
 
 impl Store for OneByOne {
+    harness::forward_store!(inner: connect, check);
+
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {
         one_by_one(self, locks, move |lock| async move {
             if lock.key == "c" && self.is_failing.load(Ordering::Relaxed) {
@@ -188,13 +191,20 @@ impl Store for OneByOne {
         self.inner.release(locks, answer)
     }
 
-    fn shard(&self, key: &str) -> Option<Shard> {
-        self.inner.shard(key).filter(|_| self.has_shard)
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
+        if self.has_shard {
+            self.inner.capabilities(key)
+        } else {
+            Capabilities::standalone(self)
+        }
     }
 }
 
+#[rstest]
 #[tokio::test]
-async fn a_retry_changes_its_token_even_if_a_wrapper_seems_to_be_atomic() {
+async fn a_call_changes_its_token_even_if_a_wrapper_seems_to_be_atomic(
+    #[values(Strategy::Retry, Strategy::Wait)] strategy: Strategy,
+) {
     let server = Server::start().await;
     let store = OneByOne {
         inner: connect(&server.url()).await.store(),
@@ -202,7 +212,7 @@ async fn a_retry_changes_its_token_even_if_a_wrapper_seems_to_be_atomic() {
         has_shard: true,
     };
     let locks = base_builder().store(store).build().await.unwrap();
-    contend(Strategy::Retry, &locks, &server, ["b", "c"]).await;
+    contend(strategy, &locks, &server, ["b", "c"]).await;
 }
 
 #[rstest]

@@ -2,7 +2,7 @@
 //! tests use a fake proxy in front of two real servers.
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
 };
 use distlock::{LockStatus, Mode::Read};
 use harness::sharding_proxy::{Misrouted, Protocol, shard_of, two_shards};
@@ -227,7 +227,7 @@ async fn a_listing_error_mentions_the_proxy_and_leaks_no_keys() {
     );
 }
 
-/// A custom store that forwards only the methods that the docs tell wrappers to forward.
+/// A wrapper that forwards only the methods that an at-most-once call needs.
 #[derive(Debug)]
 struct Wrapper {
     inner: Arc<dyn Store>,
@@ -235,7 +235,7 @@ struct Wrapper {
 
 impl Store for Wrapper {
     harness::forward_store!(inner: acquire, renew, release, result);
-    harness::forward_store!(inner: check, connect, shard, ping, forget, replace_result, status);
+    harness::forward_store!(inner: check, connect, capabilities, ping, forget, replace_result, status);
 }
 
 /// Makes an at-most-once call for `k` through a wrapped store, and returns a lock manager that uses

@@ -1,7 +1,7 @@
-//! Tests a custom store that wraps the Redis store and forwards only the documented methods.
+//! Tests a custom store that wraps the Redis store and forwards only what a plain lock needs.
 
 use distlock::store::{
-    Acquired, Answer, Boxed, Lock, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Lock, Released, Renewed, Store, StoreError, Unsupported,
 };
 
 use super::*;
@@ -12,7 +12,7 @@ struct Wrapper {
 }
 
 impl Store for Wrapper {
-    harness::forward_store!(inner: check, shard, acquire, renew, release);
+    harness::forward_store!(inner: capabilities, connect, check, acquire, renew, release);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use distlock::FencingToken;
 use distlock::store::{
     Acquired, Answer, Boxed, Finding, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages, Released,
-    Renewed, Shard, Store, StoreError, Unsupported,
+    Renewed, Store, StoreError, Unsupported,
 };
 use harness::inspect;
 use redis::{Cmd, Value, cmd};
@@ -172,7 +172,7 @@ impl ClientStore {
 )]
 impl Store for ClientStore {
     harness::forward_store!(store: result);
-    harness::forward_store!(store: check, connect, disconnect, shard, ping, may_overtake, longest_result, carries_marks, has_polling_standbys, keeps_write_order, has_bare_keys, warn_if_in_memory, as_test_store, schema, migrate);
+    harness::forward_store!(store: check, connect, disconnect, capabilities, is_wrapper, ping, migrate);
     harness::forward_store!(store: fencing_token, forget, status, list, list_results, revoke_token, diagnose, run_in_background);
 
     fn acquire<'a>(&'a self, locks: &'a [Lock<'a>]) -> Boxed<'a, Result<Acquired, StoreError>> {

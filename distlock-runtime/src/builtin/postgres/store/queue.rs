@@ -132,11 +132,11 @@ impl PostgresStore {
         // The server returns the 1-based position of the lock that it refused.
         let place: i32 = row.get("refused")?.unwrap_or(1);
         let remaining: i64 = row.get("remaining")?.unwrap_or_default();
+        let (holder, _) = owner::split(row.get("holder")?.unwrap_or_default());
         let refusal = Refusal {
             index: usize::try_from(place - 1).unwrap_or_default(),
-            holder: owner::split(row.get("holder")?.unwrap_or_default()).0,
-            remaining: Duration::from_millis(remaining.unsigned_abs()),
             unsettled: self.has_unanswered(locks),
+            ..Refusal::from_server(&holder, Duration::from_millis(remaining.unsigned_abs()))
         };
 
         let ahead = match row.get("is_first")? {
@@ -177,7 +177,10 @@ impl SendHeartbeats for PostgresStore {
             let remaining =
                 Duration::from_millis(row.get("remaining")?.map_or(0, i64::unsigned_abs));
             if let (Some(holder), Some(token)) = (row.get("holder")?, row.get::<String>("token")?) {
-                refusals.insert(token, Refusal::by(owner::split(holder).0, remaining));
+                refusals.insert(
+                    token,
+                    Refusal::from_server(&owner::split(holder).0, remaining),
+                );
             }
         }
 

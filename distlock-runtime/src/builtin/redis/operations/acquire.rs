@@ -376,23 +376,23 @@ impl Connection {
         position: QueuePosition,
     ) -> Result<AcquireReply> {
         let is_foreign = self.identity().is_bare() && !is_bare_lock(holder);
-        let mut name = if is_foreign {
+        let name = if is_foreign {
             OTHER_PROGRAM.to_owned()
         } else {
             owner(holder)
         };
 
-        let remaining = match remaining {
+        let refusal = match remaining {
             Value::Int(NO_EXPIRY) if holder.is_empty() => {
                 let found = "an empty string or a value that is not a string";
                 return Err(StoreError::foreign(found).at(index));
             }
             // Many other libraries set no expiry on their locks (redis-py's default), or set it
             // with a second command. Treat the key as a held lock, which its holder will delete.
-            Value::Int(NO_EXPIRY) if is_foreign => {
-                name.push_str(HolderKind::WithoutExpiry.suffix());
-                Options::MAX_TTL
-            }
+            Value::Int(NO_EXPIRY) if is_foreign => Refusal {
+                kind: HolderKind::WithoutExpiry,
+                ..Refusal::by(name, Options::MAX_TTL)
+            },
             Value::Int(NO_EXPIRY) => {
                 let dots = if holder.chars().count() > 40 {
                     ".."
@@ -403,16 +403,14 @@ impl Connection {
                 return Err(StoreError::foreign(found).at(index));
             }
             // -2 means that the lock expired between `GETRANGE` and `PTTL`.
-            Value::Int(millis) => Duration::from_millis(u64::try_from(*millis).unwrap_or(0)),
+            Value::Int(millis) => {
+                let remaining = Duration::from_millis(u64::try_from(*millis).unwrap_or(0));
+                Refusal::from_server(&name, remaining)
+            }
             other => return Err(self.unexpected(other)),
         };
 
-        let refusal = Refusal {
-            index,
-            holder: name,
-            remaining,
-            unsettled: false,
-        };
+        let refusal = Refusal { index, ..refusal };
         Ok(AcquireReply::Refused {
             refusal: refusal.revoked_if(is_revoked(holder)),
             ahead: (position == QueuePosition::First).then_some(0),

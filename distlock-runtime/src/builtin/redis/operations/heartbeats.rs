@@ -67,7 +67,7 @@ impl Connection {
             };
             let remaining = Duration::from_millis(u64::try_from(*remaining).ok()?);
             let value = self.text(holder).ok()?;
-            Some(Refusal::by(owner(&value), remaining).revoked_if(is_revoked(&value)))
+            Some(Refusal::from_server(&owner(&value), remaining).revoked_if(is_revoked(&value)))
         };
 
         reply

@@ -59,8 +59,8 @@ use crate::builtin::redis::protocol::name::Pattern;
 use crate::builtin::redis::protocol::scripts::{REVOKE, STATUS};
 use crate::builtin::redis::transport::client::Setup;
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockMode, LockStatus, OwnedLock, Pages,
-    Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
+    Acquired, Answer, Boxed, Capabilities, Finding, Grant, Holder, Lock, LockMode, LockStatus,
+    OwnedLock, Pages, Refusal, Released, Renewed, Shard, Store, StoreError, Unsupported,
 };
 
 /// How long `connect` waits for the remaining servers once a majority is connected.
@@ -124,12 +124,14 @@ impl Store for Redlock {
         })
     }
 
-    fn shard(&self, _: &str) -> Option<Shard> {
-        Some(Shard {
+    fn capabilities(&self, _: &str) -> Capabilities<'_> {
+        let shard = Shard {
             has_bare_keys: self.setup.identity.is_bare(),
             has_polling_standbys: true,
             ..Shard::new(0, MAX_IN_FLIGHT)
-        })
+        };
+
+        Capabilities::standalone(self).with_shard(shard)
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {

@@ -28,8 +28,9 @@ use crate::builtin::redis::protocol::scripts::{REVOKE, STATUS, Script};
 use crate::builtin::redis::transport::client::Setup;
 use crate::builtin::wait::waiters::{AcquireReply, Waiters};
 use crate::store::{
-    Acquired, Answer, Boxed, Finding, Grant, Holder, Lock, LockStatus, Lost, OnWaitEvent, Pages,
-    Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported, pages,
+    Acquired, Answer, Boxed, Capabilities, Finding, Grant, Holder, Lock, LockStatus, Lost,
+    OnWaitEvent, Pages, Released, Renewed, Replacement, Shard, Store, StoreError, Unsupported,
+    pages,
 };
 
 /// The maximum number of acquisitions in flight per server. A server handles this many pipelined
@@ -202,7 +203,7 @@ impl<S: Servers> RedisStore<S> {
 
         let (text, index) = match &refused {
             Ok(AcquireReply::Refused { refusal, .. }) => (
-                format!("one of the locks is held by {}", refusal.holder),
+                format!("one of the locks is held by {}", refusal.description()),
                 refusal.index,
             ),
             Ok(AcquireReply::Done(_)) => ("the work has already been done".to_owned(), 0),
@@ -275,15 +276,11 @@ impl<S: Servers> Store for RedisStore<S> {
         self.setup.identity.check(lock)
     }
 
-    fn carries_marks(&self) -> bool {
-        true
-    }
-
     fn connect(&self) -> Boxed<'_, Result<()>> {
         boxed(self.servers.connect())
     }
 
-    fn shard(&self, key: &str) -> Option<Shard> {
+    fn capabilities(&self, key: &str) -> Capabilities<'_> {
         let node = self.servers.node(key);
         let stream = if self.setup.config.replica_acks > 0 {
             // With `replica_acks`, a confirmed write survives no matter which node fails over, so
@@ -293,14 +290,20 @@ impl<S: Servers> Store for RedisStore<S> {
             (self.setup.in_cluster || self.setup.has_one_shard()).then_some(node)
         };
 
-        Some(Shard {
+        let shard = Shard {
             stream,
             has_bare_keys: self.setup.identity.is_bare(),
             has_polling_standbys: true,
             // With `replica_acks`, an acquisition that isn't confirmed is rolled back.
             acquires_atomically: self.setup.has_one_shard() && self.setup.config.replica_acks == 0,
             ..Shard::new(node, MAX_IN_FLIGHT)
-        })
+        };
+
+        Capabilities {
+            shard: Some(shard),
+            carries_marks: true,
+            ..Capabilities::standalone(self)
+        }
     }
 
     fn ping<'a>(&'a self, lock: Lock<'a>) -> Boxed<'a, Result<()>> {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::units::{brief, times};
 use crate::base::text::OneLine;
-use crate::store::HolderKind;
 use crate::types::error::{BusyHints, HolderHint, LostReason, WaitHint};
 
 /// Writes the first part of the message for a busy lock, which says who holds it.
@@ -23,25 +22,23 @@ pub(super) fn busy(
 /// Describes who holds a busy lock and when the lease expires. If the lock is reserved for a
 /// waiter, names that waiter instead.
 fn held_by(holder: &str, hint: HolderHint, remaining: Duration) -> String {
-    let name = OneLine(holder);
-    match HolderKind::parse(holder) {
-        HolderKind::Unknown => "busy (holder unknown)".to_owned(),
-        HolderKind::Waiter => format!("reserved for {name}"),
-        HolderKind::Transaction | HolderKind::WithoutExpiry => format!("held by {name}"),
-        HolderKind::Lease | HolderKind::Revoked => {
-            let remaining = brief(remaining);
-            match hint {
-                HolderHint::SameName => format!(
-                    "held by {name} (the same name as this process), and expires in {remaining} \
-                     unless it is renewed"
-                ),
-                HolderHint::Revoked => format!(
-                    "held by {name}, but has been revoked and will be free within {remaining}"
-                ),
-                HolderHint::None => {
-                    format!("held by {name}, and expires in {remaining} unless it is renewed")
-                }
-            }
+    if holder.is_empty() {
+        return "busy (holder unknown)".to_owned();
+    }
+
+    let (name, remaining) = (OneLine(holder), brief(remaining));
+    match hint {
+        HolderHint::Waiter => format!("reserved for {name}"),
+        HolderHint::WithoutExpiry => format!("held by {name}"),
+        HolderHint::SameName => format!(
+            "held by {name} (the same name as this process), and expires in {remaining} unless it \
+             is renewed"
+        ),
+        HolderHint::Revoked => {
+            format!("held by {name}, but has been revoked and will be free within {remaining}")
+        }
+        HolderHint::None => {
+            format!("held by {name}, and expires in {remaining} unless it is renewed")
         }
     }
 }

@@ -349,9 +349,7 @@ mod tests {
     fn a_refusal_reports_the_answer_of_a_single_server() {
         let refusal = |index, holder: &str, remaining| Refusal {
             index,
-            holder: holder.to_owned(),
-            remaining: Duration::from_secs(remaining),
-            unsettled: false,
+            ..Refusal::by(holder, Duration::from_secs(remaining))
         };
         let held = |refusal| {
             Ok(AcquireReply::Refused {
