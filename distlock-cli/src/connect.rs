@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use distlock::{LockManager, LockManagerBuilder, ServerCheck};
+use distlock::{LockManager, LockManagerBuilder};
 
 use crate::arguments::{Store, prefix_setting, unquoted};
 use crate::failure::{Failure, USAGE, note};
@@ -76,9 +76,6 @@ impl Store {
     /// precedence.
     pub(crate) fn builder(&self) -> Result<LockManagerBuilder, Failure> {
         let mut builder = LockManager::builder().url(self.url()?).env();
-
-        // `doctor` reports the replicas. Other subcommands shouldn't query them on each run.
-        builder = builder.skip_check(ServerCheck::Replication);
 
         if let Some(prefix) = &self.prefix {
             if prefix.is_empty() {

@@ -8,7 +8,7 @@ use tracing::warn;
 
 use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
-use super::net::url::take_parameters;
+use super::net::url::{take_parameters, take_repeated};
 use super::paste;
 use crate::store::{ReplicaWarning, StoreError};
 use crate::types::error::{LockError, invalid};
@@ -45,7 +45,7 @@ pub struct StoreConfig {
 }
 
 impl StoreConfig {
-    /// Returns the URL without the `prefix`, `cacert`, `cert` and `key` parameters.
+    /// Returns the URL without the `prefix`, `skip_check`, `cacert`, `cert` and `key` parameters.
     ///
     /// The URL may contain a password, so never include it in an error message.
     pub fn url(&self) -> &str {
@@ -182,11 +182,28 @@ impl StoreConfig {
         Ok(url)
     }
 
+    /// Adds the checks in a URL's `skip_check` parameters to the builder's, and returns the rest of
+    /// the URL.
+    fn take_skipped_checks(&mut self, url: &str) -> Result<String, LockError> {
+        let (url, lists) = take_repeated(url, "skip_check")?;
+        for name in lists.iter().flat_map(|list| list.split(',')) {
+            self.skipped_checks.push(ServerCheck::parse(name)?);
+        }
+
+        // The lock manager enables the warning that it shares with the store, so give the store one
+        // that is never enabled.
+        if self.skipped_checks.contains(&ServerCheck::Replication) {
+            self.replica_warning = Arc::default();
+        }
+        Ok(url)
+    }
+
     /// Sets the URL, and moves the parameters that all stores share into their fields.
     pub(crate) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
         paste::check_parameters(url)?;
+        let url = self.take_skipped_checks(url)?;
         let (url, [prefix, roots, certificate, key]) =
-            take_parameters(url, ["prefix", "cacert", "cert", "key"])?;
+            take_parameters(&url, ["prefix", "cacert", "cert", "key"])?;
 
         if prefix.is_some()
             && self
@@ -266,7 +283,7 @@ impl StoreConfig {
             (self.replica_acks > 0).then_some((Setting::ReplicaAcks, "replica_acks")),
             self.skipped_checks
                 .iter()
-                .find(|check| **check != ServerCheck::Replication)
+                .find(|check| !matches!(check, ServerCheck::Persistence | ServerCheck::Replication))
                 .map(|_| (Setting::SkipCheck, "skip_check")),
         ];
 
@@ -378,6 +395,25 @@ pub enum ServerCheck {
     Replication,
 }
 
+impl ServerCheck {
+    /// Parses a name in a URL's `skip_check` parameter.
+    fn parse(name: &str) -> Result<ServerCheck, LockError> {
+        match name.to_ascii_lowercase().as_str() {
+            "version" => Ok(ServerCheck::Version),
+            "role" => Ok(ServerCheck::Role),
+            "eviction" => Ok(ServerCheck::Eviction),
+            "persistence" => Ok(ServerCheck::Persistence),
+            "scripts" => Ok(ServerCheck::Scripts),
+            "replication" => Ok(ServerCheck::Replication),
+            _ => Err(invalid(
+                "url",
+                "the `skip_check` parameter names an unknown check; expected a comma-separated \
+                 list of `version`, `role`, `eviction`, `persistence`, `scripts` or `replication`",
+            )),
+        }
+    }
+}
+
 /// A setting of the builder that only some stores support.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Setting {
@@ -411,7 +447,71 @@ impl Setting {
                 "the option only applies to Redis replicas (on PostgreSQL, use \
                  `synchronous_standby_names`)"
             }
-            Setting::SkipCheck => "server checks only apply to Redis, except for `Replication`",
+            Setting::SkipCheck => {
+                "only Redis has server checks other than `persistence` and `replication`"
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ServerCheck::{Eviction, Persistence, Replication, Role};
+    use super::*;
+    use crate::builtin::registry::Source;
+
+    #[test]
+    fn the_url_adds_to_the_skipped_checks_of_the_builder() {
+        let builder = StoreConfig {
+            skipped_checks: vec![Role],
+            ..StoreConfig::default()
+        };
+        let url = "redis-sentinel://h?skip_check=persistence,eviction&a=1&skip_check=replication#s";
+
+        let config = builder.with_url(url).unwrap();
+        assert_eq!(config.url(), "redis-sentinel://h?a=1#s");
+        assert_eq!(
+            config.skipped_checks,
+            [Role, Persistence, Eviction, Replication]
+        );
+    }
+
+    #[test]
+    fn an_unknown_check_is_rejected_with_the_valid_names() {
+        for list in ["zq", "", "persistence,zq"] {
+            let error = StoreConfig::of(&format!("redis://h?skip_check={list}")).unwrap_err();
+            let error = error.to_string();
+            assert!(
+                error.contains("`eviction`, `persistence`") && !error.contains("zq"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn every_store_accepts_skipping_persistence_and_replication() {
+        for start in [
+            "memory://?",
+            "redis://127.0.0.1:1?",
+            "redis-cluster://127.0.0.1:1?",
+            #[cfg(unix)]
+            "redis+unix:///no/redis.sock?",
+            #[cfg(feature = "postgres")]
+            "postgres://app@127.0.0.1:1/shop?",
+            #[cfg(feature = "mysql")]
+            "mysql://app@127.0.0.1:1/shop?",
+            #[cfg(feature = "etcd")]
+            "etcd://127.0.0.1:1?",
+            #[cfg(feature = "zookeeper")]
+            "zookeeper://127.0.0.1:1?",
+            #[cfg(feature = "kubernetes")]
+            "kubernetes://shop?server=http://127.0.0.1:1&",
+            #[cfg(all(unix, feature = "file"))]
+            "file:///no/locks?",
+        ] {
+            let url = format!("{start}skip_check=persistence,replication");
+            let store = Source::Url(url).open(StoreConfig::default());
+            assert!(store.is_ok(), "{start}: {store:?}");
         }
     }
 }

@@ -226,7 +226,7 @@ impl Syntax {
 
     fn role(&self, name: &str) -> Role {
         match name {
-            "prefix" => Role::Used,
+            "prefix" | "skip_check" => Role::Used,
             "cacert" | "cert" | "key" if self.has_tls => Role::Used,
             _ => (self.own_setting)(name),
         }

@@ -88,7 +88,8 @@ impl LockManagerBuilder {
     /// | `file:///var/lib/shop/locks` | A directory, for processes on the same machine. Requires the `file` feature, which is enabled by default |
     /// | `memory://` | The memory of this process, for tests |
     ///
-    /// Every store accepts `?prefix=`, which keeps the locks of different services separate. With
+    /// Every store accepts `?prefix=`, which keeps the locks of different services separate, and
+    /// `?skip_check=persistence,replication`, which adds to [`skip_check`](Self::skip_check). With
     /// TLS, the `?cacert=`, `cert` and `key` parameters give the paths of PEM files. The pages in
     /// `docs/stores/` list all parameters and environment variables.
     ///

@@ -29,8 +29,8 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
     if location.contains(['?', '#']) {
         return Err(invalid(
             "url",
-            "a `file://` URL supports only the `?prefix=` parameter; if the path contains `?` or \
-             `#`, encode `?` as `%3F` and `#` as `%23`",
+            "a `file://` URL supports only the `prefix` and `skip_check` parameters; if the path \
+             contains `?` or `#`, encode `?` as `%3F` and `#` as `%23`",
         ));
     }
     paste::check_path(&location)?;

@@ -32,7 +32,8 @@ const IGNORED: &str = "charset collation encoding timezone loc localinfile state
 
 /// Substrings that make a parameter too important to ignore. Connector/J has about 200 other
 /// parameters, all in camel case, which are ignored unless their name contains one of these.
-const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname";
+const NEVER_IGNORED: &str = "ssl tls cert verify trust keystore cipher password prefix dbname \
+    skipcheck";
 
 /// A parsed URL.
 pub(super) struct Address {

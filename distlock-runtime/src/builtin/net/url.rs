@@ -136,12 +136,28 @@ impl Parameter<'_> {
     }
 }
 
-/// Removes the parameters listed in `names` from a URL. Returns the remaining URL and the decoded
-/// values of the removed parameters.
+/// Removes the parameters listed in `names` from a URL, each of which may appear only once. Returns
+/// the remaining URL and the decoded values of the removed parameters.
 pub(crate) fn take_parameters<const N: usize>(
     url: &str,
     names: [&str; N],
 ) -> Result<(String, [Option<String>; N]), LockError> {
+    let mut url = url.to_owned();
+    let mut values = [const { None }; N];
+    for (name, value) in names.into_iter().zip(&mut values) {
+        let (rest, mut given) = take_repeated(&url, name)?;
+        *value = given.pop();
+        if !given.is_empty() {
+            return Err(ambiguous(name));
+        }
+        url = rest;
+    }
+    Ok((url, values))
+}
+
+/// Removes every occurrence of the parameter `name` from a URL. Returns the remaining URL and the
+/// decoded values.
+pub(crate) fn take_repeated(url: &str, name: &str) -> Result<(String, Vec<String>), LockError> {
     let Url { scheme, query, .. } = Url::split(url);
     let before = url.strip_suffix(query).unwrap_or(url);
 
@@ -155,18 +171,14 @@ pub(crate) fn take_parameters<const N: usize>(
         (query, "")
     };
 
-    let mut values = [const { None }; N];
+    let mut values = Vec::new();
     let mut others = Vec::new();
     for text in query.split('&') {
         let (given, value) = text.split_once('=').unwrap_or_default();
-        let Some((name, slot)) = names
-            .iter()
-            .zip(&mut values)
-            .find(|(name, _)| **name == given)
-        else {
+        if given != name {
             others.push(text);
             continue;
-        };
+        }
 
         // Reject a value that seems to contain another parameter, because the user probably typed
         // another character instead of `&`. If the extra text became part of a key prefix, the
@@ -174,15 +186,10 @@ pub(crate) fn take_parameters<const N: usize>(
         let has_parameter = value
             .split_once([';', ',', ' '])
             .is_some_and(|(_, rest)| rest.contains('='));
-        let is_odd = value.contains(['?', '#']) || has_parameter;
-        if is_odd || slot.replace(decoded(value)?).is_some() {
-            let fix = "specify it only once, separate parameters with `&`, and percent-encode \
-                any `?`, `#` or `=` in its value";
-            return Err(invalid(
-                "url",
-                format!("the URL parameter `{name}` is ambiguous; {fix}"),
-            ));
+        if value.contains(['?', '#']) || has_parameter {
+            return Err(ambiguous(name));
         }
+        values.push(decoded(value)?);
     }
 
     let before = if others.is_empty() {
@@ -191,6 +198,14 @@ pub(crate) fn take_parameters<const N: usize>(
         before
     };
     Ok((format!("{before}{}{service}", others.join("&")), values))
+}
+
+fn ambiguous(name: &str) -> LockError {
+    let reason = format!(
+        "the URL parameter `{name}` is ambiguous; specify it only once, separate parameters with \
+         `&`, and percent-encode any `?`, `#` or `=` in its value"
+    );
+    invalid("url", reason)
 }
 
 /// Percent-decodes a part of a URL.

@@ -37,10 +37,7 @@ async fn settings_that_do_not_apply_to_the_store_are_rejected() {
     for (option, builder) in [
         ("prefix", postgres().prefix("orders:")),
         ("replica_acks", postgres().replica_acks(1)),
-        (
-            "skip_check",
-            postgres().skip_check(ServerCheck::Persistence),
-        ),
+        ("skip_check", postgres().skip_check(ServerCheck::Eviction)),
         ("schema", builder("redis://localhost").schema("orders")),
         ("schema", builder("postgres://localhost").schema("")),
     ] {
