@@ -13,7 +13,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use serde_json::value::RawValue;
 
-pub(crate) use self::values::{Interval, prefix_setting, unquoted};
+pub(crate) use self::values::Interval;
 use self::values::{
     any_key, checked_key, date, duration, interval, json, keep, limit, name, prefix, retention,
     token,

@@ -6,8 +6,9 @@
 use std::path::PathBuf;
 
 use distlock::{LockManager, LockManagerBuilder};
+use distlock_duration::unquoted;
 
-use crate::arguments::{Store, prefix_setting, unquoted};
+use crate::arguments::Store;
 use crate::failure::{Failure, USAGE, note};
 use crate::output::Output;
 use crate::quoting::quoted;
@@ -84,11 +85,7 @@ impl Store {
                      services that use the default prefix `lock:`",
                 );
             }
-
-            // Set the prefix in two ways. Passing it to `config()` makes the library warn about a
-            // suspicious prefix, and passing it to `prefix()` overrides the environment variable.
-            let as_text = prefix_setting(prefix).map_err(|why| Failure::with(USAGE, why))?;
-            builder = builder.config(as_text).prefix(prefix);
+            builder = builder.prefix(prefix);
         }
 
         if let Some(acks) = self.replica_acks {

@@ -71,7 +71,7 @@ use self::interruptions::InterruptionLog;
 use self::job::{Exit, Job, Phase};
 pub(crate) use self::schedule::schedule;
 use self::signals::{Interruption, Signals, code_of, end_by, exit_code};
-use crate::arguments::{Run, Store, unquoted};
+use crate::arguments::{Run, Store};
 use crate::failure::{Failure, Outcome, note};
 use crate::locks::saves_results;
 use crate::quoting::quoted;
@@ -166,7 +166,7 @@ pub(crate) async fn run(store: &Store, run: Run) -> Outcome {
 /// other processes.
 fn builder(store: &Store) -> Result<LockManagerBuilder, Failure> {
     let builder = store.builder()?;
-    if unquoted(&store.url()?)
+    if distlock_duration::unquoted(&store.url()?)
         .to_ascii_lowercase()
         .starts_with("memory:")
     {

@@ -1,16 +1,20 @@
 //! Parses human-readable durations, such as `30s`, `1m 30s`, `1.5h`, `1H` and ISO 8601's `PT10M`.
 //!
-//! The `cron` feature adds a parser for cron expressions.
+//! The `cron` feature adds a parser for cron expressions. The library and the command also share
+//! [`trimmed`] and [`unquoted`], so that they read every setting in the same way.
 //!
 //! Each error message says what is wrong and how to fix it. It is phrased as the end of a sentence
 //! whose subject is the input, such as "is missing a unit; write ..".
 
 #[cfg(feature = "cron")]
 pub mod cron;
+mod trim;
 
 use std::time::Duration;
 
 use humantime::DurationError;
+
+pub use self::trim::{trimmed, unquoted};
 
 const OUT_OF_RANGE: &str = "is out of range";
 const NOT_ISO: &str = "is not a valid ISO 8601 duration; expected a value such as `\"PT30S\"`, \
@@ -52,11 +56,6 @@ fn is_one_year(text: &str) -> bool {
         (number, unit.as_str()),
         ("1", "y" | "yr" | "year" | "years") | ("12", "month" | "months")
     )
-}
-
-/// Strips white space, and the byte order mark that the first line of a file may have.
-pub(crate) fn trimmed(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
 /// Adds the next smaller unit to a trailing number, so that `1h30` becomes `1h30m`.

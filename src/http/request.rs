@@ -5,6 +5,7 @@
 use std::error::Error;
 
 use bytes::Bytes;
+use distlock_runtime::private::hex;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -108,11 +109,4 @@ pub(super) fn fingerprint(head: &Parts, content: [u8; 32]) -> String {
         .chain_update("\n")
         .chain_update(head.uri.path());
     hex(&hash.chain_update("\n").chain_update(content).finalize())
-}
-
-fn hex(hash: &[u8]) -> String {
-    hash.iter()
-        .flat_map(|byte| [byte >> 4, byte & 15])
-        .filter_map(|digit| char::from_digit(digit.into(), 16))
-        .collect()
 }

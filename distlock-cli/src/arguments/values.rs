@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use distlock::Config;
+use distlock_duration::{trimmed, unquoted};
 use serde_json::value::RawValue;
 
 use super::MAX_KEEP;
@@ -82,15 +83,6 @@ pub(super) fn token(text: &str) -> Result<String, &'static str> {
     name(unquoted(text))
 }
 
-/// Strips a byte order mark, white space and surrounding quotes, as the library does for a URL.
-pub(crate) fn unquoted(text: &str) -> &str {
-    let text = text.trim_start_matches('\u{feff}').trim();
-    ['"', '\'']
-        .into_iter()
-        .find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
-        .map_or(text, str::trim)
-}
-
 /// Parses `--store-prefix`. An empty prefix is accepted because a service may use one, but
 /// `connect.rs` warns about it.
 pub(super) fn prefix(text: &str) -> Result<String, String> {
@@ -104,21 +96,16 @@ pub(super) fn prefix(text: &str) -> Result<String, String> {
              add it to the URL with `?prefix=`"
         )
     })?;
-    prefix_setting(&prefix).map(|_| prefix)
-}
 
-/// Parses a prefix as if it came from a configuration file, so that the library checks it for
-/// copy-and-paste mistakes.
-pub(crate) fn prefix_setting(prefix: &str) -> Result<Config, String> {
-    let prefix = Some(prefix).filter(|prefix| !prefix.is_empty());
-    serde_json::from_value(serde_json::json!({ "prefix": prefix }))
-        .map_err(|error| error.to_string().replace("invalid value of `prefix`: ", ""))
+    // The library checks a prefix from a configuration file, but trusts one from its builder.
+    serde_json::from_value::<Config>(serde_json::json!({ "prefix": prefix }))
+        .map_err(|error| error.to_string().replace("invalid value of `prefix`: ", ""))?;
+    Ok(prefix)
 }
 
 /// Validates JSON and keeps its text, so that no digit of a large number is lost.
 pub(super) fn json(text: &str) -> Result<Box<RawValue>, String> {
-    let text = text.trim_start_matches('\u{feff}').to_owned();
-    RawValue::from_string(text).map_err(|error| {
+    RawValue::from_string(trimmed(text).to_owned()).map_err(|error| {
         format!(
             "the value is not valid JSON: {error}; to pass a string, include the double quotes, \
              as in '\"receipt 7\"'"

@@ -11,7 +11,7 @@ const IDENTITY: [&str; 3] = ["format", "function", "token"];
 /// Returns the text to save for `input`, or says what is wrong with it. The message never quotes the
 /// input, which may contain personal data. With `raw`, input that isn't a record is saved as it is.
 pub(super) fn to_restore(input: &str, in_doubt: bool, raw: bool) -> Result<String, &'static str> {
-    let text = input.trim_start_matches('\u{feff}').trim();
+    let text = distlock_duration::trimmed(input);
     if text.is_empty() {
         return Err("is empty");
     }

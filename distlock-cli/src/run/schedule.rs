@@ -28,7 +28,7 @@ use super::interruptions::InterruptionLog;
 use super::job::{Exit, Job, Phase};
 use super::signals::{ENDING, code_of};
 use super::startup;
-use crate::arguments::{self, Interval, Program, Store, unquoted};
+use crate::arguments::{self, Interval, Program, Store};
 use crate::failure::{Failure, Outcome, note};
 
 /// The lock manager's shutdown timeout, which is effectively unlimited. We forward the termination
@@ -171,7 +171,7 @@ fn default_zone<'a>() -> &'a str {
     let variable = |name: &'static str| Some((name, env::var(name).ok()?));
     let machine = machine_zone().map(|zone| ("this machine's time zone", zone));
     let is_other = |zone: &str| {
-        let zone = unquoted(zone).trim_start_matches(':');
+        let zone = distlock_duration::unquoted(zone).trim_start_matches(':');
         !["", "UTC", "UTC0", "UCT", "Universal", "Zulu", "GMT"]
             .contains(&zone.trim_start_matches("Etc/"))
     };

@@ -76,13 +76,13 @@ async fn an_invalid_environment_variable_is_reported_unless_a_flag_overrides_it(
             "DISTLOCK_STORE_PREFIX",
             "${APP}:",
             "--store-prefix a",
-            "a variable",
+            "unexpanded variable",
         ),
         (
             "DISTLOCK_STORE_PREFIX",
             "billing\r:",
             "--store-prefix a",
-            "carriage return",
+            "`%0D`",
         ),
     ] {
         let Ended { code, stderr, .. } =
@@ -180,109 +180,22 @@ async fn capital_m_is_rejected_as_a_duration_unit() {
     }
 }
 
+/// Each rejected spelling is followed by the one that its error suggests, which must create the
+/// directory that the rejected spelling names.
 #[tokio::test]
-async fn unexpanded_variables_and_stray_characters_are_rejected_unless_percent_encoded() {
+async fn following_the_error_for_an_unclear_path_keeps_its_name() {
     let folder = Folder::new();
-    let path = format!("file://{}/locks", folder.0.display());
-    for (url, variable, encoded) in [
-        (format!("{path}\r?prefix=a:"), "", "%0D"),
-        (format!("{path}/${{APP}}"), "", "%24"),
-        (format!("{path}?prefix=${{APP}}:"), "", "%24"),
-        (path.clone(), "$(APP):", "%24"),
-        (path.clone(), "“shop:”", "%E2%80%9C"),
-        ("zookeeper://127.0.0.1:1/${APP}".to_owned(), "", "%24"),
-        (
-            "postgres://127.0.0.1:1/shop?schema=${APP}".to_owned(),
-            "",
-            "%24",
-        ),
-    ] {
-        let mut command = distlock(&url, "run k echo ran");
-        let Ended { code, stderr, .. } =
-            output(command.env("DISTLOCK_STORE_PREFIX", variable)).await;
-        assert!(
-            code == Some(2) && stderr.contains(encoded),
-            "{url:?} {variable}: {stderr}"
-        );
+    let url = |name: &str| format!("file://{}/{name}", folder.0.display());
+    for (name, stray, encoded) in [("a&prefix=b:", "=", "%3D"), ("${APP}", "$", "%24")] {
+        let Ended { code, stderr, .. } = output(&mut distlock(&url(name), "run k true")).await;
+        assert!(code == Some(2) && stderr.contains(encoded), "{stderr}");
+        assert!(!folder.0.join(name).exists());
+
+        let advised = url(&name.replace(stray, encoded));
+        let Ended { code, stderr, .. } = output(&mut distlock(&advised, "run k true")).await;
+        assert_eq!(code, Some(0), "{stderr}");
+        assert!(folder.0.join(name).is_dir());
     }
-    assert_eq!(std::fs::read_dir(&folder.0).unwrap().count(), 0);
-    let on_purpose = format!("{path}%22?prefix=%24APP:");
-    assert_eq!(
-        output(&mut distlock(&on_purpose, "run k true")).await.code,
-        Some(0)
-    );
-    assert!(folder.0.join("locks\"").is_dir());
-}
-
-/// Each case runs twice, the second time with the path or prefix percent-encoded. The second run
-/// must find the result that the first run saved.
-#[tokio::test]
-async fn a_suspicious_path_or_prefix_triggers_a_warning_but_still_works() {
-    let folder = Folder::new();
-    let path = format!("file://{}", folder.0.display());
-    let pay = async |url: &str, variable: &str, flag: &[&str]| {
-        let mut command = distlock(url, "run k --quiet --idempotent 1h");
-        let command = command.args(flag).args(["echo", "paid"]);
-        let variable = Some(("DISTLOCK_STORE_PREFIX", variable)).filter(|it| !it.1.is_empty());
-        output(command.envs(variable)).await
-    };
-    for (url, variable, flag, encoded, is_doubtful) in [
-        ("/a&mode=a:", "", &[][..], "/a%26mode=a:", true),
-        ("/MSSQL$PROD", "", &[], "/MSSQL%24PROD", true),
-        ("/b?prefix=$APP:", "", &[], "/b?prefix=%24APP:", true),
-        ("/c", "$APP:", &[], "/c?prefix=%24APP:", true),
-        (
-            "/d",
-            "",
-            &["--store-prefix", "$APP:"],
-            "/d?prefix=%24APP:",
-            true,
-        ),
-        ("/e", "Acme%20Corp:", &[], "/e?prefix=Acme%2520Corp:", true),
-        ("/f", "Acme Corp:", &[], "/f?prefix=Acme%20Corp:", false),
-        (
-            "/g?prefix=bob's shop:",
-            "",
-            &[],
-            "/g?prefix=bob%27s%20shop:",
-            false,
-        ),
-        ("/the Smiths'", "", &[], "/the%20Smiths%27", false),
-    ] {
-        let first = pay(&format!("{path}{url}"), variable, flag).await;
-        let warnings = first.stderr.lines().count();
-        assert!(
-            first.stdout == "paid\n" && warnings == usize::from(is_doubtful),
-            "{url} {variable}: {}",
-            first.stderr
-        );
-        let second = pay(&format!("{path}{encoded}"), "", &[]).await;
-        let said = second.stdout + &second.stderr;
-        assert_eq!((second.code, &*said), (Some(0), ""), "{encoded}");
-    }
-}
-
-/// After the URL is changed as the error suggests, previously saved results must still be found.
-#[tokio::test]
-async fn the_error_for_a_wrong_query_separator_suggests_a_fix_that_keeps_saved_results() {
-    let folder = Folder::new();
-    let path = format!("file://{}/locks", folder.0.display());
-    let pay = "run k --quiet --idempotent 1h echo paid";
-
-    let first = output(&mut distlock(&format!("{path}%26prefix=a:"), pay)).await;
-    assert_eq!(first.stdout, "paid\n", "{}", first.stderr);
-    assert!(folder.0.join("locks&prefix=a:").is_dir());
-
-    let rejected = output(&mut distlock(&format!("{path}&prefix=a:"), pay)).await;
-    assert!(
-        rejected.code == Some(2) && rejected.stderr.contains("write `%3D` instead"),
-        "{}",
-        rejected.stderr
-    );
-
-    let advised = output(&mut distlock(&format!("{path}&prefix%3Da:"), pay)).await;
-    let said = advised.stdout + &advised.stderr;
-    assert_eq!((advised.code, &*said), (Some(0), ""));
 }
 
 #[tokio::test]
@@ -292,7 +205,7 @@ async fn a_password_in_the_wrong_part_of_the_url_is_not_printed() {
         let Ended { stdout, stderr, .. } = output(&mut distlock(url, line)).await;
         let said = stdout + &stderr;
         assert!(
-            said.contains("wrong separator") && !said.contains("zq"),
+            said.contains("`%3D`") && !said.contains("zq"),
             "{line}: {said}"
         );
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use tracing::warn;
 
+use super::input;
 use super::net::certificates::{Certificates, Pem};
 use super::net::credentials::{Credentials, CredentialsProvider};
 use super::net::url::{take_parameters, take_repeated};
-use super::paste;
 use crate::store::{ReplicaWarning, StoreError};
 use crate::types::error::{LockError, invalid};
 use crate::types::options::COMMAND_TIMEOUT;
@@ -200,7 +200,7 @@ impl StoreConfig {
 
     /// Sets the URL, and moves the parameters that all stores share into their fields.
     pub(crate) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
-        paste::check_parameters(url)?;
+        input::check_names(url)?;
         let url = self.take_skipped_checks(url)?;
         let (url, [prefix, roots, certificate, key]) =
             take_parameters(&url, ["prefix", "cacert", "cert", "key"])?;

@@ -36,7 +36,6 @@ use super::downloads::Downloads;
 use super::net::link::Link;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
-use super::separators::{Role, Syntax};
 use super::sweeping::Sweeping;
 use crate::base::clock::Time;
 use crate::base::sync::Mutex;
@@ -45,13 +44,6 @@ use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
 const PORT: u16 = 2379;
-
-pub(super) const SYNTAX: Syntax = Syntax {
-    example: "etcds://h1,h2,h3?prefix=billing:&cacert=ca.pem",
-    has_path: false,
-    has_tls: true,
-    own_setting: |_| Role::Unknown,
-};
 
 /// The etcd implementation of `Service`. Its methods run on the callers' tasks.
 struct Etcd {
@@ -176,7 +168,7 @@ mod tests {
         for (url, expected) in [
             ("etcd://a", "etcd at a:2379 false lock:"),
             (
-                "etcd://a?prefix=/env=prod/",
+                "etcd://a?prefix=/env%3Dprod/",
                 "etcd at a:2379 false /env=prod/",
             ),
             (

@@ -42,16 +42,8 @@ use self::windows::Files;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, SkipCheck};
 use super::config::StoreConfig;
 use super::record::store::RecordStore;
-use super::separators::{Role, Syntax};
 use crate::LockError;
 use crate::store::{Finding, Store, StoreError};
-
-pub(super) const SYNTAX: Syntax = Syntax {
-    example: "file:///var/lib/shop/locks?prefix=billing:",
-    has_path: true,
-    has_tls: false,
-    own_setting: |_| Role::Unknown,
-};
 
 /// Opens the store. Nothing is created on disk until the store is used.
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {

@@ -26,7 +26,6 @@ use super::coordination::CoordinatedStore;
 use super::net::certificates::Pem;
 use super::net::target::{Parsed, Target};
 use super::net::url::Host;
-use super::separators::{Role, Syntax};
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
@@ -39,13 +38,6 @@ const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 
 /// The URL parameters that only this store has.
 const PARAMETERS: &[&str] = &["server", "token_file"];
-
-pub(super) const SYNTAX: Syntax = Syntax {
-    example: "kubernetes://namespace?prefix=billing:&server=https://host:6443",
-    has_path: false,
-    has_tls: true,
-    own_setting: |name| Role::of(name, PARAMETERS, &[]),
-};
 
 /// Where the Leases are stored, and where our bearer token comes from.
 struct Cluster {

@@ -19,8 +19,7 @@ pub(crate) mod kubernetes;
 pub(crate) mod coordination;
 pub(crate) mod registry;
 mod config;
-pub(crate) mod paste;
-mod separators;
+pub(crate) mod input;
 pub(crate) mod wait;
 mod net;
 mod downloads;
@@ -38,7 +37,6 @@ pub use self::memory::MemoryStore;
 pub(crate) use self::net::certificates::{Certificates, Pem};
 pub use self::net::credentials::Credentials;
 pub(crate) use self::net::credentials::CredentialsProvider;
-pub(crate) use self::net::url::unquoted;
 
 /// The result of a request to a store.
 pub(crate) type Result<T, E = crate::store::StoreError> = std::result::Result<T, E>;

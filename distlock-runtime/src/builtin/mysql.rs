@@ -24,7 +24,6 @@ use std::sync::Arc;
 
 use self::pool::Pool;
 use self::table::Table;
-pub(super) use self::url::SYNTAX;
 use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::StoreConfig;
 use super::net::dial::MAX_ROUND_TRIPS;

@@ -21,7 +21,6 @@ use self::background::cleaning::Cleaning;
 use self::background::transaction_watch::TransactionWatch;
 use self::connecting::target::Target;
 use self::connecting::url::Parameters;
-pub(super) use self::connecting::url::SYNTAX;
 pub(crate) use self::errors::explain;
 use self::pooling::pools::Pools;
 use self::queries::Queries;

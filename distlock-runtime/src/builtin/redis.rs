@@ -23,7 +23,7 @@ use self::transport::client::{Setup, configure, is_tls};
 use self::transport::connector::Target;
 use self::transport::sentinel::Service;
 use self::urls::Deployment;
-pub(super) use self::urls::{SCHEMES, syntax};
+pub(super) use self::urls::SCHEMES;
 use super::config::Setting::{
     self, ConnectTimeout, Credentials, Keys, PoolSize, Prefix, ReplicaAcks, SkipCheck,
 };

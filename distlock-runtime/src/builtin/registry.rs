@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use distlock_duration::unquoted;
+
 use super::config::Setting::{ConnectTimeout, Credentials, Keys, PoolSize, Prefix, SkipCheck, Tls};
 use super::config::{PREFIX, Setting, StoreConfig};
-use super::net::url::unquoted;
-use super::separators::{Role, Syntax};
-use super::{MemoryStore, redis};
+use super::{MemoryStore, input, redis};
 use crate::base::sync::Mutex;
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
@@ -43,7 +43,11 @@ macro_rules! with_feature {
 }
 
 /// The stores available in this process, indexed by lowercase scheme.
-static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
+static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> =
+    LazyLock::new(|| Mutex::new(BUILT_IN.clone()));
+
+/// The built-in stores, indexed by lowercase scheme.
+static BUILT_IN: LazyLock<BTreeMap<String, Open>> = LazyLock::new(|| {
     let built_in: [(&[&str], Open); 8] = [
         (redis::SCHEMES, Arc::new(redis::open)),
         (
@@ -80,7 +84,7 @@ static SCHEMES: LazyLock<Mutex<BTreeMap<String, Open>>> = LazyLock::new(|| {
             all.insert((*scheme).to_owned(), open.clone());
         }
     }
-    Mutex::new(all)
+    all
 });
 
 /// The settings that `memory://` and store objects ignore with a warning. They must not cause
@@ -93,13 +97,6 @@ const HARMLESS: &[Setting] = &[
     Credentials,
     PoolSize,
 ];
-
-const MEMORY_SYNTAX: Syntax = Syntax {
-    example: "memory://?prefix=billing:",
-    has_path: false,
-    has_tls: false,
-    own_setting: |_| Role::Unknown,
-};
 
 /// The store that a builder was given, or how to create it.
 pub(crate) enum Source {
@@ -215,11 +212,13 @@ fn is_connection_string(url: &str) -> bool {
     !url.contains("://") && url.split_once('=').is_some_and(|(name, _)| is_name(name))
 }
 
-/// Checks the separators of a URL, and adds the URL and its shared settings to `config`.
-pub(super) fn configure(url: &str, mut config: StoreConfig) -> Result<StoreConfig, LockError> {
+/// Adds a URL and its shared settings to `config`.
+fn configure(url: &str, mut config: StoreConfig) -> Result<StoreConfig, LockError> {
     let scheme = scheme_of(url);
-    if let Some(syntax) = syntax_of(&scheme) {
-        syntax.check(url)?;
+
+    // A custom store defines its own syntax.
+    if BUILT_IN.contains_key(&scheme) {
+        input::check_url(url)?;
     }
 
     if redis::SCHEMES.contains(&scheme.as_str()) {
@@ -227,28 +226,6 @@ pub(super) fn configure(url: &str, mut config: StoreConfig) -> Result<StoreConfi
         return config.with_url(&url);
     }
     config.with_url(url)
-}
-
-/// Returns the URL syntax of a built-in store. Returns `None` for a custom store, which defines its
-/// own syntax, so its separators aren't checked.
-fn syntax_of(scheme: &str) -> Option<Syntax> {
-    match scheme {
-        _ if redis::SCHEMES.contains(&scheme) => Some(redis::syntax(scheme)),
-        #[cfg(feature = "postgres")]
-        "postgres" | "postgresql" => Some(super::postgres::SYNTAX),
-        #[cfg(feature = "mysql")]
-        "mysql" | "mariadb" => Some(super::mysql::SYNTAX),
-        #[cfg(feature = "etcd")]
-        "etcd" | "etcds" => Some(super::etcd::SYNTAX),
-        #[cfg(feature = "zookeeper")]
-        "zookeeper" | "zookeepers" => Some(super::zookeeper::SYNTAX),
-        #[cfg(feature = "kubernetes")]
-        "kubernetes" => Some(super::kubernetes::SYNTAX),
-        #[cfg(all(any(unix, windows), feature = "file"))]
-        "file" => Some(super::file::SYNTAX),
-        "memory" => Some(MEMORY_SYNTAX),
-        _ => None,
-    }
 }
 
 /// Returns the prefix that a built-in store applies, given its URL and the builder's `prefix`.

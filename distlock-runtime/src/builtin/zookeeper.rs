@@ -29,7 +29,6 @@ use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
 use super::net::target::{Parsed, Target};
 use super::net::url::{Host, decoded};
-use super::separators::{Role, Syntax};
 use crate::store::Store;
 use crate::types::error::{LockError, invalid};
 
@@ -37,13 +36,6 @@ const PORT: u16 = 2181;
 
 /// The URL parameters that only this store has.
 const PARAMETERS: &[&str] = &["session_timeout", "auth"];
-
-pub(super) const SYNTAX: Syntax = Syntax {
-    example: "zookeeper://h1,h2,h3?prefix=billing&session_timeout=60",
-    has_path: true,
-    has_tls: true,
-    own_setting: |name| Role::of(name, PARAMETERS, &[]),
-};
 
 /// The default session timeout in seconds. This is the maximum that a server with default settings
 /// allows.
@@ -89,7 +81,7 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
         ));
     }
 
-    super::paste::check_path(root)?;
+    super::input::check_path(root)?;
     let layout = match config.url_prefix.as_deref() {
         None => Layout::new(&decoded(root)?)?,
         Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,

@@ -66,7 +66,7 @@ pub(crate) use self::run::{finishers, run};
 #[cfg(all(feature = "postgres", feature = "idempotent"))]
 pub(crate) use self::saved::write as saved_text;
 #[cfg(feature = "idempotent")]
-pub use self::saved::{Argument, Plain, Returned, Savable};
+pub use self::saved::{Argument, Plain, Returned, Savable, hex};
 #[cfg(feature = "idempotent")]
 pub(crate) use self::saved::{member, source_path};
 #[cfg(feature = "idempotent")]

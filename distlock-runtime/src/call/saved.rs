@@ -16,7 +16,7 @@ use std::ops::Deref;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(super) use self::fingerprint::hex;
+pub use self::fingerprint::hex;
 #[cfg(feature = "idempotent")]
 pub(crate) use self::format::member;
 use self::format::read;

@@ -245,13 +245,12 @@ impl LockManagerBuilder {
     /// Creates the lock manager without connecting.
     fn open(self) -> Result<LockManager, LockError> {
         let given = if self.reads_env {
-            self.given.clone().or_env()?
+            self.given.or_env()?
         } else {
-            *self.given.clone()
+            *self.given
         };
-        let config = given.or(*self.file.clone());
+        let config = given.or(*self.file);
 
-        config.warn_of_doubtful_names(&self.given, &self.file);
         if self.reads_env {
             config.warn_of_misspellings(match &self.source {
                 Some(Source::Url(url)) => Some(url),

@@ -6,8 +6,10 @@ use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
+use distlock_duration::unquoted;
+
 use crate::LockError;
-use crate::builtin::{EmptyPrefix, KeyLayout, Pem, paste, unquoted};
+use crate::builtin::{EmptyPrefix, KeyLayout, Pem, input};
 use crate::types::error::invalid;
 
 /// The environment variables of the `distlock` command, each paired with the setting that it fills.
@@ -134,21 +136,6 @@ impl Config {
         Ok(self)
     }
 
-    /// Warns if the prefix or schema looks like a mistake. A value that is set only in the
-    /// application's code isn't checked.
-    pub(super) fn warn_of_doubtful_names(&self, code: &Config, file: &Config) {
-        for (name, value, in_code, in_file) in [
-            ("prefix", &self.prefix, &code.prefix, &file.prefix),
-            ("schema", &self.schema, &code.schema, &file.schema),
-        ] {
-            if let Some(value) = value
-                && (in_code.is_none() || in_code == in_file)
-            {
-                paste::warn_of_setting(name, value);
-            }
-        }
-    }
-
     /// Warns about environment variables that look like misspelled distlock variables. There is no
     /// warning if the intended setting already has a value. `url` is empty if the store was chosen
     /// without a URL.
@@ -204,7 +191,7 @@ impl Value<'_> {
     /// Parses a prefix or a schema. `name` is the name of the equivalent URL parameter.
     fn place(self, name: &str) -> Result<String, String> {
         let text = self.text()?;
-        paste::check_name(name, &text).map_err(|why| format!("the value {why}"))?;
+        input::check_setting(name, &text)?;
         Ok(text)
     }
 

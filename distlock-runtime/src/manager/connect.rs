@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use distlock_duration::unquoted;
+
 use super::{Config, LockManager, LockManagerBuilder, default_owner, scope};
-use crate::builtin::{KeyLayout, MemoryStore, PREFIX, StoreConfig, registry, unquoted};
+use crate::builtin::{KeyLayout, MemoryStore, PREFIX, StoreConfig, registry};
 use crate::call::Engine;
 use crate::store::Store;
 use crate::types::options::Defaults;

@@ -1,8 +1,8 @@
 //! Reads the folder's path from a `file://` URL.
 
 use crate::LockError;
+use crate::builtin::input;
 use crate::builtin::net::url::decoded;
-use crate::builtin::paste;
 use crate::types::error::invalid;
 
 /// The error message for a network share or a mapped drive on Windows.
@@ -33,7 +33,7 @@ pub(super) fn path(url: &str, is_windows: bool) -> Result<String, LockError> {
              contains `?` or `#`, encode `?` as `%3F` and `#` as `%23`",
         ));
     }
-    paste::check_path(&location)?;
+    input::check_path(&location)?;
 
     let path = decoded(&location)?;
     if !is_windows {
@@ -72,7 +72,7 @@ fn windows_path(location: &str) -> Result<String, LockError> {
         _ if location.starts_with("//") => Err(invalid("url", ON_NETWORK)),
         // The path doesn't start with a drive letter. Report a more specific error if the cause is
         // a stray quote or an unexpanded variable.
-        _ => paste::check_path(&path).and(Err(invalid(
+        _ => input::check_path(&path).and(Err(invalid(
             "url",
             "a `file://` URL requires an absolute path on a local drive, as in \
              `file://C:\\shop\\locks`",
@@ -121,10 +121,10 @@ mod tests {
             ("server/share/locks", "local drive"),
             ("/locks", "absolute path"),
             ("C:locks", "absolute path"),
-            (r"C:\%APP%\locks", "a variable"),
-            (r"%LOCALAPPDATA%\locks", "a variable"),
+            (r"C:\%APP%\locks", "`%25`"),
+            (r"%LOCALAPPDATA%\locks", "`%25`"),
             (r"$env:LOCALAPPDATA\locks", "absolute path"),
-            (r#""C:\locks""#, "a quote"),
+            (r#""C:\locks""#, "`%22`"),
             (r"C:\locks%22", "doesn't allow `\"`"),
             (r"C:\locks:stream", "doesn't allow `:`"),
         ] {

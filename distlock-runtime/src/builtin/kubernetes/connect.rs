@@ -95,9 +95,7 @@ impl Cluster {
         };
 
         Ok(Some(
-            token
-                .trim_start_matches('\u{feff}')
-                .trim()
+            distlock_duration::trimmed(&token)
                 .trim_start_matches("Bearer ")
                 .to_owned(),
         ))

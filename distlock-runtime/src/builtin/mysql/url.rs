@@ -8,15 +8,7 @@ use crate::builtin::net::certificates::{Certificates, Pem};
 use crate::builtin::net::target::{Parsed, Target};
 use crate::builtin::net::tls::{Tls, Trust};
 use crate::builtin::net::url::{Host, Url, decoded};
-use crate::builtin::separators::{Role, Syntax};
 use crate::types::error::invalid;
-
-pub(crate) const SYNTAX: Syntax = Syntax {
-    example: "mysql://user@host/database?prefix=billing:&ssl-mode=VERIFY_IDENTITY",
-    has_path: false,
-    has_tls: true,
-    own_setting: role,
-};
 
 /// The parameters that have an effect, in lower case and without `-` and `_`.
 const USED: &str = "user password socket unixsocket sslmode ssl usessl requiressl verifyca \
@@ -50,7 +42,7 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     let is_known = |name: &&str| {
         let is_camel_case =
             name.starts_with(char::is_lowercase) && name.contains(char::is_uppercase);
-        role(name) != Role::Unknown
+        is_listed(name)
             || is_camel_case
                 && !NEVER_IGNORED
                     .split(' ')
@@ -115,15 +107,12 @@ pub(super) fn read(config: &StoreConfig) -> Result<Address, LockError> {
     })
 }
 
-fn role(name: &str) -> Role {
+/// Returns whether a parameter is in [`USED`] or [`IGNORED`].
+fn is_listed(name: &str) -> bool {
     let name = plain(name);
-    if USED.split(' ').any(|used| used == name) {
-        Role::Used
-    } else if IGNORED.split(' ').any(|ignored| ignored == name) {
-        Role::Ignored
-    } else {
-        Role::Unknown
-    }
+    USED.split(' ')
+        .chain(IGNORED.split(' '))
+        .any(|listed| listed == name)
 }
 
 /// Returns a parameter's name in lower case, and without `-` and `_`.

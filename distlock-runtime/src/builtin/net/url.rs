@@ -30,15 +30,6 @@ pub(crate) struct Parameter<'a> {
     may_be_secret: bool,
 }
 
-/// Removes the white space, quotes and byte order mark that a URL picks up in files and terminals.
-pub(crate) fn unquoted(url: &str) -> &str {
-    let url = url.trim_start_matches('\u{feff}').trim();
-    ['"', '\'']
-        .into_iter()
-        .find_map(|quote| url.strip_prefix(quote)?.strip_suffix(quote))
-        .map_or(url, str::trim)
-}
-
 impl<'a> Url<'a> {
     pub(crate) fn split(url: &'a str) -> Url<'a> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
@@ -96,12 +87,6 @@ impl<'a> Url<'a> {
 impl Parameter<'_> {
     /// Returns the error for a parameter that the store doesn't know.
     pub(crate) fn unsupported(&self) -> LockError {
-        if self.name.starts_with("amp;") {
-            return invalid(
-                "url",
-                "the URL contains the XML escape `&amp;`; replace it with `&`",
-            );
-        }
         if self.may_be_secret {
             return invalid(
                 "url",
@@ -180,13 +165,9 @@ pub(crate) fn take_repeated(url: &str, name: &str) -> Result<(String, Vec<String
             continue;
         }
 
-        // Reject a value that seems to contain another parameter, because the user probably typed
-        // another character instead of `&`. If the extra text became part of a key prefix, the
-        // locks would be stored in the wrong place.
-        let has_parameter = value
-            .split_once([';', ',', ' '])
-            .is_some_and(|(_, rest)| rest.contains('='));
-        if value.contains(['?', '#']) || has_parameter {
+        // The user may have typed another character instead of `&`. If the extra text became part
+        // of a key prefix, the locks would be stored in the wrong place.
+        if value.contains(['?', '#', '=']) {
             return Err(ambiguous(name));
         }
         values.push(decoded(value)?);

@@ -8,14 +8,15 @@ mod query;
 #[cfg(test)]
 mod tests;
 
+use distlock_duration::unquoted;
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion};
 use tracing::warn;
 
-pub(crate) use self::query::syntax;
 use self::query::{INSECURE, Query};
 use super::topology::redlock::MAX_SERVERS;
 use crate::LockError;
-use crate::builtin::net::url::{ENCODE, Host, Url, unquoted};
+use crate::builtin::input;
+use crate::builtin::net::url::{ENCODE, Host, Url};
 use crate::types::error::invalid;
 
 pub(crate) const SCHEMES: &[&str] = &[
@@ -64,6 +65,7 @@ pub(super) fn parse(text: &str) -> Result<Deployment, LockError> {
     let mut url = Url::split(text);
     let scheme = scheme(url.scheme)?;
     if scheme.ends_with("unix") {
+        query::check_socket(&url)?;
         return Ok(Deployment::One(info(
             &text.replacen(url.scheme, &scheme, 1),
             text.contains("protocol="),
@@ -171,7 +173,7 @@ fn several_hosts(hosts: &str, login: &str, default_port: u16) -> Result<Vec<Host
 pub(super) fn redlock(urls: &[String]) -> Result<Deployment, LockError> {
     let server = |(url, number): (&String, usize)| {
         let url = unquoted(url);
-        syntax(&Url::split(url).scheme.to_ascii_lowercase()).check(url)?;
+        input::check_url(url)?;
 
         match parse(url)? {
             Deployment::One(info) => Ok(info),

@@ -33,7 +33,7 @@ impl Cron {
         // Use the bundled time zone database. System databases may differ between machines, which
         // would make the replicas disagree on due times.
         let zone = TimeZoneDatabase::bundled()
-            .get(tz.trim_start_matches('\u{feff}').trim())
+            .get(distlock_duration::trimmed(tz))
             .ok()
             .filter(|zone| !zone.is_unknown())
             .ok_or_else(|| {

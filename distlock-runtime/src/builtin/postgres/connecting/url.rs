@@ -11,15 +11,7 @@ use percent_encoding::percent_decode_str;
 
 use crate::LockError;
 use crate::builtin::net::url::{Parameter, Url, host_and_port};
-use crate::builtin::separators::{Role, Syntax};
 use crate::types::error::invalid;
-
-pub(crate) const SYNTAX: Syntax = Syntax {
-    example: "postgres://user@host/database?prefix=billing&sslmode=verify-full",
-    has_path: false,
-    has_tls: true,
-    own_setting: role,
-};
 
 /// The supported parameters, each with its environment variable and alternative spellings.
 const HONOURED: &[(&str, Option<&str>, &[&str])] = &[
@@ -222,15 +214,4 @@ pub(crate) fn bad(name: &str, expected: &str) -> LockError {
         .map(|variable| format!(" (check the URL and the `{variable}` environment variable)"))
         .unwrap_or_default();
     invalid("url", format!("`{name}` must be {expected}{default}"))
-}
-
-fn role(name: &str) -> Role {
-    let is_honoured = HONOURED
-        .iter()
-        .any(|(known, _, others)| *known == name || others.contains(&name));
-    if is_honoured || name.starts_with("options[") {
-        Role::Used
-    } else {
-        Role::of(name, &[], HARMLESS)
-    }
 }

@@ -7,21 +7,9 @@ use super::bad_url;
 use crate::LockError;
 
 use crate::builtin::net::url::Url;
-use crate::builtin::separators::{Role, Syntax};
 
-/// The parameters that have an effect on a TCP connection.
-const USED: &[&str] = &[
-    "keys",
-    "protocol",
-    "sentinel_user",
-    "sentinel_password",
-    "ssl",
-    "ssl_cert_reqs",
-    "tls",
-];
-
-/// The parameters that have an effect on a Unix socket. The `redis` crate reads all but `keys`.
-const USED_BY_SOCKET: &[&str] = &["keys", "protocol", "db", "user", "pass"];
+/// The parameters that have an effect on a Unix socket, all of which the `redis` crate reads.
+const USED_BY_SOCKET: &[&str] = &["protocol", "db", "user", "pass"];
 
 /// Tuning parameters for other clients, which we ignore. None of them affects the choice of server,
 /// the login or the encryption.
@@ -49,29 +37,17 @@ pub(super) const INSECURE: &str = "certificate verification can't be disabled in
     the server's CA with `root_certificates`, or enable the `redis` crate's `tls-rustls-insecure` \
     feature and pass your own client to `redis_client`";
 
-/// Returns the syntax of the URLs that have `scheme`, which must be in lower case.
-pub(crate) fn syntax(scheme: &str) -> Syntax {
-    if scheme.ends_with("unix") {
-        return Syntax {
-            example: "redis+unix:///run/redis.sock?prefix=billing:&db=1",
-            has_path: true,
-            has_tls: false,
-            own_setting: |name| Role::of(name, USED_BY_SOCKET, HARMLESS),
-        };
+/// Rejects an unknown parameter in the URL of a Unix socket, which the `redis` crate would ignore.
+pub(super) fn check_socket(url: &Url<'_>) -> Result<(), LockError> {
+    let is_known = |name| USED_BY_SOCKET.contains(&name) || HARMLESS.contains(&name);
+    if url.parameters().all(|parameter| is_known(parameter.name)) {
+        return Ok(());
     }
-
-    let example = match scheme.split_once('-') {
-        Some((_, "sentinel")) => "redis-sentinel://h1,h2,h3?prefix=billing:&protocol=resp2#service",
-        Some(_) => "redis-cluster://h1,h2,h3?prefix=billing:&protocol=resp2",
-        None if scheme == "redlock" => "redlock://h1,h2,h3?prefix=billing:&protocol=resp2",
-        None => "redis://host/0?prefix=billing:&protocol=resp2",
-    };
-    Syntax {
-        example,
-        has_path: false,
-        has_tls: true,
-        own_setting: |name| Role::of(name, USED, HARMLESS),
-    }
+    bad_url(
+        "the URL of a Unix socket has a parameter other than `db`, `user`, `pass`, `protocol`, \
+         `prefix`, `keys` and `skip_check`, which must be in lowercase; if a program has already \
+         stored data with this URL, remove the parameter to open the same data",
+    )
 }
 
 /// The parameters that have an effect.
