@@ -431,9 +431,8 @@ pub(crate) struct Store {
     /// variable instead, because other users can see command-line arguments [env: DISTLOCK_URL]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
-    /// The key prefix that your services use on Redis, etcd, MySQL or the file store, including any
-    /// trailing colon. On other stores, add `?prefix=` to the URL instead. Default: `lock:` on
-    /// Redis and etcd [env: DISTLOCK_STORE_PREFIX]
+    /// The key prefix that your services use, including any trailing colon. This is the same as
+    /// `?prefix=` in the URL. Default: `lock:` on Redis and etcd [env: DISTLOCK_STORE_PREFIX]
     #[arg(
         long = "store-prefix",
         id = "store-prefix",

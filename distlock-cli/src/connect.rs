@@ -123,15 +123,8 @@ impl Store {
 /// Returns whether a printed command has to spell out the prefix that `url` implies, because that
 /// command's environment may override even the default.
 fn needs_prefix_option(url: &str) -> bool {
-    // These stores reject the option, and only take a prefix from their URL.
-    let url = url
-        .trim_start_matches(['"', '\'', ' '])
-        .to_ascii_lowercase();
-    let rejects = ["postgres", "zookeeper", "kubernetes"];
-    let is_rejected = rejects.iter().any(|scheme| url.starts_with(scheme));
-
-    let is_printed = url.contains("prefix=") && has_no_secret(&url);
-    !is_rejected && !is_printed
+    let is_printed = url.contains("prefix=") && has_no_secret(url);
+    !is_printed
 }
 
 /// Returns whether a URL that a store has accepted is certain not to contain a password.

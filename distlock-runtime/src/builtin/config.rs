@@ -27,9 +27,9 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Clone, Default)]
 pub struct StoreConfig {
     pub(super) url: String,
-    /// The URL's `?prefix=` parameter. Every store accepts it, but only some accept the builder's
-    /// `prefix`.
+    /// The URL's `?prefix=` parameter.
     pub(super) url_prefix: Option<String>,
+    /// The builder's `prefix`. If the URL has a prefix too, they are equal.
     pub(crate) prefix: Option<String>,
     pub(crate) empty_prefix: Option<EmptyPrefix>,
     pub(crate) keys: Option<KeyLayout>,
@@ -136,6 +136,21 @@ impl StoreConfig {
         }
     }
 
+    /// Returns the prefix, for stores that have no default prefix.
+    #[cfg(any(feature = "postgres", feature = "zookeeper", feature = "kubernetes"))]
+    pub(super) fn optional_prefix(&self) -> Result<Option<&str>, LockError> {
+        // As a setting, each of these could mean the default or a name. The URL leaves no doubt.
+        if self.url_prefix.is_none() && matches!(self.prefix(), Some("" | PREFIX)) {
+            return Err(invalid(
+                "prefix",
+                "the prefix is empty or `lock:`, and neither selects this store's default; remove \
+                 the setting to keep the data that is stored without it, or add `?prefix=lock:` \
+                 to the URL if you want that name",
+            ));
+        }
+        Ok(self.prefix())
+    }
+
     /// Returns the prefix of the keys in Redis.
     pub(super) fn redis_prefix(&self) -> Result<&str, LockError> {
         if let Some(prefix) = self.prefix() {
@@ -205,15 +220,12 @@ impl StoreConfig {
         let (url, [prefix, roots, certificate, key]) =
             take_parameters(&url, ["prefix", "cacert", "cert", "key"])?;
 
-        if prefix.is_some()
-            && self
-                .own_prefix()
-                .is_some_and(|own| Some(own) != prefix.as_ref())
-        {
+        if prefix.is_some() && self.prefix.is_some() && prefix != self.prefix {
             return Err(invalid(
                 "prefix",
                 "the prefix in the URL differs from the prefix set in the builder, the \
-                 configuration file or `DISTLOCK_STORE_PREFIX`; set it in only one place",
+                 configuration file or `DISTLOCK_STORE_PREFIX`; set it in only one place. If a \
+                 program has already stored data with both, keep the prefix in the URL",
             ));
         }
 
@@ -432,7 +444,7 @@ impl Setting {
     /// Returns the part of an error that says which stores support the setting.
     fn purpose(self) -> &'static str {
         match self {
-            Setting::Prefix => "use `?prefix=` in the URL instead, or `schema` on PostgreSQL",
+            Setting::Prefix => "every built-in store supports a prefix",
             Setting::Keys => "bare keys are only available on Redis",
             Setting::Schema => "schemas are only available on PostgreSQL, with a `postgres://` URL",
             Setting::PoolSize => "only PostgreSQL uses a fixed-size connection pool",
@@ -458,7 +470,37 @@ impl Setting {
 mod tests {
     use super::ServerCheck::{Eviction, Persistence, Replication, Role};
     use super::*;
-    use crate::builtin::registry::Source;
+    use crate::builtin::registry::{Source, prefix_in_use};
+
+    /// The start of a URL for each store, up to its last parameter. Nothing connects to them.
+    const STORES: &[&str] = &[
+        "memory://?",
+        "redis://127.0.0.1:1?",
+        "redis-cluster://127.0.0.1:1?",
+        #[cfg(unix)]
+        "redis+unix:///no/redis.sock?",
+        #[cfg(feature = "postgres")]
+        "postgres://app@127.0.0.1:1/shop?",
+        #[cfg(feature = "mysql")]
+        "mysql://app@127.0.0.1:1/shop?",
+        #[cfg(feature = "etcd")]
+        "etcd://127.0.0.1:1?",
+        #[cfg(feature = "zookeeper")]
+        "zookeeper://127.0.0.1:1?",
+        #[cfg(feature = "kubernetes")]
+        "kubernetes://shop?server=http://127.0.0.1:1&",
+        #[cfg(all(unix, feature = "file"))]
+        "file:///no/locks?",
+    ];
+
+    fn open(url: &str, prefix: Option<&str>) -> Result<(), String> {
+        let config = StoreConfig {
+            prefix: prefix.map(str::to_owned),
+            ..StoreConfig::default()
+        };
+        let store = Source::Url(url.trim_end_matches(['?', '&']).to_owned()).open(config);
+        store.map(drop).map_err(|error| error.to_string())
+    }
 
     #[test]
     fn the_url_adds_to_the_skipped_checks_of_the_builder() {
@@ -490,28 +532,52 @@ mod tests {
 
     #[test]
     fn every_store_accepts_skipping_persistence_and_replication() {
-        for start in [
-            "memory://?",
-            "redis://127.0.0.1:1?",
-            "redis-cluster://127.0.0.1:1?",
-            #[cfg(unix)]
-            "redis+unix:///no/redis.sock?",
-            #[cfg(feature = "postgres")]
-            "postgres://app@127.0.0.1:1/shop?",
-            #[cfg(feature = "mysql")]
-            "mysql://app@127.0.0.1:1/shop?",
-            #[cfg(feature = "etcd")]
-            "etcd://127.0.0.1:1?",
-            #[cfg(feature = "zookeeper")]
-            "zookeeper://127.0.0.1:1?",
-            #[cfg(feature = "kubernetes")]
-            "kubernetes://shop?server=http://127.0.0.1:1&",
-            #[cfg(all(unix, feature = "file"))]
-            "file:///no/locks?",
-        ] {
+        for start in STORES {
             let url = format!("{start}skip_check=persistence,replication");
-            let store = Source::Url(url).open(StoreConfig::default());
-            assert!(store.is_ok(), "{start}: {store:?}");
+            assert_eq!(open(&url, None), Ok(()), "{url}");
+        }
+    }
+
+    #[test]
+    fn every_store_accepts_a_prefix_setting_unless_the_url_disagrees() {
+        for start in STORES {
+            let url = format!("{start}prefix=a");
+            assert_eq!(open(start, Some("a")), Ok(()), "{start}");
+            assert_eq!(open(&url, Some("a")), Ok(()), "{url}");
+            assert_eq!(prefix_in_use(start, Some("a")), prefix_in_use(&url, None));
+
+            for other in ["b", "lock:", ""] {
+                let error = open(&url, Some(other)).unwrap_err();
+                assert!(error.contains("differs"), "{url} {other}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_default_prefix_of_redis_never_becomes_a_name_on_another_store() {
+        for start in STORES {
+            let has_no_default = ["postgres", "zookeeper", "kubernetes"]
+                .iter()
+                .any(|scheme| start.starts_with(scheme));
+
+            for prefix in ["lock:", ""] {
+                let is_rejected = open(start, Some(prefix))
+                    .is_err_and(|error| error.contains("remove the setting"));
+                assert_eq!(is_rejected, has_no_default, "{start} {prefix}");
+            }
+            assert_eq!(open(&format!("{start}prefix=lock:"), Some("lock:")), Ok(()));
+        }
+    }
+
+    #[test]
+    #[cfg(all(feature = "postgres", feature = "zookeeper"))]
+    fn a_prefix_setting_never_overrides_a_schema_or_a_path() {
+        for url in [
+            "postgres://127.0.0.1:1?schema=a",
+            "zookeeper://127.0.0.1:1/a",
+        ] {
+            let error = open(url, Some("b")).unwrap_err();
+            assert!(error.contains("; remove"), "{url}: {error}");
         }
     }
 }

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use self::api::Kubernetes;
-use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
 use super::net::certificates::Pem;
@@ -54,7 +54,7 @@ struct Cluster {
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "Kubernetes",
-        &[ConnectTimeout, Tls, Credentials],
+        &[Prefix, ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
 
@@ -145,7 +145,7 @@ fn read(
         target: target.into(),
         base_path,
         namespace,
-        prefix: config.url_prefix.unwrap_or_default(),
+        prefix: config.optional_prefix()?.unwrap_or_default().to_owned(),
         token_file,
     })
 }

@@ -27,7 +27,7 @@ use self::queries::Queries;
 pub(crate) use self::queries::expand_sql;
 use self::setup::checks::Checks;
 pub use self::setup::migrate::migration;
-use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Schema, Tls};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Schema, Tls};
 use super::config::StoreConfig;
 use super::expiring_map::ExpiringMap;
 use super::wait::waiters::Waiters;
@@ -61,12 +61,12 @@ struct PostgresStore {
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "PostgreSQL",
-        &[Schema, ConnectTimeout, Tls, Credentials, PoolSize],
+        &[Prefix, Schema, ConnectTimeout, Tls, Credentials, PoolSize],
         &[],
     )?;
     let parameters = Parameters::read(config.url(), |name| std::env::var(name).ok())?;
 
-    let prefix = config.url_prefix.as_deref();
+    let prefix = config.optional_prefix()?;
     let chosen = config
         .schema
         .as_deref()

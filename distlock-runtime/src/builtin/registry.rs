@@ -243,7 +243,7 @@ pub(crate) fn prefix_in_use(url: &str, setting: Option<&str>) -> Option<String> 
         #[cfg(any(feature = "mysql", feature = "file"))]
         "mysql" | "mariadb" | "file" => config.short_prefix().ok().filter(|it| !it.is_empty()),
         "memory" => None,
-        _ => config.url_prefix.as_deref(),
+        _ => config.prefix(),
     };
     prefix.map(str::to_owned)
 }

@@ -24,7 +24,7 @@ use std::time::Duration;
 use self::connect::Ensemble;
 use self::layout::Layout;
 use self::service::ZooKeeper;
-use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Tls};
+use super::config::Setting::{ConnectTimeout, Credentials, PoolSize, Prefix, Tls};
 use super::config::StoreConfig;
 use super::coordination::CoordinatedStore;
 use super::net::target::{Parsed, Target};
@@ -45,7 +45,7 @@ const SESSION_TIMEOUT: u64 = 40;
 pub(super) fn open(config: &StoreConfig) -> Result<Arc<dyn Store>, LockError> {
     config.check(
         "ZooKeeper",
-        &[ConnectTimeout, Tls, Credentials],
+        &[Prefix, ConnectTimeout, Tls, Credentials],
         &[PoolSize],
     )?;
 
@@ -82,14 +82,14 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     }
 
     super::input::check_path(root)?;
-    let layout = match config.url_prefix.as_deref() {
+    let layout = match config.optional_prefix()? {
         None => Layout::new(&decoded(root)?)?,
         Some(prefix) if root.is_empty() => Layout::new(prefix.trim_start_matches('/'))?,
         Some(_) => {
             return Err(invalid(
                 "url",
-                "the URL has both a path and a `prefix` parameter, which mean the same thing for \
-                 ZooKeeper; remove one of them",
+                "the URL has a path and a prefix is set too, but both name ZooKeeper's root node; \
+                 remove one of them",
             ));
         }
     };

@@ -16,14 +16,16 @@ use crate::{LockError, LockManager};
 
 /// # Key prefix and schema
 impl LockManagerBuilder {
-    /// Sets the key prefix for Redis, etcd, MySQL and the file store.
+    /// Sets the key prefix, with the same meaning as `?prefix=` in the URL.
     ///
     /// Give each service on a server its own prefix, unless you want the services to share locks.
     ///
     /// On Redis and etcd, the default is `lock:`. For example, Redis stores the lock `order:42`
     /// under the key `lock:{order:42}`. A Redis prefix can't contain braces.
     ///
-    /// PostgreSQL, ZooKeeper and Kubernetes reject this setting. Add `?prefix=` to the URL instead.
+    /// On PostgreSQL the prefix names the schema, and on ZooKeeper it names the root node.
+    ///
+    /// If the URL has a different prefix, [`build`](Self::build) fails.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.given.prefix = Some(prefix.into());
         self

@@ -35,7 +35,7 @@ async fn an_invalid_url_is_rejected(#[case] url: &str, #[case] expected: &str) {
 async fn settings_that_do_not_apply_to_the_store_are_rejected() {
     let postgres = || builder("postgres://localhost");
     for (option, builder) in [
-        ("prefix", postgres().prefix("orders:")),
+        ("prefix", postgres().prefix("lock:")),
         ("replica_acks", postgres().replica_acks(1)),
         ("skip_check", postgres().skip_check(ServerCheck::Eviction)),
         ("schema", builder("redis://localhost").schema("orders")),
