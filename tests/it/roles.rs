@@ -28,7 +28,6 @@ const ROLES: &[(&str, Role)] = &[
     ("http: serve with sqlx", http::sqlx::serve),
     ("misuse: await twice", misuse::await_twice),
     ("misuse: fork", misuse::fork_and_install),
-    ("misuse: from env", misuse::from_env),
     ("misuse: install twice", misuse::install_twice),
     #[cfg(feature = "loggers")]
     ("observing: hang up", crate::observing::hang_up::serve),

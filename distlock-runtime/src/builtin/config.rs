@@ -15,7 +15,7 @@ use crate::types::error::{LockError, invalid};
 use crate::types::options::COMMAND_TIMEOUT;
 
 /// The default prefix of keys on Redis and etcd.
-pub(crate) const PREFIX: &str = "lock:";
+pub(super) const PREFIX: &str = "lock:";
 /// The default of the builder's `connect_timeout`.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -165,8 +165,7 @@ impl StoreConfig {
         match self.empty_prefix {
             None => Ok(PREFIX),
             Some(EmptyPrefix::InFile) => Ok(""),
-            // Reject an empty `DISTLOCK_STORE_PREFIX`. `LockManager::from_env` doesn't read that
-            // variable, so different processes could end up with different prefixes.
+            // An empty variable normally counts as unset, but here it could also mean no prefix.
             Some(EmptyPrefix::InVariable) => Err(invalid(
                 "prefix",
                 "DISTLOCK_STORE_PREFIX is empty, which selects the default prefix `lock:`; to use \
@@ -178,7 +177,7 @@ impl StoreConfig {
 
     /// Moves a Redis URL's `keys` parameter into `self.keys`, and returns the rest of the URL. This
     /// is only done for Redis, because a custom store may use `keys` for something else.
-    pub(crate) fn take_keys(&mut self, url: &str) -> Result<String, LockError> {
+    pub(super) fn take_keys(&mut self, url: &str) -> Result<String, LockError> {
         let (url, [keys]) = take_parameters(url, ["keys"])?;
         let Some(keys) = keys else {
             return Ok(url);
@@ -214,7 +213,7 @@ impl StoreConfig {
     }
 
     /// Sets the URL, and moves the parameters that all stores share into their fields.
-    pub(crate) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
+    pub(super) fn with_url(mut self, url: &str) -> Result<StoreConfig, LockError> {
         input::check_names(url)?;
         let url = self.take_skipped_checks(url)?;
         let (url, [prefix, roots, certificate, key]) =

@@ -31,7 +31,6 @@ mod sweeping;
 pub mod fuzz;
 
 pub(crate) use self::config::EmptyPrefix;
-pub(crate) use self::config::PREFIX;
 pub use self::config::{KeyLayout, ServerCheck, StoreConfig};
 pub use self::memory::MemoryStore;
 pub(crate) use self::net::certificates::{Certificates, Pem};

@@ -138,16 +138,6 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
     );
 }
 
-/// Warns that `from_env` ignores `DISTLOCK_STORE_PREFIX`, although the `distlock` command uses it.
-pub(crate) fn prefix_ignored() {
-    warn!(
-        target: "distlock",
-        "`from_env` ignores DISTLOCK_STORE_PREFIX, so this process and the `distlock` command \
-         don't share locks; set the prefix with `?prefix=` in DISTLOCK_URL, or use \
-         `LockManager::builder().env()`"
-    );
-}
-
 /// Warns that `DISTLOCK_STORE_PREFIX` is empty or had to be trimmed. Older versions of the
 /// `distlock` command use the raw value, so they won't share locks with this process.
 pub(crate) fn prefix_cleaned() {

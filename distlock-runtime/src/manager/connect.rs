@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use distlock_duration::unquoted;
-
-use super::{Config, LockManager, LockManagerBuilder, default_owner, scope};
-use crate::builtin::{KeyLayout, MemoryStore, PREFIX, StoreConfig, registry};
+use super::{LockManager, LockManagerBuilder, default_owner, scope};
+use crate::LockError;
+use crate::builtin::{MemoryStore, registry};
 use crate::call::Engine;
 use crate::store::Store;
 use crate::types::options::Defaults;
-use crate::{LockError, events};
 
 /// # Connect and install
 impl LockManager {
@@ -44,56 +42,6 @@ impl LockManager {
         scope::install(self)?;
         self.engine.capabilities("").warn_if_in_memory();
         Ok(())
-    }
-
-    /// Connects to the URL in the `DISTLOCK_URL` environment variable, using the default options.
-    ///
-    /// This method doesn't apply the other variables that the `distlock` command uses. To apply all
-    /// of them, use [`LockManagerBuilder::env`].
-    ///
-    /// This method logs a warning if `DISTLOCK_STORE_PREFIX` differs from the lock manager's
-    /// prefix, because the command and the lock manager then wouldn't share locks.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`connect`](Self::connect). Also returns
-    /// [`LockError::InvalidOption`] if `DISTLOCK_URL` isn't set.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, any work that it started stops automatically.
-    pub async fn from_env() -> Result<LockManager, LockError> {
-        let url = std::env::var("DISTLOCK_URL")
-            .ok()
-            .filter(|url| !url.trim().is_empty());
-        Config::default().warn_of_misspellings(url.as_deref());
-
-        let config_of = |url: &String| {
-            let mut config = StoreConfig::default();
-            let url = config.take_keys(unquoted(url)).ok()?;
-            config.with_url(&url).ok()
-        };
-        let of_url = url.as_ref().and_then(config_of).unwrap_or_default();
-
-        // Warn if `DISTLOCK_STORE_PREFIX` differs from the prefix that we will use. An empty
-        // variable is normally treated as unset. With `keys=bare`, it probably means that the user
-        // wants no prefix, so compare it like any other value.
-        let is_ignored = |prefix: String| {
-            let is_unset = unquoted(&prefix).is_empty() && of_url.keys != Some(KeyLayout::Bare);
-            !is_unset && unquoted(&prefix) != of_url.prefix().unwrap_or(PREFIX)
-        };
-        if std::env::var("DISTLOCK_STORE_PREFIX").is_ok_and(is_ignored) {
-            events::prefix_ignored();
-        }
-
-        let url = url.ok_or_else(|| {
-            crate::types::error::invalid(
-                "url",
-                "no store URL is set; set the `DISTLOCK_URL` environment variable to a URL such as \
-                 `redis://host`",
-            )
-        })?;
-        LockManager::connect(url).await
     }
 
     /// Returns the key prefix that a built-in store applies, given its URL and the builder's

@@ -319,33 +319,6 @@ async fn nothing_runs_without_a_manager_and_a_second_install_is_rejected() {
     );
 }
 
-/// Runs as a child process: connects using its environment variables, and counts the warnings about
-/// the prefix.
-#[tokio::main(flavor = "current_thread")]
-pub(crate) async fn from_env(_arguments: &[&str]) {
-    let (log, _listening) = Log::begin();
-    LockManager::from_env().await.unwrap();
-    emit(
-        "warnings",
-        log.take(Level::WARN)
-            .iter()
-            .filter(|text| text.contains("DISTLOCK_STORE_PREFIX"))
-            .count(),
-    );
-}
-
-#[tokio::test]
-async fn from_env_warns_that_it_ignores_the_cli_prefix_variable() {
-    for (prefix, warnings) in [("billing:", "1"), ("", "0"), ("\"lock:\"\r", "0")] {
-        let environment = [
-            ("DISTLOCK_URL", "memory://"),
-            ("DISTLOCK_STORE_PREFIX", prefix),
-        ];
-        let child = Child::spawn_with("misuse: from env", &[], &environment).await;
-        assert_eq!(child.event("warnings").await, warnings, "{prefix:?}");
-    }
-}
-
 #[tokio::test]
 async fn setting_a_prefix_on_a_custom_store_warns_that_it_has_no_effect() {
     crate::events::capture_logs();

@@ -280,7 +280,9 @@ async fn a_read_only_host_is_skipped_and_a_failed_connect_reports_the_error_from
 pub(crate) async fn from_env(_: &[&str]) {
     emit(
         "outcome",
-        distlock::LockManager::from_env()
+        distlock::LockManager::builder()
+            .env()
+            .build()
             .await
             .map_or_else(|error| error.to_string(), |_| "success".to_owned()),
     );
@@ -294,7 +296,7 @@ async fn connection_settings_are_read_from_the_environment() {
         server.address()
     );
     for (url, mode, expected) in [
-        ("", "", "`DISTLOCK_URL`"),
+        ("", "", "DISTLOCK_URL"),
         (&url, "", "success"),
         (&url, "require", "TLS"),
     ] {
