@@ -33,6 +33,21 @@ impl Row<'_> {
         self.run_twice(PAY).await;
     }
 
+    /// Checks that the URL, the variable and the flag name the same prefix, and can't disagree.
+    /// `separator` is what the row's URL needs before another parameter.
+    pub(crate) async fn use_a_prefix_in_each_place(&self, separator: char) {
+        let url = format!("--url $URL{separator}prefix=shop");
+        self.run(&format!("{url} migrate")).await;
+        for start in [
+            &url,
+            "DISTLOCK_STORE_PREFIX=shop",
+            "--store-prefix shop",
+            &format!("{url} --store-prefix other"),
+        ] {
+            self.run(&format!("{start} {PAY}")).await;
+        }
+    }
+
     /// Holds a lock while other commands try to acquire it, wait for it and list it.
     pub(crate) async fn lock(&self) {
         let holder = self.start("run held HOLD").await;

@@ -83,6 +83,9 @@ async fn url_forms(table: &Table, cluster: &Kubernetes) {
     let row = table.row("a prefix, through a TCP relay", url);
     row.use_briefly().await;
 
+    let row = table.row("a prefix in each place", cluster.url("urls"));
+    row.use_a_prefix_in_each_place('&').await;
+
     let url = format!("kubernetes://urls?server=https://{}", cluster.address);
     let row = table
         .row("a client certificate", url)

@@ -84,6 +84,7 @@ async fn postgres_setups_work() {
     tokio::join!(
         join_all(RIGHTS.iter().map(|it| rights(&table, &server, it))),
         join_all(SCHEMAS.iter().map(|it| schema(&table, &server, it))),
+        prefix(&table, &server),
         missing_rights(&table, &server),
         url_forms(&table, &server),
         proxies(&table, &server),
@@ -132,6 +133,11 @@ async fn missing_rights(table: &Table, server: &Postgres) {
     let owner = url("postgres", &server.address(), "reader");
     query_at(&owner, revoke).await.unwrap();
     row.inspect().await;
+}
+
+async fn prefix(table: &Table, server: &Postgres) {
+    let row = table.row("a prefix in each place", server.url());
+    row.use_a_prefix_in_each_place('?').await;
 }
 
 /// Checks that a schema name refers to the same schema whether or not it is percent-encoded.

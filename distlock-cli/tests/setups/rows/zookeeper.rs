@@ -29,10 +29,16 @@ async fn zookeeper_setups_work() {
         join_all(URLS.iter().map(|form| url_form(&table, &server, form))),
         root(&table, &server, "crw", crw),
         root(&table, &server, "cdrw", crw | Permission::DELETE),
+        prefix(&table, &server),
         closed_parent(&table, &server),
         login_and_relay(&table, &server),
     );
     table.finish();
+}
+
+async fn prefix(table: &Table, server: &ZooKeeper) {
+    let row = table.row("a prefix in each place", server.url());
+    row.use_a_prefix_in_each_place('?').await;
 }
 
 async fn url_form(table: &Table, server: &ZooKeeper, form: &str) {
