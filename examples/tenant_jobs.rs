@@ -98,7 +98,7 @@ async fn remove(locks: &LockManager, tenant: u64) -> Result<(), Error> {
         .await?;
 
     // Remove the job from the store, or it would be reported as overdue.
-    locks.forget(key).await?;
+    locks.remove_job(key).await?;
     Ok(())
 }
 

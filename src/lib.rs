@@ -142,11 +142,11 @@
 //! |---|---|
 //! | see who holds a lock | [`LockManager::status`], [`LockManager::list`], [`LockStatus`] |
 //! | revoke a lock from its holder | [`LockManager::revoke`] |
-//! | find interrupted work, and record whether it was done | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`] |
+//! | find interrupted work, and record whether it was done | [`LockManager::doubts`], [`Doubt`], [`LockManager::recover`], [`LockManager::resolve`], [`LockManager::forget_doubt`] |
 //! | extract an ID from the key of interrupted work | [`Doubt::key_part`] |
 //! | let finished work run again | [`LockManager::forget`] |
 //! | inspect a job | [`LockManager::job_status`], [`JobStatus`] |
-//! | trigger, pause or stop a job | [`LockManager::trigger_job`], [`LockManager::pause_job`], [`LockManager::stop_job`] |
+//! | trigger, pause, stop or remove a job | [`LockManager::trigger_job`], [`LockManager::pause_job`], [`LockManager::stop_job`], [`LockManager::remove_job`] |
 //! | check the store's settings | [`LockManager::diagnose`], [`Finding`] |
 //! | listen for lock events | [`LockManagerBuilder::listener`], [`LockEvent`] |
 //!

@@ -74,7 +74,11 @@ async fn order([ours, other]: &[LockManager; 2], id: u32) -> Result<(), LockErro
     pay(ours.clone(), id, 100, true).await.unwrap_err();
     match id % 3 {
         0 => assert!(other.resolve(key, &100).await?),
-        1 => assert!(other.forget(key).await?),
+        1 => {
+            sleep(20 * SECOND).await;
+            let doubt = other.doubt(key).await?.unwrap();
+            assert!(other.forget_doubt(&doubt).await?);
+        }
         _ => {}
     }
     let detached = timeout(SECOND / 2, pay(other.clone(), id, 100, false));

@@ -33,8 +33,8 @@ const EXIT_CODES: &str = "Examples:
 
 Exit codes:
   0    success
-  1    there was nothing to revoke, resolve, forget or restore, or `status` or `doctor` found a
-       problem
+  1    there was nothing to revoke, resolve, forget, restore or remove, or `status` or `doctor`
+       found a problem
   2    invalid arguments
   125  the store is unreachable or rejected the request";
 
@@ -211,6 +211,15 @@ pub(crate) enum Command {
         #[arg(value_parser = checked_key())]
         key: String,
     },
+    /// Remove a job that you no longer run, so that it isn't reported as overdue. The job reappears
+    /// if a replica still schedules it
+    #[command(after_help = "Example:
+  distlock remove-job report")]
+    RemoveJob {
+        /// The job's key
+        #[arg(value_parser = any_key())]
+        key: String,
+    },
     /// Revoke a lock from its current holders. The next caller can acquire the lock once they have
     /// stopped. A suspended lock is freed immediately
     #[command(
@@ -236,9 +245,10 @@ Examples:
         #[arg(value_parser = json, allow_negative_numbers = true)]
         result: Box<RawValue>,
     },
-    /// Delete a saved result or clear an in-doubt key, so that the next call does the work again.
-    /// Fails if the work may still be running. Can also remove a job that you no longer run
-    #[command(after_help = "Example:
+    /// Delete a saved result, so that the next call does the work again. With --in-doubt, clear a
+    /// key that is in doubt instead. Fails if the work may still be running
+    #[command(after_help = "Examples:
+  distlock forget order:42
   distlock forget order:42 --in-doubt
 
 To repeat work on purpose, such as a second payment for an order, use a new key instead.
@@ -280,8 +290,8 @@ pub(crate) struct Forget {
     /// Clear the key only if the in-doubt attempt has this token, which `distlock show` prints
     #[arg(long, requires = "in_doubt", value_parser = name)]
     pub(crate) token: Option<String>,
-    /// With --in-doubt, clear the key even if the attempt's `settle` time hasn't passed yet
-    #[arg(long)]
+    /// Clear the key even if the attempt's `settle` time hasn't passed yet
+    #[arg(long, requires = "in_doubt")]
     pub(crate) force: bool,
 }
 

@@ -3,7 +3,7 @@
 use distlock::{Finding, LockManager, Severity};
 use serde_json::{Value, json};
 
-use crate::failure::{NEGATIVE, Outcome, in_cli_terms};
+use crate::failure::{NEGATIVE, Outcome};
 use crate::output::{Output, table};
 
 /// Prints the findings and a verdict. The exit code is [`NEGATIVE`] if a finding is an error.
@@ -41,7 +41,7 @@ fn rows(finding: &Finding) -> Vec<[String; 3]> {
     let mut rows = vec![[
         name(finding.severity).to_owned(),
         finding.check.to_owned(),
-        server + &in_cli_terms(&finding.found),
+        server + &finding.found,
     ]];
 
     if let Some(fix) = &finding.fix {
@@ -55,7 +55,7 @@ fn to_json(finding: &Finding) -> Value {
         "check": finding.check,
         "severity": name(finding.severity),
         "server": finding.server,
-        "found": in_cli_terms(&finding.found),
+        "found": finding.found,
         "fix": finding.fix,
     })
 }

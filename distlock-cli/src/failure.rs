@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use distlock::LockError;
 use distlock::store::StoreError;
 
+use crate::advice;
 use crate::escape::printable;
 use crate::quoting::quoted;
 
@@ -24,53 +25,18 @@ pub(crate) const TIMED_OUT: u8 = 124;
 /// code.
 pub(crate) const FAILED: u8 = 125;
 
-/// Phrases in the library's messages that name its API, each with its command-line equivalent.
-///
-/// The log also contains keys, so a phrase must be specific enough not to occur in a key.
-const CLI_TERMS: &[(&str, &str)] = &[
-    ("lock, set `wait`", "lock, use `--wait`"),
-    ("use `every`", "use `--every`"),
-    ("use `tz`", "use `--tz`"),
-    (
-        "call `resolve` or `forget_doubt`",
-        "run `distlock resolve` or `distlock forget --in-doubt`",
-    ),
-    (" (in code, `resolve` or `forget_doubt`)", ""),
-    (
-        "calls, use `recover`, and `definite` for errors",
-        "runs, use `--definite` for exit codes",
-    ),
-    ("until you call `stop_job`", "until you stop the replica"),
-    ("`client_key`", "`--cert-key`"),
-    ("call `LockManager::migrate`", "run `distlock migrate`"),
-    (
-        "with `.schema()` on the builder",
-        "with `?schema=` in the URL",
-    ),
-    ("with `.schema()`", "with `?schema=` in the URL"),
-    ("`root_certificates`", "`--cacert`"),
-    ("`client_certificate` on the builder", "`--cert`"),
-    ("`client_certificate`", "`--cert`"),
-    ("option `prefix`", "option `store-prefix`"),
-    ("option `replica_acks`", "option `replica-acks`"),
-    ("option `command_timeout`", "option `timeout`"),
-    ("option `start_within`", "option `start-within`"),
-    ("option `keep_doubt`", "option `keep-doubt`"),
-    ("option `trigger_poll`", "option `trigger-poll`"),
-    (
-        "turned `trigger_poll`",
-        "turned `trigger_poll` or `--trigger-poll`",
-    ),
-    (
-        "if it should run, resume it",
-        "if it should run, use `distlock resume`",
-    ),
-    ("option `time`", "option `for`"),
-    ("option `mode`", "option `read`"),
-];
-
 /// The result of a subcommand: its exit code, or a failure.
 pub(crate) type Outcome = Result<u8, Failure>;
+
+/// What a lock did to the user's command. The exit code doesn't tell, because that command can exit
+/// with any code.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LockProblem {
+    Busy,
+    Lost,
+    /// The command was stopped because it reached `--max-hold`.
+    TimedOut,
+}
 
 /// An exit code, with an optional message.
 pub(crate) struct Failure {
@@ -78,6 +44,7 @@ pub(crate) struct Failure {
     /// The message, or `None` if there is nothing to explain, for example when we just pass on the
     /// exit code of the user's command.
     text: Option<String>,
+    lock_problem: Option<LockProblem>,
     /// Whether the command is known to have had no effect.
     pub(crate) is_definite: bool,
     /// Whether the store caused the failure, in which case a retry may succeed.
@@ -92,10 +59,20 @@ impl Failure {
 
     pub(crate) fn with(code: u8, text: impl Into<String>) -> Failure {
         Failure {
-            code,
             text: Some(text.into()),
-            is_definite: false,
-            is_of_store: false,
+            ..Failure::silent(code)
+        }
+    }
+
+    pub(crate) fn of_lock(problem: LockProblem, text: String) -> Failure {
+        let code = match problem {
+            LockProblem::Busy => BUSY,
+            LockProblem::Lost => LOST,
+            LockProblem::TimedOut => TIMED_OUT,
+        };
+        Failure {
+            lock_problem: Some(problem),
+            ..Failure::with(code, text)
         }
     }
 
@@ -103,6 +80,7 @@ impl Failure {
         Failure {
             code,
             text: None,
+            lock_problem: None,
             is_definite: false,
             is_of_store: false,
         }
@@ -126,19 +104,15 @@ impl Failure {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.code == BUSY
+        self.lock_problem == Some(LockProblem::Busy)
     }
 
-    /// Returns whether the lock was lost. The user's command can also exit with the `LOST` code, so
-    /// we tell the two cases apart by the message, which only a lost lock has.
     pub(crate) fn is_lost(&self) -> bool {
-        self.code == LOST && self.text.is_some()
+        self.lock_problem == Some(LockProblem::Lost)
     }
 
-    /// Returns whether the user's command was stopped because it reached `--max-hold`. As in
-    /// [`is_lost`](Self::is_lost), the message distinguishes this from the command's own exit code.
     pub(crate) fn is_timed_out(&self) -> bool {
-        self.code == TIMED_OUT && self.text.is_some()
+        self.lock_problem == Some(LockProblem::TimedOut)
     }
 
     /// Appends `advice` to the message as a new sentence, if there is a message.
@@ -167,13 +141,12 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "distlock: {}", printable(text));
 }
 
-/// Writes the library's log to standard error, replacing API names with their command-line
-/// equivalents. Each write contains one complete event.
+/// Writes the library's log to standard error, escaped. Each write contains one complete event.
 pub(crate) struct Log;
 
 impl Write for Log {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let text = in_cli_terms(&String::from_utf8_lossy(event));
+        let text = String::from_utf8_lossy(event);
         let lines: Vec<_> = text.split('\n').map(printable).collect();
         io::stderr().write_all(lines.join("\n").as_bytes())?;
         Ok(event.len())
@@ -182,15 +155,6 @@ impl Write for Log {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Replaces the names of the library's API in a message with those of the command line.
-pub(crate) fn in_cli_terms(text: &str) -> String {
-    CLI_TERMS
-        .iter()
-        .fold(text.to_owned(), |text, (theirs, ours)| {
-            text.replace(theirs, ours)
-        })
 }
 
 impl fmt::Display for Failure {
@@ -204,9 +168,10 @@ impl fmt::Display for Failure {
 
 impl From<LockError> for Failure {
     fn from(error: LockError) -> Failure {
+        let text = describe(&error);
         let code = match error {
-            LockError::Busy { .. } => BUSY,
-            LockError::Lost { .. } => LOST,
+            LockError::Busy { .. } => return Failure::of_lock(LockProblem::Busy, text),
+            LockError::Lost { .. } => return Failure::of_lock(LockProblem::Lost, text),
             // An in-doubt attempt with a different `--name` is reported as `DifferentRequest`.
             LockError::InDoubt { .. } | LockError::DifferentRequest { in_doubt: true, .. } => {
                 IN_DOUBT
@@ -220,32 +185,31 @@ impl From<LockError> for Failure {
 
         Failure {
             is_of_store: code == FAILED,
-            ..Failure::with(code, describe(&error))
+            ..Failure::with(code, text)
         }
     }
 }
 
-/// Returns the message of `error` in command-line terms, with its key quoted for a shell.
+/// Returns the message of `error`, with the command's name for its option, or with its key quoted
+/// for a shell.
 fn describe(error: &LockError) -> String {
-    let text = printable(&error.to_string());
-    let (LockError::Busy { key, .. }
-    | LockError::Lost { key, .. }
-    | LockError::ForeignValue { key, .. }
-    | LockError::DifferentRequest { key, .. }
-    | LockError::UnreadableResult { key, .. }
-    | LockError::InDoubt { key, .. }
-    | LockError::NoReplica { key, .. }) = error
-    else {
-        return in_cli_terms(&text);
-    };
-
-    // Translate only the text around the key, because the key itself may contain a phrase from
-    // `CLI_TERMS`.
-    let Some((before, after)) = text.split_once(&format!("`{}`", printable(key))) else {
-        return in_cli_terms(&text);
-    };
-    let (before, after) = (in_cli_terms(before), in_cli_terms(after));
-    format!("{before}`{}`{after}", quoted(key))
+    match error {
+        LockError::InvalidOption { option, reason, .. } => {
+            let option = advice::option(option);
+            printable(&format!("option `{option}` can't be used: {reason}"))
+        }
+        LockError::Busy { key, .. }
+        | LockError::Lost { key, .. }
+        | LockError::ForeignValue { key, .. }
+        | LockError::DifferentRequest { key, .. }
+        | LockError::UnreadableResult { key, .. }
+        | LockError::InDoubt { key, .. }
+        | LockError::NoReplica { key, .. } => {
+            let [plain, word] = [printable(key), quoted(key)].map(|key| format!("`{key}`"));
+            printable(&error.to_string()).replacen(&plain, &word, 1)
+        }
+        _ => printable(&error.to_string()),
+    }
 }
 
 impl From<StoreError> for Failure {
@@ -265,56 +229,5 @@ impl From<io::Error> for Failure {
         } else {
             Failure::new(error.to_string())
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::path::Path;
-
-    use super::*;
-
-    /// Returns the code under `path` without its comments and tests, and with each string on one
-    /// line.
-    fn code(path: &Path) -> io::Result<String> {
-        if path.is_dir() {
-            return fs::read_dir(path)?.map(|it| code(&it?.path())).collect();
-        }
-        if path.extension().is_none_or(|it| it != "rs") || path.ends_with("tests.rs") {
-            return Ok(String::new());
-        }
-
-        Ok(fs::read_to_string(path)?
-            .lines()
-            .take_while(|line| *line != "mod tests {")
-            .map(|line| line.trim_start().trim_end_matches('\\'))
-            .filter(|line| !line.starts_with("//"))
-            .collect())
-    }
-
-    #[test]
-    fn each_term_appears_in_a_library_message() -> io::Result<()> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let library =
-            code(&root.join("distlock-runtime/src"))? + &code(&root.join("distlock-duration/src"))?;
-        assert!(library.contains("\"option `{option}`"));
-
-        // Some messages interpolate an option's name, so the name is a separate string literal.
-        let is_used = |term: &str| {
-            let name = term.trim_start_matches("option ").replace('`', "\"");
-            library.contains(term) || library.contains(&name)
-        };
-        let unused: Vec<_> = CLI_TERMS.iter().filter(|(it, _)| !is_used(it)).collect();
-        assert!(unused.is_empty(), "{unused:?}");
-        Ok(())
-    }
-
-    #[test]
-    fn a_key_that_resembles_a_term_is_not_rewritten() {
-        assert_eq!(
-            in_cli_terms(r#"key="resume items" advice="if it should run, resume it""#),
-            r#"key="resume items" advice="if it should run, use `distlock resume`""#
-        );
     }
 }

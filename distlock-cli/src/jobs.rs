@@ -1,4 +1,4 @@
-//! The `list --jobs`, `trigger`, `pause` and `resume` subcommands.
+//! The `list --jobs`, `trigger`, `pause`, `resume` and `remove-job` subcommands.
 
 pub(crate) mod json;
 pub(crate) mod text;
@@ -144,6 +144,27 @@ pub(crate) async fn resume(target: &Target, key: &str) -> Outcome {
         printable(&format!("`{key}` {said}; its next run is due at {next}")) + "\n"
     };
     target.output.print(|| json::job(&job), text).map(|()| 0)
+}
+
+pub(crate) async fn remove(target: &Target, key: &str) -> Outcome {
+    // The status only affects what we print, so ignore any error.
+    let job = target.locks.job_status(key).await.ok().flatten();
+    let removed = target.locks.remove_job(key).await?;
+
+    let said = if removed {
+        "was removed from the job list; it will reappear if a replica still schedules the job"
+    } else {
+        &format!("isn't a job in {target}; nothing was removed")
+    };
+    target.output.print(
+        || json!({ "key": key, "removed": removed }),
+        || format!("`{}` {said}\n", quoted(key)),
+    )?;
+
+    if job.is_some_and(|job| job.pause.is_some()) {
+        note("the job will still be paused if it is scheduled again");
+    }
+    Ok(if removed { 0 } else { NEGATIVE })
 }
 
 async fn status(target: &Target, key: &str) -> Result<JobStatus, Failure> {

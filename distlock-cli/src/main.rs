@@ -1,7 +1,7 @@
 //! The `distlock` command-line tool.
 //!
-//! It uses only the library's public API, except for two hidden items: `__private::name_job` and
-//! `LockManager::prefix_in_use`.
+//! It uses only the library's public API, except for a few hidden items: `LogTopic`, `name_job`
+//! and `Advice` in `__private`, and the lock manager's `prefix_in_use` and `forget_unsettled_doubt`.
 
 mod arguments;
 mod connect;
@@ -15,6 +15,7 @@ mod doctor;
 mod output;
 #[cfg_attr(not(unix), allow(dead_code, reason = "parts are only for `run`"))]
 mod failure;
+mod advice;
 mod problem;
 mod quoting;
 mod escape;
@@ -22,7 +23,7 @@ mod escape;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use distlock::__private::LogTopic;
+use distlock::__private::{Advice, LogTopic};
 use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
@@ -40,6 +41,7 @@ fn main() -> ExitCode {
     #[cfg(unix)]
     run::startup::exit_on_signal_as_pid_1();
 
+    Advice::set_wording(advice::wording);
     let arguments = Arguments::read();
     log(
         arguments.verbose,
@@ -142,6 +144,7 @@ async fn operate(target: &Target, command: &Command) -> Outcome {
         Command::Trigger { key, due, wait } => jobs::trigger(target, key, *due, *wait).await,
         Command::Pause { key, time } => jobs::pause(target, key, *time).await,
         Command::Resume { key } => jobs::resume(target, key).await,
+        Command::RemoveJob { key } => jobs::remove(target, key).await,
         Command::Revoke(what) => locks::revoke(target, what).await,
         Command::Resolve { key, result } => locks::resolve(target, key, result).await,
         Command::Forget(what) => locks::forget(target, what).await,

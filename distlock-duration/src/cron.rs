@@ -148,7 +148,7 @@ fn crontab(fields: [&str; 6]) -> Result<Expression, String> {
         long.map(|(_, (name, ..))| {
             format!(
                 "the step of its {name} is too long, so only the first {name} counts; for a fixed \
-                 period, use `every`"
+                 period, use the `every` option"
             )
         })
     };

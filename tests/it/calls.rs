@@ -194,3 +194,10 @@ pub(crate) fn keep_callsites_enabled() {
         LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
     LazyLock::force(&SECOND_SUBSCRIBER);
 }
+
+/// Clears a key that is in doubt.
+#[cfg(feature = "idempotent")]
+pub(crate) async fn clear_doubt(locks: &LockManager, key: &str) {
+    let doubt = locks.doubt(key).await.unwrap().unwrap();
+    assert!(locks.forget_doubt(&doubt).await.unwrap());
+}

@@ -28,7 +28,7 @@ use super::descendants::{Descendants, KILL_INTERVAL, reap};
 use super::signals::{Interruption, Signals};
 use super::supervisor::{Report, Start, Supervisor, now};
 use crate::arguments::Program;
-use crate::failure::{Failure, LOST, TIMED_OUT, note};
+use crate::failure::{Failure, LOST, LockProblem, note};
 use crate::output::brief;
 
 /// The maximum time between two checks of the lease. Tokio's timers stop while the machine is
@@ -128,7 +128,11 @@ impl Job<'_> {
             Some(Report::Failed(code, text)) => {
                 // The supervisor only reports a failure if it never started the command, so the
                 // command can't have had any effect.
-                return Err(Failure::with(code, text).definite());
+                let failure = match code {
+                    LOST => Failure::of_lock(LockProblem::Lost, text),
+                    _ => Failure::with(code, text),
+                };
+                return Err(failure.definite());
             }
             // The supervisor died without a report. Kill its orphans before the lock is released.
             None => {
@@ -253,22 +257,25 @@ impl Job<'_> {
     /// Returns the failure for a command that was stopped. `how` is "stopped" or "killed".
     fn stopped(&self, cause: StopCause, how: &str) -> Failure {
         let key = self.lease.key();
-        let (code, why) = match (cause, self.lease.ensure_held()) {
+        let (problem, why) = match (cause, self.lease.ensure_held()) {
             (StopCause::HeldTooLong, _) => (
-                TIMED_OUT,
+                LockProblem::TimedOut,
                 format!("lock `{key}` was held for as long as `--max-hold` allows"),
             ),
             (StopCause::Suspended(pause), _) => (
-                LOST,
+                LockProblem::Lost,
                 format!(
                     "lock `{key}` wasn't renewed while distlock was suspended for {}",
                     brief(pause)
                 ),
             ),
-            (StopCause::Lost, Err(lost)) => (LOST, lost.to_string()),
-            (StopCause::Lost, Ok(())) => (LOST, format!("lock `{key}` wasn't renewed in time")),
+            (StopCause::Lost, Err(lost)) => (LockProblem::Lost, lost.to_string()),
+            (StopCause::Lost, Ok(())) => (
+                LockProblem::Lost,
+                format!("lock `{key}` wasn't renewed in time"),
+            ),
         };
-        Failure::with(code, format!("{why}, so the command was {how}"))
+        Failure::of_lock(problem, format!("{why}, so the command was {how}"))
     }
 }
 

@@ -32,7 +32,7 @@ const LEGEND: &str =
     "+ succeeded   T succeeded after a trigger   F failed   ! interrupted   . skipped";
 
 const OVERDUE_ADVICE: &str =
-    "To run an overdue job, start a replica. To remove the job, run `distlock forget KEY`.\n";
+    "To run an overdue job, start a replica. To remove the job, run `distlock remove-job KEY`.\n";
 
 pub(super) fn overview(target: &Target, overview: &Overview) -> String {
     let locks = locks::locks(&overview.holds);

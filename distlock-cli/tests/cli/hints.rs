@@ -44,6 +44,10 @@ async fn the_hint_for_an_in_doubt_key_explains_how_to_clear_and_prevent_it() {
     let said = notes(&server, unprotected, 1).await;
     assert!(said.contains("warning: `k` is in doubt"), "{said}");
 
+    let said = notes(&server, "forget k", 77).await;
+    assert!(said.contains("`distlock forget --in-doubt`"), "{said}");
+    notes(&server, "forget k --force", 2).await;
+
     notes(&server, "forget k --in-doubt", 0).await;
     notes(&server, &format!("{once} --definite 1 false"), 1).await;
     assert!(!notes(&server, unprotected, 1).await.contains("in doubt"));
@@ -70,6 +74,16 @@ async fn only_the_run_subcommand_suggests_the_wait_option() {
 }
 
 #[tokio::test]
+async fn an_invalid_option_is_named_by_its_flag() {
+    let server = Server::start().await;
+    let replica = operating::yearly_job(&server, "pay", Ok(())).await;
+    replica.shutdown(SOON).await;
+
+    let said = notes(&server, "pause pay --for 400d", 2).await;
+    assert!(said.contains("option `--for`"), "{said}");
+}
+
+#[tokio::test]
 async fn using_the_internal_status_key_of_a_job_prints_a_hint_with_the_job_name() {
     let server = Server::start().await;
     let replica = operating::yearly_job(&server, "pay", Ok(())).await;
@@ -78,11 +92,12 @@ async fn using_the_internal_status_key_of_a_job_prints_a_hint_with_the_job_name(
     let said = notes(&server, "run pay@status true", 2).await;
     assert!(said.contains("the scheduled job `pay`"), "{said}");
 
-    let ended = output(&mut distlock(&server.url(), "forget pay@status")).await;
-    assert_eq!(ended.code, Some(1), "{}", ended.stderr);
-    assert!(ended.stdout.contains("had no saved result"));
-    assert!(ended.stderr.contains("`distlock forget pay`"));
-    notes(&server, "forget pay", 0).await;
+    for line in ["forget pay@status", "forget pay%distlock.job", "forget pay"] {
+        let said = notes(&server, line, 2).await;
+        assert!(said.contains("run `distlock remove-job`"), "{line}: {said}");
+    }
+    notes(&server, "remove-job pay", 0).await;
+    notes(&server, "remove-job pay", 1).await;
 }
 
 #[tokio::test]

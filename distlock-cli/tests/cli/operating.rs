@@ -141,6 +141,7 @@ async fn the_output_names_the_store_and_the_prefix_when_nothing_is_found() {
         "trigger k",
         "pause k",
         "resume k",
+        "remove-job k",
     ] {
         for (option, prefix) in [("", "`lock:`"), (" --store-prefix shop:", "`shop:`")] {
             let Ended { stdout, stderr, .. } = run(&server, &format!("{line}{option}")).await;
@@ -213,33 +214,19 @@ async fn status_reports_each_kind_of_problem_and_exits_with_1() {
         "{stdout}"
     );
 
-    // `status` suggests `distlock forget` for a job that no process runs anymore. Check that this
-    // command clears the alert.
-    assert!(stdout.contains("`distlock forget KEY`"), "{stdout}");
-    let Ended { code, stdout, .. } = run(&server, "forget stopped").await;
+    // `status` suggests `distlock remove-job` for a job that no process runs anymore. Check that
+    // this command clears the alert.
+    assert!(stdout.contains("`distlock remove-job KEY`"), "{stdout}");
+    let Ended { code, stdout, .. } = run(&server, "remove-job stopped").await;
     assert!(
         code == Some(0) && stdout.contains("was removed"),
         "{stdout}"
     );
     let stdout = run(&server, "status").await.stdout;
     assert!(
-        !stdout.contains("stopped") && !stdout.contains("forget"),
+        !stdout.contains("stopped") && !stdout.contains("remove-job"),
         "{stdout}"
     );
-}
-
-#[tokio::test]
-async fn forget_can_remove_a_job_from_the_job_list() {
-    let server = Server::start().await;
-    yearly_job(&server, "report", Ok(()))
-        .await
-        .shutdown(YEAR)
-        .await;
-
-    let ended = run(&server, "forget report%distlock.job").await;
-    assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-    assert!(ended.stderr.contains("only takes the job `report` off"));
-    assert!(connect(&server).await.jobs("").await.unwrap().is_empty());
 }
 
 /// If the colliding key was already in use before the job was scheduled, it is still accepted.

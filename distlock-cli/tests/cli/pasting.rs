@@ -68,7 +68,7 @@ async fn a_job_key_pasted_from_the_output_can_be_used_to_pause_and_resume_the_jo
 
 #[tokio::test]
 async fn keys_in_messages_and_hints_are_shell_quoted() {
-    const WORD: &str = r"'if it should run, resume it;o'\''brien'";
+    const WORD: &str = r"'pay now, or later;o'\''brien'";
     let server = Server::start().await;
     let run = format!("distlock run {WORD} --idempotent 1h --at-most-once false");
     assert_eq!(paste(&server, "sh", &run).await.code, Some(1));

@@ -177,19 +177,17 @@ async fn forget_prints_a_command_that_restores_the_result() {
 
     // The `--name` is part of the saved record, so the printed command must quote it correctly.
     let hostile = r#"--name "$(printf 'it\047s $HOME! 5%%\134 \302\233 \342\200\256x')""#;
-    for (key, name, force) in [
-        ("plain", "", ""),
-        ("\"o'b; c\" --store-prefix shop:", "", "--force"),
-        (r#""$(printf 'a\tb')""#, hostile, ""),
+    for (key, name) in [
+        ("plain", ""),
+        ("\"o'b; c\" --store-prefix shop:", ""),
+        (r#""$(printf 'a\tb')""#, hostile),
     ] {
         let pay = format!("distlock run {key} {name} --idempotent 1h echo charged");
         assert!(terminal.enter(&pay).await.contains("charged"));
         let show = format!("distlock show {key} --result --json | grep -v '\"expires'");
         let saved = terminal.enter(&show).await;
 
-        let screen = terminal
-            .enter(&format!("distlock forget {key} {force}"))
-            .await;
+        let screen = terminal.enter(&format!("distlock forget {key}")).await;
         assert!(screen.contains("deleted a saved result that"), "{screen}");
         assert!(screen.is_ascii() && !screen.contains('\t'), "{screen}");
         assert_ne!(terminal.enter(&show).await, saved);
@@ -208,13 +206,11 @@ async fn forget_prints_a_command_that_puts_the_key_back_in_doubt() {
     let pay = "distlock run k --idempotent 1h --at-most-once false; echo status $?";
     terminal.enter(pay).await;
 
-    for forget in ["distlock forget k", "distlock forget k --in-doubt"] {
-        let screen = terminal.enter(forget).await;
-        assert!(screen.contains("is no longer in doubt"), "{screen}");
+    let screen = terminal.enter("distlock forget k --in-doubt").await;
+    assert!(screen.contains("is no longer in doubt"), "{screen}");
 
-        terminal.enter(restoring_command(&screen)).await;
-        assert!(terminal.enter(pay).await.contains("status 77"));
-    }
+    terminal.enter(restoring_command(&screen)).await;
+    assert!(terminal.enter(pay).await.contains("status 77"));
 }
 
 #[tokio::test]
@@ -280,7 +276,7 @@ async fn forget_prints_a_command_that_restores_an_encrypted_result() {
     };
     let saved = server.get(name).await.unwrap();
 
-    let screen = terminal.enter("distlock forget a --force").await;
+    let screen = terminal.enter("distlock forget a").await;
     assert_eq!(server.get(name).await, None);
     terminal.enter(restoring_command(&screen)).await;
     assert_eq!(server.get(name).await, Some(saved));
@@ -309,7 +305,7 @@ async fn forget_does_not_print_the_result_without_a_terminal() {
     let server = Server::start().await;
     output(&mut distlock(&server.url(), "run k --idempotent 1h true")).await;
 
-    let ended = output(&mut distlock(&server.url(), "forget k --force")).await;
+    let ended = output(&mut distlock(&server.url(), "forget k")).await;
     assert_eq!((ended.code, &*ended.stderr), (Some(0), ""));
 }
 

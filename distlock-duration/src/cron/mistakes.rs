@@ -39,7 +39,8 @@ pub(super) fn wrong_sixth_word(word: &str) -> String {
     }
 
     let advice = "has an invalid weekday in its sixth field; use `SUN` to `SAT`, `*`, a list or a \
-                  range, use `tz` for a time zone, and remove any trailing command or comment";
+                  range, use the `tz` option for a time zone, and remove any trailing command or \
+                  comment";
     backward_range(5, word).unwrap_or_else(|| advice.to_owned())
 }
 
@@ -67,13 +68,13 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
              surrounding `cron()`, and write weekdays by name"
         }
         [first, ..] if first.contains('=') => {
-            "remove the variable assignment, and use `tz` if you need a time zone"
+            "remove the variable assignment, and use the `tz` option if you need a time zone"
         }
         [first, ..]
             if *first == "@EVERY"
                 || crate::parse(&first.to_lowercase()).is_ok_and(|time| !time.is_zero()) =>
         {
-            "to run at a fixed interval, use `every`"
+            "to run at a fixed interval, use the `every` option"
         }
         _ if words
             .iter()
@@ -82,7 +83,7 @@ pub(super) fn other_format(words: &[&str]) -> Option<String> {
             "remove the spaces around the commas"
         }
         [first, ..] if first.starts_with('@') || !words.iter().skip(6).all(|it| is_numeric(it)) => {
-            "use `tz` for a time zone, and remove the trailing command or comment"
+            "use the `tz` option for a time zone, and remove the trailing command or comment"
         }
         // Detect the AWS format, which has `?` as its day or weekday. In our six-field format,
         // those positions hold the hour and the month, where `?` is invalid, so no expression is

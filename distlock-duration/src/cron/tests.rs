@@ -281,7 +281,7 @@ fn the_error_for_an_embedded_time_zone_suggests_tz() {
         "CRON_TZ=Asia/Tokyo 0 9 * * *",
     ] {
         let error = parse(text).unwrap_err();
-        assert!(error.contains("use `tz`"), "`{text}` {error}");
+        assert!(error.contains("use the `tz` option"), "`{text}` {error}");
     }
 }
 

@@ -30,6 +30,7 @@ use super::coordination::CoordinatedStore;
 use super::net::target::{Parsed, Target};
 use super::net::url::{Host, decoded};
 use crate::store::Store;
+use crate::types::advice::Advice;
 use crate::types::error::{LockError, invalid};
 
 const PORT: u16 = 2181;
@@ -133,8 +134,11 @@ fn read(config: &StoreConfig) -> Result<Ensemble, LockError> {
     if is_tls && config.certificates.roots.is_none() {
         return Err(invalid(
             "url",
-            "`zookeepers://` requires a CA certificate to verify the server; add `?cacert=` to \
-             the URL, or use `root_certificates`",
+            format!(
+                "`zookeepers://` requires a CA certificate to verify the server; add `?cacert=` to \
+             the URL, or use {}",
+                Advice::RootCertificates
+            ),
         ));
     }
 

@@ -66,7 +66,7 @@
 //!   the key in doubt, but never repeats any work.
 //! - A mark is deleted only while its key has a result. Where a failover could preserve the
 //!   deletion but lose the result, the mark is set to expire just before the result instead of
-//!   being deleted. `forget` is an exception: it deletes the mark as a last resort if it can
+//!   being deleted. `forget_doubt` is an exception: it deletes the mark as a last resort if it can
 //!   neither acquire the lock nor write a tombstone.
 //! - If the key has no result, the mark is *cleared* rather than deleted. This replaces it with a
 //!   short-lived tombstone, which prevents a late first write from recreating it.

@@ -44,7 +44,7 @@ pub struct TriggeredRun {
     status: JobRunStatus,
 }
 
-/// # Trigger, pause and resume jobs
+/// # Trigger, pause, resume and remove jobs
 impl LockManager {
     /// Triggers an extra run of the [scheduled job](crate::LockRequest::schedule) with the given
     /// key.
@@ -240,23 +240,36 @@ impl LockManager {
         self.change_and_announce(&key.into(), resume).await
     }
 
-    /// Removes the job with this key, and returns whether there was one.
+    /// Removes the [scheduled job](crate::LockRequest::schedule) with the given key from the store,
+    /// so that it is no longer [listed](Self::jobs) or reported as overdue.
     ///
-    /// The job's state and history expire after 24 hours, or after a year if the job is paused. A
-    /// replica that is still scheduling the job adds it back, without repeating any runs.
-    pub(crate) async fn forget_job(&self, key: &str) -> Result<bool, LockError> {
-        match self.job_status(key).await {
-            Ok(Some(_)) => {}
-            Err(error) if error.is_transient() => return Err(error),
-            // Treat a permanent error as "no such job". Most keys aren't jobs, and the caller might
-            // lack permission to read job states.
-            Ok(None) | Err(_) => return Ok(false),
-        }
+    /// Returns `true` if there was such a job.
+    ///
+    /// Call [`stop_job`](Self::stop_job) on every replica too. A replica that still schedules the
+    /// job keeps running it, and adds it back until that replica stops the job.
+    ///
+    /// If you deploy the job again, it doesn't catch up on missed runs. A paused job stays paused.
+    ///
+    /// # Errors
+    ///
+    /// - [`LockError::InvalidKey`] if the key is empty or too long.
+    /// - [`LockError::DifferentRequest`] if something else has overwritten the job's state.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
+    ///
+    /// # Cancel safety
+    ///
+    /// If you drop the future, the job may or may not be removed.
+    #[doc(alias("delete_job", "forget_job"))]
+    pub async fn remove_job(&self, key: impl Into<String>) -> Result<bool, LockError> {
+        let key = self.engine.key(key.into())?;
+        let key = key.as_str();
+        self.engine.ensure_open()?;
+        self.engine.migrated().await?;
 
+        // The state and history expire after 24 hours, or after a year if the job is paused.
         match self.change_job(key, State::unregister).await {
-            // `UnknownJob` means that another replica removed the job concurrently.
-            Ok(()) | Err(LockError::UnknownJob { .. }) => {}
-            Err(error) => return Err(error),
+            Err(LockError::UnknownJob { .. }) => return Ok(false),
+            removed => removed?,
         }
 
         self.publish_removal(key).await;

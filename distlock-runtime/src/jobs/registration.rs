@@ -47,7 +47,7 @@ async fn try_to_register(turns: &Turns<'_>, start: Seconds) -> Result<Option<Sec
     boxed(engine.ensure_not_reserved(request, timeout)).await?;
 
     // Make `stop_job` wait until the job has been both registered and added to the list of
-    // jobs, so that a later `forget` finds the list entry and removes it.
+    // jobs, so that a later `remove_job` finds the list entry and removes it.
     let _in_flight = job.stop.begin_change();
     job.stop.ensure_not_stopped()?;
 
@@ -120,7 +120,7 @@ pub(super) async fn keep_listed(job: &Job, patience: Duration) {
     }
 }
 
-/// Finishes removing a stopped job on which `forget` was called. A replica that was still
+/// Finishes removing a stopped job on which `remove_job` was called. A replica that was still
 /// scheduling the job may have restored its state since that call.
 pub(super) async fn remove_if_forgotten(job: &Job) -> Result<(), LockError> {
     let has_registered = job.state.with_latest(|_| ()).is_some();

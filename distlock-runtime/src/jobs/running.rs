@@ -81,14 +81,14 @@ impl LockManager {
     /// runs wait for the old job's run to finish.
     ///
     /// Other replicas keep running the job. To remove the job permanently, call this method and
-    /// then [`forget`](Self::forget) on each replica. `examples/tenant_jobs.rs` shows how to
-    /// maintain a job for each row of a table.
+    /// then [`remove_job`](Self::remove_job) on each replica. `examples/tenant_jobs.rs` shows how
+    /// to maintain a job for each row of a table.
     ///
     /// # Cancel safety
     ///
     /// A job whose task has started is stopped as soon as this future is first polled. If the job
     /// is writing its state, the future then waits up to 5 seconds for the write, so that the write
-    /// can't undo a later `forget`.
+    /// can't undo a later `remove_job`.
     ///
     /// # Examples
     ///
@@ -107,11 +107,11 @@ impl LockManager {
     ///
     /// // Later, the tenant leaves.
     /// assert!(locks.stop_job("report:7").await);
-    /// locks.forget("report:7").await?;
+    /// locks.remove_job("report:7").await?;
     /// job.await??; // waits for a run in progress
     /// # Ok(()) }
     /// ```
-    #[doc(alias("unschedule", "cancel_job", "remove_job"))]
+    #[doc(alias("unschedule", "cancel_job"))]
     pub async fn stop_job(&self, key: impl Into<String>) -> bool {
         let key = key.into();
 

@@ -185,7 +185,7 @@ impl LockManager {
     /// Returns the status of every job whose key starts with `prefix`, sorted by key.
     ///
     /// A job stays in this list for up to a year after its last replica has stopped, unless you
-    /// [`forget`](Self::forget) it. If something else has overwritten a job's state, the job is
+    /// [remove](Self::remove_job) it. If something else has overwritten a job's state, the job is
     /// listed with [`JobProblem::Unreadable`] and no other details.
     ///
     /// # Errors

@@ -52,7 +52,8 @@ impl LockManager {
     /// Returns who left `key` in doubt, and when.
     ///
     /// Returns `None` if the key has a result, if its call is still running, or if no call has
-    /// started.
+    /// started. A custom store without `Store::status` can't tell that a call is still running, so
+    /// it reports such a key as in doubt.
     ///
     /// # Errors
     ///
@@ -209,8 +210,8 @@ impl LockManager {
     /// this method deletes nothing and returns `false`. This happens if the key now has a result,
     /// or if another attempt has started.
     ///
-    /// Unlike [`forget`](Self::forget), this method fails if the attempt could still take effect.
-    /// Like `forget`, it may wait for one `ttl` after a crash.
+    /// This method fails if the attempt could still take effect. After a crash, it may wait for one
+    /// `ttl` to be sure that the work has stopped.
     ///
     /// Kubernetes doesn't report the age of a mark, which is the record that an attempt has
     /// started. On that store, this method also watches the mark for `settle`, up to a limit of 15
@@ -220,7 +221,9 @@ impl LockManager {
     ///
     /// - [`LockError::InDoubt`] with a `retry_after` if the attempt's `settle` hasn't passed yet.
     ///   Look for the attempt's effect again after that time.
-    /// - Any error that [`forget`](Self::forget) can return.
+    /// - [`LockError::Busy`] if a call holds the lock or may still be running, or if this method
+    ///   would have to wait for more than a minute.
+    /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Cancel safety
     ///
@@ -248,17 +251,20 @@ impl LockManager {
             .await
     }
 
-    /// Clears the mark of `key`, and deletes its result. Returns `false`, and does nothing, if
-    /// there is no mark.
-    pub(crate) async fn forget_with_mark(&self, key: &Key) -> Result<bool, LockError> {
-        let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
-        Ok(self.engine.has_mark(key).await.map_err(failed)?
-            && self.forget_marked(key, Forget::All).await?)
+    /// Implements `distlock forget --in-doubt --force`, which ignores the attempt's `settle`.
+    #[doc(hidden)]
+    pub async fn forget_unsettled_doubt(&self, doubt: &Doubt) -> Result<bool, LockError> {
+        self.forget_marked(&Key::new(doubt.key.clone())?, Forget::UnsettledDoubt(doubt))
+            .await
     }
 
     /// Deletes `what` while holding the key's lock. Without the lock, we could delete the mark of a
     /// running call, or the result that the next call saves.
-    async fn forget_marked(&self, key: &Key, what: Forget<'_>) -> Result<bool, LockError> {
+    pub(crate) async fn forget_marked(
+        &self,
+        key: &Key,
+        what: Forget<'_>,
+    ) -> Result<bool, LockError> {
         let engine = &self.engine;
         let locked = async {
             let lease = Lease::current().unwrap_or_else(Lease::none);
@@ -268,8 +274,8 @@ impl LockManager {
         let request = match what {
             // Don't wait for the lock, or we would delete the result that its current holder is
             // about to save.
-            Forget::All => self.lock(key.clone()).retry(0),
-            Forget::Doubt(_) => self.operator_lock(key.clone()),
+            Forget::Result => self.lock(key.clone()).retry(0),
+            Forget::Doubt(_) | Forget::UnsettledDoubt(_) => self.operator_lock(key.clone()),
         };
 
         match request.run(locked).await {

@@ -1,42 +1,37 @@
 //! Implements `LockManager::forget`.
 //!
-//! This module sits above the `jobs` layer because the key may belong to a job.
+//! This module sits above the `jobs` layer, because `forget` must reject a job's keys.
 
 #[cfg(feature = "idempotent")]
 use crate::base::erased::boxed;
+#[cfg(feature = "idempotent")]
+use crate::call::at_most_once::Forget;
+#[cfg(feature = "idempotent")]
+use crate::types::key::Key;
 use crate::{LockError, LockManager};
 
 /// # Delete a saved result
 impl LockManager {
     /// Deletes the saved result for `key`, so that the next idempotent call does the work again.
     ///
-    /// For a call with `at_most_once`, this method also clears the mark, which records that an
-    /// attempt has started. Returns `true` if there was a result, a mark or a job.
+    /// Returns `true` if there was a result.
     ///
-    /// A mark is never cleared while its work may still be running. After a crash, this method may
-    /// wait for one `ttl` to be sure that the work has stopped. It ignores `settle`, so use
-    /// `forget_doubt` instead to clear a key that is in doubt.
+    /// This method only deletes results. Use `forget_doubt` to clear a key that is in doubt, and
+    /// `remove_job` to remove a scheduled job.
     ///
     /// **To repeat work such as a payment, use a new key instead.** A deleted result can reappear,
     /// because a process retries a save if it receives no reply. The next call would then return
     /// the old result instead of running.
-    ///
-    /// If `key` belongs to a [scheduled job](crate::LockRequest::schedule), this method removes the
-    /// job from [`jobs`](Self::jobs):
-    ///
-    /// - If you deploy the job again, it doesn't catch up on missed runs.
-    /// - A replica that still schedules the job keeps running it until the replica calls
-    ///   `stop_job`.
-    /// - In both cases, a paused job stays paused.
     ///
     /// The attribute percent-encodes some characters when it puts a function's arguments into a
     /// key. Use `distlock::key!("order:<id>")` to build the same key.
     ///
     /// # Errors
     ///
-    /// - [`LockError::InvalidKey`] if the key is empty, too long, or the internal key of a mark.
-    /// - [`LockError::Busy`] if the key has a mark and a call holds the lock or may still be
-    ///   running, or if this method would have to wait for more than a minute.
+    /// - [`LockError::InDoubt`] if the key is in doubt.
+    /// - [`LockError::InvalidKey`] if the key belongs to a job and has no saved result. This error
+    ///   is also returned if the key is empty, is too long, or holds one of distlock's own records.
+    /// - [`LockError::Busy`] if an `at_most_once` call has used the key, and its lock is held.
     /// - [`LockError::Store`] if the store is unreachable or rejects the request.
     ///
     /// # Examples
@@ -56,22 +51,27 @@ impl LockManager {
     pub async fn forget(&self, key: impl Into<String>) -> Result<bool, LockError> {
         let key = self.engine.key(key.into())?;
 
-        // A key such as `report:acme@status` may hold the state of the job `report:acme`. Don't
-        // delete that state as if it were a saved result.
         #[cfg(feature = "idempotent")]
-        if boxed(self.has_live_record(&key)).await? {
-            return boxed(self.forget_job(key.as_str())).await;
-        }
-
-        #[cfg(feature = "idempotent")]
-        if boxed(self.forget_with_mark(&key)).await? {
-            return Ok(true);
-        }
-
+        let had_result = boxed(self.forget_only_result(&key)).await?;
+        #[cfg(not(feature = "idempotent"))]
         let had_result = self.engine.forget(&key).await?;
-        #[cfg(feature = "idempotent")]
+        Ok(had_result)
+    }
+
+    #[cfg(feature = "idempotent")]
+    async fn forget_only_result(&self, key: &Key) -> Result<bool, LockError> {
+        self.reject_live_record(key).await?;
+
+        let failed = |source| LockError::store(format!("forget the result of `{key}`"), source);
+        let had_result = if self.engine.has_mark(key).await.map_err(failed)? {
+            boxed(self.forget_marked(key, Forget::Result)).await?
+        } else {
+            self.engine.forget(key).await?
+        };
+
+        // Fail instead of returning `false`, which a caller that means to remove the job may ignore.
         if !had_result {
-            return boxed(self.forget_job(key.as_str())).await;
+            boxed(self.reject_job(key)).await?;
         }
         Ok(had_result)
     }

@@ -17,6 +17,7 @@ pub use core::option::Option;
 pub use core::result::Result;
 pub use core::time::Duration;
 
+pub use crate::types::advice::Advice;
 pub use crate::types::key::{Key, KeyBuilder, KeyPart, Keys, RenderedKey};
 pub use crate::types::options::{Mode, OnLost, Options, Release};
 pub use crate::{Backoff, FencingToken, Lease, LockError, LockManager};

@@ -145,13 +145,27 @@ fn a_second_resolve_overwrites_the_first() {
 
 #[test]
 fn a_payment_can_be_charged_again_after_its_key_is_forgotten() {
-    for body in [Body::Charges, Body::TimesOutAfterCharge] {
+    sweep(LateMark::MayStay, async |world| {
+        world.pay(Payer::Waits, Body::Charges).await?;
+        let forget = world.operate(async |locks| locks.forget(KEY).await);
+        forget.await?.expect("`forget`", true, false)?;
+        world.expect_receipt(Payer::Waits, 2).await?;
+        Ok(2)
+    });
+}
+
+#[test]
+fn forget_never_lets_an_in_doubt_payment_run_again() {
+    for body in [Body::TimesOutAfterCharge, Body::CrashesAfterCharge] {
         sweep(LateMark::MayStay, async |world| {
-            world.pay(Payer::Waits, body).await?;
-            let forget = world.operate(async |locks| locks.forget(KEY).await);
-            forget.await?.expect("`forget`", true, false)?;
-            world.expect_receipt(Payer::Waits, 2).await?;
-            Ok(2)
+            world.leave_in_doubt(body).await?;
+            let is_rejected = world.operate(async |locks| match locks.forget(KEY).await {
+                Err(LockError::InDoubt { .. }) => Ok(true),
+                forgotten => forgotten.map(|_| false),
+            });
+            expect("the rejection of `forget`", is_rejected.await?.value, true)?;
+            world.expect_receipt(Payer::Recovers, 1).await?;
+            Ok(1)
         });
     }
 }

@@ -15,3 +15,4 @@ pub(crate) mod due_times;
 #[cfg(feature = "idempotent")]
 pub(crate) mod ticket;
 pub(crate) mod error;
+pub(crate) mod advice;

@@ -42,7 +42,7 @@ groups:
             the logs for the key and the cause.
 
       # Only `refused` requires manual action. There is no alert on `left`, because the counters can't show whether a
-      # key is still in doubt: they don't record crashes, or calls to `resolve` and `forget`. To find in-doubt keys that
+      # key is still in doubt: they don't record crashes, or calls to `resolve` and `forget_doubt`. To find in-doubt keys that
       # are never retried, call `LockManager::doubts` from a scheduled job.
       - alert: DistlockKeyInDoubt
         expr: |
@@ -200,7 +200,7 @@ groups:
       # Prometheus outage.
       #
       # Prometheus can't tell whether a job was deleted or renamed on purpose, or disappeared by accident. The rules
-      # stop tracking a job without replicas once it has been overdue for two days. `LockManager::forget` reports an
+      # stop tracking a job without replicas once it has been overdue for two days. `LockManager::remove_job` reports an
       # overdue time of 0, which stops the tracking immediately.
       #
       # Managed platforms may add labels to recorded series. `max by` removes those labels so that both sides of `or`

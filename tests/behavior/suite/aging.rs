@@ -145,7 +145,7 @@ async fn use_results(cx: &Context, locks: &LockManager, prefix: &str) {
             .unwrap_err();
     }
     assert!(cx.other.resolve(key("resolved"), &1).await.unwrap());
-    assert!(cx.other.forget(key("forgotten")).await.unwrap());
+    at_most_once::clear_doubt(&cx.other, &key("forgotten")).await;
 }
 
 /// Runs the job twice on its schedule, then pauses it and triggers it once.

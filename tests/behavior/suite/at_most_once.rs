@@ -72,6 +72,12 @@ pub(super) async fn leave_in_doubt(request: LockRequest) {
     assert!(matches!(failed, Err(LockError::NotInstalled)), "{failed:?}");
 }
 
+/// Clears a key that is in doubt.
+pub(super) async fn clear_doubt(locks: &LockManager, key: &str) {
+    let doubt = locks.doubt(key).await.unwrap().unwrap();
+    assert!(locks.forget_doubt(&doubt).await.unwrap());
+}
+
 /// Asserts that the key is in doubt, and returns the owner name of the process that left it in
 /// doubt.
 async fn doubted(request: LockRequest) -> String {

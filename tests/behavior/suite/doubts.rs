@@ -3,7 +3,8 @@
 //! marker behind without a result, the key is in doubt.
 
 use super::at_most_once::{
-    KEEP, assert_mark_ends_with_result, charge, fails, leave_in_doubt, must_not_run, once,
+    KEEP, assert_mark_ends_with_result, charge, clear_doubt, fails, leave_in_doubt, must_not_run,
+    once,
 };
 use super::*;
 
@@ -12,6 +13,7 @@ tests![
     long_keys_and_keys_with_special_characters_are_listed(Results),
     resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call(Results),
     forget_holds_the_lock_while_deleting_a_saved_result(Results),
+    forget_leaves_a_key_in_doubt(Results),
     forget_is_rejected_while_a_call_is_running(Results),
     forget_is_rejected_even_if_the_running_call_has_lost_its_lock(Results),
     forget_doubt_does_not_clear_a_newer_attempt(Results),
@@ -45,7 +47,7 @@ async fn only_in_doubt_keys_are_listed(cx: &Context) {
     for key in ["order:1", "order:2", "order:forgotten", "refund:1"] {
         leave_in_doubt(cx.locks.lock(key)).await;
     }
-    assert!(cx.other.forget("order:forgotten").await.unwrap());
+    clear_doubt(&cx.other, "order:forgotten").await;
     let _refund = hold(cx.locks.lock("order:2")).await;
     assert_eq!(listed(cx, "order:").await, ["order:1", "order:2"]);
     assert_eq!(
@@ -112,6 +114,19 @@ async fn resolve_sets_the_result_of_an_in_doubt_key_but_not_of_a_successful_call
     );
 }
 
+async fn forget_leaves_a_key_in_doubt(cx: &Context) {
+    leave_in_doubt(cx.locks.lock("k")).await;
+    let before = cx.other.doubt("k").await.unwrap().unwrap();
+
+    let error = cx.other.forget("k").await.unwrap_err();
+    assert!(matches!(error, LockError::InDoubt { .. }), "{error}");
+    assert!(error.to_string().contains("`forget_doubt`"), "{error}");
+
+    let retried = charge(cx.locks.lock("k").wait(LONG), must_not_run()).await;
+    assert!(matches!(retried, Err(LockError::InDoubt { .. })));
+    assert!(cx.other.forget_doubt(&before).await.unwrap());
+}
+
 async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
     let caller = cx.manager().await;
     let live = Call::of(|work| charge(caller.lock("k"), work)).await;
@@ -136,12 +151,6 @@ async fn forget_is_rejected_while_a_call_is_running(cx: &Context) {
 /// next call.
 async fn forget_holds_the_lock_while_deleting_a_saved_result(cx: &Context) {
     let (locks, spy) = cx.spied().await;
-    leave_in_doubt(cx.locks.lock("k")).await;
-    assert!(locks.forget("k").await.unwrap());
-    assert!(
-        !spy.requests().contains(&"forget"),
-        "a doubt has no result to delete"
-    );
     // A call without `at_most_once` saves its result, but doesn't delete the in-progress marker
     // that the failed attempt left behind.
     leave_in_doubt(cx.locks.lock("k")).await;
@@ -159,16 +168,13 @@ async fn forget_is_rejected_even_if_the_running_call_has_lost_its_lock(cx: &Cont
     cx.expire("k").await;
     let doubt = cx.other.doubt("k").await.unwrap().unwrap();
     assert_eq!(doubt.ended, None);
-    for refused in [
-        cx.other.forget("k").await,
-        cx.other.forget_doubt(&doubt).await,
-    ] {
-        let refused = refused.unwrap_err();
-        assert!(
-            refused.is_busy() && refused.to_string().contains("may still be running"),
-            "{refused}"
-        );
-    }
+    let refused = cx.other.forget("k").await.unwrap_err();
+    assert!(matches!(refused, LockError::InDoubt { .. }), "{refused}");
+    let refused = cx.other.forget_doubt(&doubt).await.unwrap_err();
+    assert!(
+        refused.is_busy() && refused.to_string().contains("may still be running"),
+        "{refused}"
+    );
     assert_eq!(running.finish().await.unwrap(), 7);
     assert_eq!(
         charge(cx.other.lock("k").wait(LONG), must_not_run())
@@ -204,10 +210,8 @@ async fn forget_doubt_is_rejected_before_the_settle_time_has_passed(cx: &Context
         matches!(refused, Err(LockError::InDoubt { retry_after: Some(left), .. }) if left > TTL / 2),
         "{refused:?}"
     );
-    assert!(
-        cx.other.forget("k").await.unwrap(),
-        "`forget` doesn't ask for `settle`"
-    );
+    let refused = cx.other.forget("k").await;
+    assert!(matches!(refused, Err(LockError::InDoubt { .. })));
 }
 
 /// Each attempt uses a new lock manager, which hasn't seen the in-progress marker before. This

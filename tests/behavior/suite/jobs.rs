@@ -59,7 +59,7 @@ async fn removing_a_running_job_lets_the_run_finish_and_leaves_no_status_behind(
         until("a run", async || starts.load(Ordering::Relaxed) > 0).await;
         for locks in replicas {
             assert!(locks.stop_job("job").await);
-            locks.forget("job").await.unwrap();
+            locks.remove_job("job").await.unwrap();
         }
         may_end.notify_one();
     };

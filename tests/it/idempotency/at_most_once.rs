@@ -376,18 +376,19 @@ async fn retries_from_other_processes_do_not_restart_the_settle_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forget_waits_for_one_ttl_after_a_crash() {
+async fn forcing_a_key_out_of_doubt_waits_for_one_ttl_after_a_crash() {
     let (store, locks, provider) = start().await;
     store
         .crash(|_| pay(provider.clone(), 1, Duration::ZERO))
         .await;
+    let doubt = locks.doubt("order:1").await.unwrap().unwrap();
     let begin = Instant::now();
-    assert!(locks.forget("order:1").await.unwrap());
+    assert!(locks.forget_unsettled_doubt(&doubt).await.unwrap());
     assert_eq!(begin.elapsed().as_secs(), 5);
 }
 
 #[tokio::test(start_paused = true)]
-async fn forget_reports_busy_while_a_function_is_still_running_after_losing_its_lock() {
+async fn forget_doubt_reports_busy_while_a_function_is_still_running_after_losing_its_lock() {
     let (store, locks, _) = start().await;
     let request = locks.lock("k").ttl(5 * SECOND).on_lost(OnLost::Finish);
     let work = async {
@@ -403,7 +404,8 @@ async fn forget_reports_busy_while_a_function_is_still_running_after_losing_its_
     let forgetting = async {
         for _ in 0..3 {
             sleep(100 * SECOND).await;
-            assert!(other.forget("k").await.unwrap_err().is_busy());
+            let doubt = other.doubt("k").await.unwrap().unwrap();
+            assert!(other.forget_doubt(&doubt).await.unwrap_err().is_busy());
         }
     };
     let (finished, ()) = tokio::join!(request.idempotent(DAY).at_most_once().run(work), forgetting);

@@ -94,11 +94,16 @@ async fn the_internal_keys_of_a_job_are_reserved_only_while_the_job_exists() {
     let records = ["report@1798765200", "report@status"];
     for key in records {
         assert_rejected(&locks, key).await;
-        assert!(!locks.forget(key).await.unwrap(), "{key}");
     }
 
+    for key in ["report", "report%distlock.job", records[0], records[1]] {
+        let error = locks.forget(key).await.unwrap_err();
+        assert!(error.to_string().contains("`remove_job`"), "{error}");
+    }
+    assert_eq!(locks.jobs("").await.unwrap().len(), 1);
+
     assert!(locks.stop_job("report").await);
-    assert!(locks.forget("report").await.unwrap());
+    assert!(locks.remove_job("report").await.unwrap());
     for key in records {
         assert!(locks.forget(key).await.unwrap(), "{key}");
         assert_accepted(&locks, key).await;
@@ -226,8 +231,8 @@ async fn removing_a_job_does_not_affect_another_job_with_a_colliding_key() {
     locks.pause_job("report:acme", None).await.unwrap();
 
     assert!(locks.stop_job("report:acme@status").await);
-    assert!(locks.forget("report:acme@status").await.unwrap());
-    assert!(!locks.forget("report:acme@status").await.unwrap());
+    assert!(locks.remove_job("report:acme@status").await.unwrap());
+    assert!(!locks.remove_job("report:acme@status").await.unwrap());
 
     let jobs = locks.jobs("").await.unwrap();
     assert!(

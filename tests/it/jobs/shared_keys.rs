@@ -114,7 +114,7 @@ async fn reusing_the_key_of_a_stopped_or_removed_job_does_not_warn() {
     sleep(HOUR).await;
 
     billing.stop_job("replaced-job").await;
-    billing.forget("replaced-job").await.unwrap();
+    billing.remove_job("replaced-job").await.unwrap();
     shop.spawn_job(clean_carts("replaced-job"));
     assert_eq!(warnings("replaced-job").await, [""; 0]);
 }

@@ -102,11 +102,11 @@ async fn a_run_in_progress_finishes_after_the_job_restarts_with_a_new_schedule()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_can_call_stop_job_and_forget_on_its_own_key() {
+async fn a_job_can_call_stop_job_and_remove_job_on_its_own_key() {
     #[scheduled(key = "stopping:itself", every = "1m", manager = locks)]
     async fn job(locks: LockManager, runs: Arc<Mutex<Vec<u64>>>) -> Result<(), LockError> {
         assert!(locks.stop_job("stopping:itself").await);
-        assert!(locks.forget("stopping:itself").await?);
+        assert!(locks.remove_job("stopping:itself").await?);
         sleep(SECOND).await;
         runs.lock().unwrap().push(1);
         Ok(())
@@ -145,18 +145,18 @@ async fn a_job_that_is_waiting_for_a_lock_stops_immediately() {
     world.assert_no_warning();
 }
 
-/// Two instances each call `stop_job` and `forget`, and the test tries all 24 orderings of these
+/// Two instances each call `stop_job` and `remove_job`, and the test tries all 24 orderings of these
 /// four calls. It also varies when the first call is made, the pause between the calls, and the
 /// latency of the store.
 #[test]
-fn calling_stop_job_and_forget_in_any_order_leaves_no_job_state_in_the_store() {
+fn calling_stop_job_and_remove_job_in_any_order_leaves_no_job_state_in_the_store() {
     let orders = (0..256).map(|code| [0, 2, 4, 6].map(|shift| code >> shift & 3));
     for order in orders.filter(|order| (0..4).all(|step| order.contains(&step))) {
         for begin in [100, 30_000, 59_500, 65_000, 79_500] {
             for (pause, delay) in [(0, 0), (3_000, 0), (50_000, 0), (0, 300), (3_000, 300)] {
-                // On a slow store, `forget` finds nothing to delete until the job has been
+                // On a slow store, `remove_job` finds nothing to delete until the job has been
                 // registered. Skip the cases that start before then, unless their last call is
-                // `forget`.
+                // `remove_job`.
                 if begin < delay && order[3] < 2 {
                     continue;
                 }
@@ -173,7 +173,7 @@ fn calling_stop_job_and_forget_in_any_order_leaves_no_job_state_in_the_store() {
 }
 
 /// Makes the four calls in the given `order`. The numbers 0 and 1 stand for `stop_job` on the first
-/// and second instance, and 2 and 3 stand for `forget` on those instances.
+/// and second instance, and 2 and 3 stand for `remove_job` on those instances.
 async fn remove(order: [usize; 4], times: [Duration; 3]) {
     let [begin, pause, delay] = times;
     let key = format!("stopping:{order:?}{times:?}");
@@ -186,7 +186,7 @@ async fn remove(order: [usize; 4], times: [Duration; 3]) {
         match step {
             0 | 1 => assert!(world.stop(step).await),
             _ => {
-                in_time(world.replicas[step - 2].forget(&key))
+                in_time(world.replicas[step - 2].remove_job(&key))
                     .await
                     .unwrap();
             }

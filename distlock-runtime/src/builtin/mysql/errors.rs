@@ -5,6 +5,7 @@ use mysql_async::{DriverError, Error, IoError, ServerError};
 use crate::builtin::net::certificates::hint;
 use crate::builtin::net::tls::is_about_certificates;
 use crate::store::{Cause, StoreError};
+use crate::types::advice::Advice;
 
 /// The error code of a Galera node that has no quorum, or is still joining.
 pub(super) const NOT_READY: u16 = 1047;
@@ -101,8 +102,8 @@ fn classify(
     match code {
         // The table is missing.
         1146 => StoreError::permanent(format!(
-            "distlock's table is missing from {server} ({message}); call `LockManager::migrate` \
-             once to create it"
+            "distlock's table is missing from {server} ({message}); {} once to create it",
+            Advice::Migrate
         )),
         // An unknown column.
         1054 => StoreError::permanent(format!(

@@ -56,7 +56,7 @@ impl Pem {
     /// Reads the file again, if there is one, and removes byte order marks.
     fn read(&mut self) -> Result<(), LockError> {
         if !self.is_pipe
-            && let Some((name, path)) = &self.file
+            && let Some((_, path)) = &self.file
         {
             self.text.clear();
             match File::open(path)
@@ -67,9 +67,7 @@ impl Pem {
                 }
                 Ok(_) => self.is_pipe = path.metadata().is_ok_and(|file| !file.is_file()),
                 Err(error) => {
-                    let file = Pem::shown(path);
-                    let reason =
-                        format!("failed to read the file{file} specified by `{name}`: {error}");
+                    let reason = format!("failed to read {}: {error}", self.described(path));
                     return Err(invalid(self.option, reason));
                 }
             }
@@ -100,19 +98,21 @@ impl Pem {
 
     /// Returns an error that names the option and the file without revealing the contents.
     pub(crate) fn wrong(&self, reason: &str) -> LockError {
-        let Some((name, path)) = &self.file else {
-            return invalid(self.option, reason);
-        };
+        match &self.file {
+            Some((_, path)) => invalid(self.option, format!("{}: {reason}", self.described(path))),
+            None => invalid(self.option, reason),
+        }
+    }
 
-        let name = if *name == self.option {
-            String::new()
-        } else {
-            format!(" specified by `{name}`")
-        };
-        invalid(
-            self.option,
-            format!("the file{}{name}: {reason}", Pem::shown(path)),
-        )
+    /// Describes the file, and what specified it unless that is the option that the error names.
+    fn described(&self, path: &Path) -> String {
+        let file = Pem::shown(path);
+        match &self.file {
+            Some((name, _)) if *name != self.option => {
+                format!("the file{file} specified by `{name}`")
+            }
+            _ => format!("the file{file}"),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use tokio_postgres::error::{DbError, Severity, SqlState};
 use crate::builtin::net::certificates;
 use crate::builtin::net::ports::blame_port;
 use crate::store::{Cause, StoreError};
+use crate::types::advice::Advice;
 
 /// Converts a driver error into a store error, for a request that was already sent.
 pub(crate) fn explain(error: Error, address: &str) -> StoreError {
@@ -124,8 +125,9 @@ fn classify(reply: &DbError, address: &str) -> StoreError {
         | SqlState::UNDEFINED_COLUMN
         | SqlState::INVALID_COLUMN_REFERENCE
         | SqlState::INVALID_SCHEMA_NAME => format!(
-            "distlock's tables are missing or outdated on {address} ({message}); call \
-             `LockManager::migrate` once, or run the SQL from `distlock::postgres::migration`"
+            "distlock's tables are missing or outdated on {address} ({message}); {} once, or run \
+             the SQL from `distlock::postgres::migration`",
+            Advice::Migrate
         ),
         SqlState::INSUFFICIENT_PRIVILEGE if message.contains("row-level security") => {
             format!(

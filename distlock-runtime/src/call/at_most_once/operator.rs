@@ -17,7 +17,7 @@ use crate::call::saved::{SavedCall, to_json};
 use crate::call::{Purpose, Retry, Swap};
 use crate::lease::{Lease, save};
 use crate::request::{CallResult, Identity, key_only};
-use crate::store::{MARK_SUFFIX, StoreError, key_is_busy};
+use crate::store::{Cause, LockStatus, MARK_SUFFIX, StoreError, key_is_busy};
 use crate::types::error::invalid;
 use crate::types::key::Key;
 use crate::types::options::Options;
@@ -26,24 +26,26 @@ use crate::{Doubt, LockError};
 /// How many keys a listing checks concurrently.
 const CONCURRENCY: usize = 32;
 
-/// The maximum time that `forget` waits for an attempt's horizon to pass.
+/// The maximum time that `forget_doubt` waits for an attempt's horizon to pass.
 const MAX_FORGET_WAIT: Duration = Duration::from_secs(60);
 
 /// The maximum time that `forget_doubt` and `recover` spend watching a mark whose age the store
 /// doesn't report.
 pub(super) const MAX_SETTLE_WAIT: Duration = Duration::from_secs(15 * 60);
 
-/// How often `forget` reads the mark while it waits, in order to notice an attempt that is still
-/// running.
+/// How often `forget_doubt` reads the mark while it waits, in order to notice an attempt that is
+/// still running.
 const FORGET_PAUSE: Duration = Duration::from_millis(500);
 
 /// What an operator wants to delete.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Forget<'a> {
-    /// Both the key's result and its mark.
-    All,
+    /// The key's result. A key that is in doubt stays in doubt.
+    Result,
     /// Only this attempt's mark, and only after its `settle` has passed.
     Doubt(&'a Doubt),
+    /// Only this attempt's mark, even if its `settle` hasn't passed.
+    UnsettledDoubt(&'a Doubt),
 }
 
 impl Engine {
@@ -101,17 +103,16 @@ impl Engine {
             .or(mark_key.strip_suffix(MARK_SUFFIX))
             .unwrap_or_default()
             .to_owned();
-        let status = self.store.status(key_only(&key, timeout)).await?;
-        if status.result.is_some() || is_running(&mark, &status) {
+        let is_decided = match self.supported_status(&key, timeout).await? {
+            Some(status) => status.result.is_some() || is_running(&mark, &status),
+            None => self.read_without_permit(&key, timeout).await?.is_some(),
+        };
+        if is_decided {
             return Ok(None);
         }
 
-        let expires = self
-            .store
-            .status(key_only(mark_key, timeout))
-            .await?
-            .result
-            .and_then(|result| result.expires);
+        let status = self.supported_status(mark_key, timeout).await?;
+        let expires = status.and_then(|status| status.result?.expires);
 
         // Read the mark again, because the attempt may have cleared it and released the lock since
         // the first read.
@@ -120,6 +121,19 @@ impl Engine {
             .await?
             .filter(|again| again.token == mark.token && !again.is_checked);
         Ok(mark.map(|mark| mark.doubt(&key, expires)))
+    }
+
+    /// Returns the status of `key`, or `None` if the store doesn't implement `Store::status`. Such a
+    /// store still needs a `Doubt`, because nothing else can clear a key that is in doubt.
+    async fn supported_status(
+        &self,
+        key: &str,
+        timeout: Duration,
+    ) -> Result<Option<LockStatus>, StoreError> {
+        match self.store.status(key_only(key, timeout)).await {
+            Err(error) if error.is(Cause::NotImplemented) => Ok(None),
+            status => status.map(Some),
+        }
     }
 
     async fn mark_at(
@@ -143,94 +157,29 @@ impl Engine {
         }
     }
 
-    /// Clears the mark of `key` and deletes the key's result. `lease` is `None` if the caller
-    /// couldn't acquire the key's lock.
-    ///
-    /// Returns `false` if the key has neither a mark nor a result. Also returns `false` if `what`
-    /// specifies an attempt that no longer puts the key in doubt.
+    /// Deletes `what` from a key that has a mark, and returns whether anything was deleted. `lease`
+    /// is `None` if the caller couldn't acquire the key's lock.
     pub(crate) async fn forget_marked(
         self: Arc<Self>,
         key: &Key,
         what: Forget<'_>,
         lease: Option<&Lease>,
     ) -> Result<bool, LockError> {
-        let failed = |source| LockError::store(format!("forget `{key}`"), source);
-
         let request = self.request(
             key.clone().into(),
             &Options::new(),
             None,
             Identity::default(),
         )?;
-        let slot = MarkSlot::of(self.clone(), request);
+        let slot = MarkSlot::of(self, request);
 
-        let result = slot.result().await.map_err(failed)?;
-        let has_result = result.is_some();
-        if has_result && matches!(what, Forget::Doubt(_)) {
-            return Ok(false);
-        }
-
-        // The mark's text in the previous iteration, which lets us detect a rewrite.
-        let mut watched = None;
-        let mut is_cleared = false;
-        while !is_cleared {
-            let Some(mut mark) = slot
-                .read()
-                .await
-                .map_err(failed)?
-                .and_then(StoredMark::parse)
-            else {
-                break;
-            };
-            if matches!(what, Forget::Doubt(doubt) if !mark.is_of(doubt)) {
-                return Ok(false);
+        match what {
+            Forget::Result => forget_result(&slot, lease).await,
+            Forget::Doubt(doubt) => clear_doubt(&slot, doubt, Settle::Required, lease).await,
+            Forget::UnsettledDoubt(doubt) => {
+                clear_doubt(&slot, doubt, Settle::Ignored, lease).await
             }
-
-            // We normally wait for the attempt to stop, with two exceptions. If its result is
-            // saved, the attempt is already over. If the mark is unreadable and we hold the key's
-            // lock, waiting wouldn't reveal anything more.
-            let is_over = has_result || mark.is_unreadable() && lease.is_some();
-            if !is_over {
-                if slot.is_held_by(&mark).await.map_err(failed)? {
-                    return Err(may_still_run(
-                        key.as_str(),
-                        &mark,
-                        mark.lease.unwrap_or(mark.horizon),
-                    ));
-                }
-
-                let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
-                let left = time_to_wait(key, &dated, what, watched.as_deref())?;
-                mark = dated.mark;
-
-                if !left.is_zero() {
-                    watched = Some(mark.text);
-                    self.until_or_closed(Time::after(left.min(FORGET_PAUSE)), pending::<()>())
-                        .await?;
-                    continue;
-                }
-            }
-
-            lease.map_or(Ok(()), Lease::ensure_held)?;
-            // Clear the mark before deleting the result, because a mark without a result would put
-            // the key in doubt.
-            let old = Some(mark.text.as_str());
-            let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
-            // If we couldn't acquire the lock either, the store might be too full to accept a
-            // tombstone. Fall back to deleting the mark.
-            if swap.is_err() && lease.is_none() {
-                swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
-            }
-            is_cleared = swap.map_err(failed)? == Swap::Done;
-            watched = Some(mark.text);
         }
-
-        if let Some(result) = &result {
-            lease.map_or(Ok(()), Lease::ensure_held)?;
-            slot.delete_result(result).await.map_err(failed)?;
-        }
-
-        Ok(has_result || is_cleared)
     }
 
     /// Saves `result` for the key that `lease` holds, just as the attempt would have done, and
@@ -268,6 +217,132 @@ impl Engine {
             .await
             .map_err(|source| LockError::store(format!("resolve `{key}`"), source))
     }
+}
+
+/// Deletes the key's result, and returns whether there was one. Fails if the key is in doubt.
+///
+/// Some stores retain an attempt's mark until its result expires. Such a mark is cleared along with
+/// the result, because it would otherwise put finished work in doubt.
+async fn forget_result(slot: &MarkSlot, lease: Option<&Lease>) -> Result<bool, LockError> {
+    let failed = |source| not_forgotten(slot, source);
+
+    for _ in 0..MAX_SWAPS {
+        // Read the mark first. It is then older than the result that we find, so it can't belong to
+        // an attempt that started after that result was gone.
+        let mark = slot.read().await.map_err(failed)?;
+        let mark = mark.and_then(StoredMark::parse);
+        let Some(result) = slot.result().await.map_err(failed)? else {
+            return reject_doubt(slot, mark).await.map(|()| false);
+        };
+
+        if let Some(mark) = &mark
+            && !clear_mark(slot, mark, lease).await?
+        {
+            continue;
+        }
+
+        lease.map_or(Ok(()), Lease::ensure_held)?;
+        slot.delete_result(&result).await.map_err(failed)?;
+        return Ok(true);
+    }
+
+    Err(failed(key_is_busy()))
+}
+
+/// Fails if `mark`, whose key has no result, belongs to an attempt with an unknown outcome.
+async fn reject_doubt(slot: &MarkSlot, mark: Option<StoredMark>) -> Result<(), LockError> {
+    let Some(mark) = mark.filter(|mark| !mark.is_checked) else {
+        return Ok(());
+    };
+
+    reject_running(slot, &mark).await?;
+    let dated = slot.read_age(mark).await;
+    let dated = dated.map_err(|source| not_forgotten(slot, source))?;
+    Err(dated.in_doubt(slot.key(), None))
+}
+
+/// Whether an attempt's `settle` must have passed before its mark is cleared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Settle {
+    Required,
+    Ignored,
+}
+
+/// Clears the mark of the attempt that `doubt` describes, once that attempt has stopped. Returns
+/// `false` if the attempt no longer puts the key in doubt.
+async fn clear_doubt(
+    slot: &MarkSlot,
+    doubt: &Doubt,
+    settle: Settle,
+    lease: Option<&Lease>,
+) -> Result<bool, LockError> {
+    let failed = |source| not_forgotten(slot, source);
+    if slot.result().await.map_err(failed)?.is_some() {
+        return Ok(false);
+    }
+
+    // The mark's text in the previous iteration, which lets us detect a rewrite.
+    let mut watched = None;
+    loop {
+        let mark = slot.read().await.map_err(failed)?;
+        let mark = mark.and_then(StoredMark::parse);
+        let Some(mut mark) = mark.filter(|mark| mark.is_of(doubt)) else {
+            return Ok(false);
+        };
+
+        // If the mark is unreadable and we hold the key's lock, waiting wouldn't reveal anything.
+        let is_over = mark.is_unreadable() && lease.is_some();
+        if !is_over {
+            reject_running(slot, &mark).await?;
+            let dated = slot.date(mark, Purpose::Operator).await.map_err(failed)?;
+            let left = time_to_wait(slot.key(), &dated, settle, watched.as_deref())?;
+            mark = dated.mark;
+
+            if !left.is_zero() {
+                watched = Some(mark.text);
+                let until = Time::after(left.min(FORGET_PAUSE));
+                slot.engine.until_or_closed(until, pending::<()>()).await?;
+                continue;
+            }
+        }
+
+        if clear_mark(slot, &mark, lease).await? {
+            return Ok(true);
+        }
+        watched = Some(mark.text);
+    }
+}
+
+/// Fails if the attempt that wrote `mark` still holds the key's lock.
+async fn reject_running(slot: &MarkSlot, mark: &StoredMark) -> Result<(), LockError> {
+    let is_held = slot.is_held_by(mark).await;
+    if is_held.map_err(|source| not_forgotten(slot, source))? {
+        let remaining = mark.lease.unwrap_or(mark.horizon);
+        return Err(may_still_run(slot.key(), mark, remaining));
+    }
+    Ok(())
+}
+
+/// Replaces `mark` with a tombstone. Returns `false` if the mark has changed since it was read.
+async fn clear_mark(
+    slot: &MarkSlot,
+    mark: &StoredMark,
+    lease: Option<&Lease>,
+) -> Result<bool, LockError> {
+    lease.map_or(Ok(()), Lease::ensure_held)?;
+    let old = Some(mark.text.as_str());
+    let mut swap = slot.swap(old, &Write::cleared(), Purpose::Operator).await;
+
+    // If we couldn't acquire the lock either, the store might be too full to accept a tombstone.
+    // Fall back to deleting the mark.
+    if swap.is_err() && lease.is_none() {
+        swap = slot.swap(old, &Write::deleted(), Purpose::Operator).await;
+    }
+    Ok(swap.map_err(|source| not_forgotten(slot, source))? == Swap::Done)
+}
+
+fn not_forgotten(slot: &MarkSlot, source: StoreError) -> LockError {
+    LockError::store(format!("forget `{}`", slot.key()), source)
 }
 
 /// Saves `result` just as the attempt that wrote `mark` would have done, and then deletes the mark
@@ -334,17 +409,17 @@ async fn end_mark(slot: &MarkSlot, mark: &StoredMark, result_end: Time) -> Resul
     Err(key_is_busy())
 }
 
-/// Returns how long `forget` has to wait to be certain that a mark's attempt is over. `watched` is
-/// the mark's value from the previous read.
+/// Returns how long to wait to be certain that a mark's attempt is over. `watched` is the
+/// mark's value from the previous read.
 ///
 /// # Errors
 ///
-/// Returns an error if the attempt is still running, if the wait would be too long, or if `what`
-/// requires `settle` to have passed and it hasn't.
+/// Returns an error if the attempt is still running, if the wait would be too long, or if the
+/// attempt's `settle` is required to have passed and it hasn't.
 fn time_to_wait(
-    key: &Key,
+    key: &str,
     dated: &DatedMark,
-    what: Forget<'_>,
+    rule: Settle,
     watched: Option<&str>,
 ) -> Result<Duration, LockError> {
     let mark = &dated.mark;
@@ -353,7 +428,7 @@ fn time_to_wait(
 
     let settle = mark.settle.unwrap_or_default();
     let until_settled = dated.until_over_for(settle);
-    if matches!(what, Forget::Doubt(_)) && !settle.is_zero() && !until_settled.is_zero() {
+    if rule == Settle::Required && !settle.is_zero() && !until_settled.is_zero() {
         // If the store doesn't report the mark's age, the age is measured from when this process
         // first read the mark, so we may have to wait for the whole of `settle`. Only do so if the
         // wall clock says that `settle` has already passed. Otherwise, the operator looked for the
@@ -365,7 +440,7 @@ fn time_to_wait(
         };
         if by_wall_clock != Some(Duration::ZERO) || until_settled > MAX_SETTLE_WAIT {
             let retry_after = by_wall_clock.filter(|time| !time.is_zero());
-            return Err(dated.in_doubt(key.as_str(), retry_after.or(Some(until_settled))));
+            return Err(dated.in_doubt(key, retry_after.or(Some(until_settled))));
         }
         (left, max_wait) = (until_settled, MAX_SETTLE_WAIT);
     }
@@ -373,7 +448,7 @@ fn time_to_wait(
     // Fail if the mark has changed, even if it now says that the attempt has ended. The attempt may
     // have just had an effect that the operator doesn't know about.
     if left > max_wait || watched.is_some_and(|watched| watched != mark.text) {
-        return Err(may_still_run(key.as_str(), mark, left));
+        return Err(may_still_run(key, mark, left));
     }
     Ok(left)
 }

@@ -17,6 +17,7 @@ use crate::LockError;
 use crate::base::clock::Time;
 use crate::base::erased::boxed;
 use crate::call::Purpose;
+use crate::types::advice::Advice;
 
 /// The pause before `recover` is called again.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(1);
@@ -91,11 +92,12 @@ pub(super) fn settle_for(
     let is_same_request = attempt.compare_with(&earlier.mark)?;
 
     let (Some(settle), true) = (attempt.lease.settings().settle, is_same_request) else {
-        attempt.report(
-            "refused",
+        let text = format!(
             "the key is in doubt, so the function didn't run; check whether the work was done, \
-             then call `resolve` or `forget_doubt`",
+             then {}",
+            Advice::ResolveOrForgetDoubt
         );
+        attempt.report("refused", &text);
         return Err(earlier.in_doubt(attempt.lease.key(), None));
     };
 

@@ -347,7 +347,7 @@ impl MarkSlot {
     /// The age is the mark's `keep` minus its remaining time in the store. A store may round the
     /// remaining time up, or not report it at all. To make up for this, the age is never less than
     /// the time for which this lock manager has seen the mark unchanged.
-    async fn read_age(&self, mark: StoredMark) -> Result<DatedMark, StoreError> {
+    pub(super) async fn read_age(&self, mark: StoredMark) -> Result<DatedMark, StoreError> {
         let status = self
             .engine
             .value_status(self.request(), self.read_purpose());

@@ -91,7 +91,7 @@ impl State {
     }
 
     /// Adjusts a state that a stopped job is about to write. The write must not bring back a job
-    /// that was removed with `forget`, or replace a newer schedule with the stopped job's
+    /// that was removed with `remove_job`, or replace a newer schedule with the stopped job's
     /// `schedule`.
     ///
     /// `start_within` is the value that the state had before the write.

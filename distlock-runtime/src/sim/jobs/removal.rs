@@ -1,12 +1,12 @@
-//! Tests what happens when a job is removed by calling `forget` with its key.
+//! Tests what happens when a job is removed by calling `remove_job` with its key.
 
 use super::traps::{hourly, script};
 use super::*;
 
 impl World {
-    async fn forget(&self) -> bool {
-        let forget = async |locks: LockManager| locks.forget("job").await;
-        self.operate(forget).await.unwrap()
+    async fn remove_job(&self) -> bool {
+        let remove_job = async |locks: LockManager| locks.remove_job("job").await;
+        self.operate(remove_job).await.unwrap()
     }
 
     async fn is_known(&self) -> bool {
@@ -20,8 +20,8 @@ fn a_removed_job_does_not_catch_up_when_it_is_added_again() {
     script(async |world| {
         world.run_once().await;
         until(150 * MINUTE).await;
-        assert!(world.forget().await);
-        assert!(!world.is_known().await && !world.forget().await);
+        assert!(world.remove_job().await);
+        assert!(!world.is_known().await && !world.remove_job().await);
 
         until(270 * MINUTE).await;
         world.join(1, hourly(), SECOND).await;
@@ -39,7 +39,7 @@ fn removing_a_failing_job_clears_its_failed_status() {
         let failing = world.start(0, 0, (hourly(), SECOND), fail).await;
         until(70 * MINUTE).await;
         failing.shut_down(MINUTE).await;
-        assert!(world.forget().await);
+        assert!(world.remove_job().await);
 
         world.join(1, hourly(), SECOND).await;
         sleep(MINUTE).await;
@@ -54,7 +54,7 @@ fn removing_a_job_discards_its_interrupted_run() {
         until(61 * MINUTE).await;
         replica.process.crash();
         until(70 * MINUTE).await;
-        assert!(world.forget().await);
+        assert!(world.remove_job().await);
 
         world.join(1, hourly(), SECOND).await;
         assert_eq!(world.dues_at(125).await, [60, 120]);
@@ -70,7 +70,7 @@ fn live_replicas_restore_a_removed_job_without_repeating_runs() {
                 world.join(name, hourly(), 5 * MINUTE).await;
             }
             until(minute * MINUTE).await;
-            assert!(world.forget().await);
+            assert!(world.remove_job().await);
 
             until(80 * MINUTE).await;
             assert_eq!(world.status().await.problem, None);
@@ -91,7 +91,7 @@ fn a_removed_job_stays_paused_whether_or_not_a_replica_is_up() {
                 replica.shut_down(MINUTE).await;
             }
 
-            assert!(world.forget().await);
+            assert!(world.remove_job().await);
             if is_restarted {
                 world.join(1, hourly(), SECOND).await;
             }

@@ -12,6 +12,7 @@ use distlock::{LockError, LockManager, MemoryStore, Schedule, distributed_lock};
 use tokio::time::sleep;
 
 use super::{DAY, PayError, SECOND};
+use crate::calls::clear_doubt;
 
 /// A store that implements only the methods that `idempotent` needs.
 #[derive(Debug, Default)]
@@ -99,6 +100,21 @@ async fn forget_deletes_a_result_even_if_a_store_wrapper_transforms_saved_result
         assert_eq!(paid.unwrap(), receipt);
         assert!(locks.forget("k").await.unwrap());
     }
+}
+
+#[tokio::test]
+async fn a_key_in_doubt_can_be_cleared_on_a_store_without_status() {
+    let builder = LockManager::builder().store(Minimal::default());
+    let locks = builder.build().await.unwrap();
+    let pay = |outcome| {
+        let request = locks.lock("k").idempotent(DAY).at_most_once();
+        request.run(async move { outcome })
+    };
+
+    pay(Err(PayError::Timeout)).await.unwrap_err();
+    clear_doubt(&locks, "k").await;
+    assert_eq!(pay(Ok(1)).await.unwrap(), 1);
+    assert_eq!(locks.doubt("k").await.unwrap(), None);
 }
 
 /// A wrapper that prefixes each key with a tenant's name.
@@ -273,7 +289,7 @@ async fn format_1_at_most_once_markers_can_be_read() {
         locks.scope(pay(3, 1200)).await,
         Err(LockError::InDoubt { .. })
     ));
-    assert!(locks.forget("order:3").await.unwrap());
+    clear_doubt(&locks, "order:3").await;
     assert_eq!(locks.scope(pay(3, 1200)).await.unwrap(), 1200);
 }
 

@@ -5,6 +5,7 @@ use distlock::store::Lock;
 use distlock::{AtMostOnceRequest, LockError};
 
 use super::*;
+use crate::calls::clear_doubt;
 
 fn once(request: LockRequest) -> AtMostOnceRequest<'static, u32, LockError> {
     request.wait(LONG).idempotent(10 * LONG).at_most_once()
@@ -45,7 +46,7 @@ async fn a_running_call_finishes_even_if_the_server_runs_out_of_memory() {
     rewrite_mark(&locks).await;
     body.finish();
     assert_eq!(call.await.unwrap().unwrap(), 7);
-    assert!(locks.forget("doubt").await.unwrap());
+    clear_doubt(&locks, "doubt").await;
     locks.shutdown(LONG).await;
     let mut keys = server.keys().await;
     keys.sort();
@@ -139,7 +140,7 @@ async fn in_progress_markers_and_results_are_only_accessed_through_scripts() {
         matches!(refused, Err(LockError::InDoubt { .. })),
         "{refused:?}"
     );
-    assert!(locks.forget("k").await.unwrap());
+    clear_doubt(&locks, "k").await;
     once(locks.lock("k")).run(async { Ok(1) }).await.unwrap();
     assert!(locks.forget("k").await.unwrap());
     let lines = monitor.lines_with(&[":result"]).await;

@@ -5,6 +5,7 @@ use tokio_postgres::{Error, Row};
 
 use crate::builtin::Result;
 use crate::store::StoreError;
+use crate::types::advice::Advice;
 
 /// A row that may be missing. A missing row reads as NULL in every column.
 pub(crate) struct MaybeRow<'a>(pub(crate) Option<&'a Row>);
@@ -26,9 +27,10 @@ pub(crate) fn column<T: FromSqlOwned>(rows: &[Row]) -> Result<Vec<T>> {
 
 /// Returns the error for a column that is missing or has an unexpected type.
 fn unexpected(error: Error) -> StoreError {
-    StoreError::permanent(
-        "the SQL functions in the database were created by another version of distlock; call \
-         `LockManager::migrate` to update them",
-    )
+    StoreError::permanent(format!(
+        "the SQL functions in the database were created by another version of distlock; {} to \
+         update them",
+        Advice::Migrate
+    ))
     .with_source(error)
 }

@@ -14,6 +14,7 @@ use crate::builtin::postgres::pooling::pool::Pooled;
 use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, TEXT, in_schema};
 use crate::store::StoreError;
+use crate::types::advice::Advice;
 
 pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 
@@ -21,10 +22,15 @@ pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 /// each change.
 pub(crate) const VERSION: u32 = 2;
 
-/// The advice for a table that can't be repaired automatically.
-pub(crate) const BEYOND_REPAIR: &str = "an automatic repair could lose data, so fix or drop the \
-    table manually, or choose another schema with `.schema()`; work can run again if you drop its \
-    saved result or leave it behind";
+/// Returns the error for a table that can't be repaired automatically.
+pub(crate) fn beyond_repair(problem: &str) -> StoreError {
+    StoreError::permanent(format!(
+        "{problem}; an automatic repair could lose data, so fix or drop the table manually, or \
+         choose another schema with {}; work can run again if you drop its saved result or leave \
+         it behind",
+        Advice::Schema
+    ))
+}
 
 /// How to repair a function whose body differs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -178,11 +184,7 @@ impl<'a> Catalog<'a> {
                 continue;
             };
 
-            let refuse = |problem| {
-                Err(StoreError::permanent(format!(
-                    "`{table}.{column}` {problem}; {BEYOND_REPAIR}"
-                )))
-            };
+            let refuse = |problem| Err(beyond_repair(&format!("`{table}.{column}` {problem}")));
             match self.details("column", &format!("{table}.{column}")).next() {
                 _ if column == "PRIMARY" => keys.push(line.replace("PRIMARY KEY ", "")),
                 // Don't add a `UNIQUE` constraint to an existing table. Locks work without it, and

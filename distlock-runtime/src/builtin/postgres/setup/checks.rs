@@ -18,6 +18,7 @@ use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
 use crate::builtin::postgres::queries::rows::MaybeRow;
 use crate::builtin::postgres::queries::{Query, TEXT};
 use crate::store::{Cause, Finding, StoreError};
+use crate::types::advice::Advice;
 
 /// Tracks which warnings haven't been logged yet, so that each is logged at most once.
 pub(crate) struct Checks {
@@ -68,11 +69,11 @@ impl Checks {
             && search_path != schema
             && self.search_path.swap(false, Ordering::Relaxed)
         {
-            let text = "distlock ignores `search_path` and uses the `public` schema, so locks and \
-                results are shared with all users of this database; call `.schema(\"public\")` on \
-                the builder to silence this warning. If you choose another schema with \
-                `.schema()`, locks and saved results stay behind, so finished work can run again";
-            warn!(target: "distlock", search_path, "{text}");
+            warn!(target: "distlock", search_path,
+                "distlock ignores `search_path` and uses the `public` schema, so locks and results \
+                 are shared with all users of this database; to silence this warning, choose \
+                 `public` with {}. If you choose another schema, locks and saved results stay \
+                 behind, so finished work can run again", Advice::Schema);
         }
 
         // This isn't an error, because a program may create the tables after it has connected.
@@ -85,11 +86,11 @@ impl Checks {
         if let Some(roles) = row.get::<String>("roles")?
             && self.roles.swap(false, Ordering::Relaxed)
         {
-            let text = "public roles can read or change saved results; revoke their privileges on \
-                distlock's tables, after granting them to distlock's own user. If you instead \
-                choose a private schema with `.schema()` on the builder, saved results stay \
-                behind, so finished work can run again";
-            warn!(target: "distlock", schema, roles, "{text}");
+            warn!(target: "distlock", schema, roles,
+                "public roles can read or change saved results; revoke their privileges on \
+                 distlock's tables, after granting them to distlock's own user. If you instead \
+                 choose a private schema with {}, saved results stay behind, so finished work can \
+                 run again", Advice::Schema);
         }
 
         if let Some(tables) = row.get::<String>("unlogged")?

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio_postgres::error::SqlState;
 
-use super::catalog::{BEYOND_REPAIR, Catalog, Functions, SCHEMA, VERSION};
+use super::catalog::{Catalog, Functions, SCHEMA, VERSION, beyond_repair};
 use super::index;
 use crate::builtin::Result;
 use crate::builtin::postgres::errors::{db_error, has_code};
 use crate::builtin::postgres::pooling::pools::{Pools, Purpose};
 use crate::builtin::postgres::queries::{in_schema, quoted};
 use crate::store::StoreError;
+use crate::types::advice::Advice;
 
 /// The timeout for each request in a migration. It allows time to wait for other migrations.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -137,16 +138,16 @@ fn explain(error: StoreError) -> StoreError {
         SqlState::INSUFFICIENT_PRIVILEGE => StoreError::permanent(format!(
             "{message}; to run `migrate`, the database user must own distlock's tables and \
              functions, and needs CREATE on the schema (or on the database, if the schema is \
-             new). Grant these privileges, choose another schema with `.schema()` (any saved \
-             results stay behind), or have the owner run the SQL from \
-             `distlock::postgres::migration`"
+             new). Grant these privileges, choose another schema with {} (any saved results stay \
+             behind), or have the owner run the SQL from `distlock::postgres::migration`",
+            Advice::Schema
         )),
         SqlState::LOCK_NOT_AVAILABLE => StoreError::transient(format!(
             "{message}; an open transaction is using a table that needs repair, so try again \
              after the transaction finishes"
         )),
         SqlState::NOT_NULL_VIOLATION | SqlState::UNIQUE_VIOLATION | SqlState::WRONG_OBJECT_TYPE => {
-            StoreError::permanent(format!("{message}; {BEYOND_REPAIR}"))
+            beyond_repair(message)
         }
         _ => error,
     }

@@ -14,6 +14,7 @@ use crate::builtin::net::dial::DialError;
 use crate::builtin::net::ports::{blame_port, usual_server};
 use crate::builtin::net::{certificates, tls};
 use crate::store::{Cause, StoreError};
+use crate::types::advice::Advice;
 
 /// Classifies and describes the error of a command.
 pub(crate) fn explain(error: RedisError, address: &str) -> StoreError {
@@ -208,8 +209,11 @@ fn describe(error: &RedisError, address: &str) -> String {
         );
     }
     if is_about_certificates(error) {
-        let fix = "check `cacert`, `cert` and `key` in the URL, or `root_certificates` and \
-            `client_certificate` on the builder";
+        let fix = format!(
+            "check `cacert`, `cert` and `key` in the URL, or {} and {}",
+            Advice::RootCertificates,
+            Advice::ClientCertificate
+        );
         return format!(
             "the TLS handshake with {address} failed: {error}{}; {fix}",
             certificates::hint(&error.to_string())
@@ -319,9 +323,11 @@ pub(crate) fn with_hint_at_start(error: RedisError, address: &ConnectionAddr) ->
         // so no hint is needed.
         (Some((_, server)), _) if server != "Redis" => String::new(),
         (_, ConnectionAddr::TcpTls { .. }) => {
-            "; the server may require a client certificate or may not trust the configured \
-             certificate, so check `client_certificate`"
-                .to_owned()
+            format!(
+                "; the server may require a client certificate or may not trust the configured \
+             certificate, so check {}",
+                Advice::ClientCertificate
+            )
         }
         (None, ConnectionAddr::Tcp(..)) => {
             format!("; the port may belong to another kind of server. If it is Redis, {causes}")

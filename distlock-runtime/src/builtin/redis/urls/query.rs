@@ -34,7 +34,7 @@ const HARMLESS: &[&str] = &[
 
 /// The error for a URL that turns the verification of certificates off.
 pub(super) const INSECURE: &str = "certificate verification can't be disabled in the URL; trust \
-    the server's CA with `root_certificates`, or enable the `redis` crate's `tls-rustls-insecure` \
+    the server's CA with `?cacert=`, or enable the `redis` crate's `tls-rustls-insecure` \
     feature and pass your own client to `redis_client`";
 
 /// Rejects an unknown parameter in the URL of a Unix socket, which the `redis` crate would ignore.

@@ -73,8 +73,8 @@ fn url_errors_name_the_cause_without_showing_a_possible_password() {
     for (url, cause) in [
         ("redis://h?db=2", "`db`"),
         ("redis://h?ssl=True", "`rediss://`"),
-        ("redis://h?ssl_cert_reqs=none", "root_certificates"),
-        ("redis://h/#insecure", "root_certificates"),
+        ("redis://h?ssl_cert_reqs=none", "?cacert="),
+        ("redis://h/#insecure", "?cacert="),
         ("redis://u:a@b/secret@h", "percent-encode"),
         (
             "redis-cluster://u:secret@h1,,h2",

@@ -162,7 +162,7 @@ impl Judge {
             Action::Pause(_) | Action::PauseFor(_) | Action::Revoke => {
                 self.was_paused_or_revoked = true;
             }
-            Action::Forget | Action::Remove(_) => self.was_removed = true,
+            Action::RemoveJob | Action::Remove(_) => self.was_removed = true,
             _ => {}
         }
     }

@@ -70,7 +70,7 @@ pub(super) enum Action {
     Redo(u32),
     Revoke,
     /// The job is removed while its replicas still schedule it.
-    Forget,
+    RemoveJob,
     /// The job is stopped on all replicas and removed, and is deployed again after this time.
     Remove(Duration),
 }
@@ -185,7 +185,7 @@ impl Generator {
             9 => Action::Trigger,
             10 => Action::Redo(choices.chance(25).into()),
             11 => Action::Revoke,
-            12 => Action::Forget,
+            12 => Action::RemoveJob,
             _ => Action::Remove(time),
         }
     }

@@ -296,7 +296,7 @@ impl World {
                 );
             }
             Action::Revoke => drop(locks.revoke(JOB).await),
-            _ => drop(locks.forget(JOB).await),
+            _ => drop(locks.remove_job(JOB).await),
         };
         let operator = self.start_process();
         operator.call(200 * period, command).await;

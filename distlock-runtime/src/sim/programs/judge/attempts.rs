@@ -139,7 +139,7 @@ impl Judge {
 
     /// Lists the reasons why an attempt without a saved result may no longer block its key.
     fn excuses_for_doubt(&self, attempt: &Attempt, has_marks: bool) -> [(Excuse, bool); 6] {
-        let decisions = [Command::Forget, Command::ForgetDoubt, Command::Resolve];
+        let decisions = [Command::ForgetDoubt, Command::Resolve];
         let is_cut_off = self.is_cut_off(attempt);
         let end = if is_cut_off {
             attempt.started
@@ -157,11 +157,22 @@ impl Judge {
             ),
             (
                 Excuse::ResultExpired,
-                attempt.recovered_until.is_some_and(|end| age() >= end),
+                attempt.recovered_until.is_some_and(|end| age() >= end)
+                    || self.may_have_result(attempt)
+                        && self.had_command(attempt, &[Command::Forget]),
             ),
             (Excuse::DoubtExpired, age() >= end + at_least(keep)),
             (Excuse::CutOff, is_cut_off && attempt.was_missed),
         ]
+    }
+
+    /// Returns whether anything can have saved a result for the attempt's key.
+    fn may_have_result(&self, attempt: &Attempt) -> bool {
+        let mut on_key = self.attempts.all.iter().filter(|it| it.key == attempt.key);
+        let saves = |it: &Attempt| {
+            it.recovered_until.is_some() || self.call(it.call).ending == Ending::Succeeds
+        };
+        on_key.any(saves) || self.had_command(attempt, &[Command::Recover])
     }
 
     fn is_definite(&self, attempt: &Attempt) -> bool {

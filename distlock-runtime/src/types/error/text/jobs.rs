@@ -3,6 +3,7 @@
 use std::fmt::{self, Formatter};
 
 use crate::base::text::OneLine;
+use crate::types::advice::Advice;
 
 pub(super) fn unknown(f: &mut Formatter<'_>, key: &str) -> fmt::Result {
     write!(
@@ -18,8 +19,9 @@ pub(super) fn no_replica(f: &mut Formatter<'_>, key: &str, polls: bool) -> fmt::
     if !polls {
         return write!(
             f,
-            "the job `{key}` can't be triggered, because its replicas have turned `trigger_poll` \
-             off; set a polling interval on those replicas"
+            "the job `{key}` can't be triggered, because its replicas have turned {} off; set a \
+             polling interval on those replicas",
+            Advice::TriggerPoll
         );
     }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::units::{brief, times};
 use crate::base::text::OneLine;
+use crate::types::advice::Advice;
 use crate::types::error::{BusyHints, HolderHint, LostReason, WaitHint};
 
 /// Writes the first part of the message for a busy lock, which says who holds it.
@@ -61,12 +62,16 @@ pub(super) fn gave_up(
         warn_of_deadlock(f, held)?;
     }
 
-    f.write_str(match hints.wait {
-        Some(WaitHint::SetWait) => "; to queue for the lock, set `wait`",
-        Some(WaitHint::ReplaceRetry) => "; to queue for the lock, replace `retry` with `wait`",
-        Some(WaitHint::RemoveRetry) => "; `retry` ran out before `wait` did, so remove `retry`",
-        None => "",
-    })
+    match hints.wait {
+        Some(WaitHint::SetWait) => write!(f, "; to queue for the lock, {}", Advice::SetWait),
+        Some(WaitHint::ReplaceRetry) => {
+            f.write_str("; to queue for the lock, replace `retry` with `wait`")
+        }
+        Some(WaitHint::RemoveRetry) => {
+            f.write_str("; `retry` ran out before `wait` did, so remove `retry`")
+        }
+        None => Ok(()),
+    }
 }
 
 /// If the caller holds other locks, lists their keys and warns about a possible deadlock.

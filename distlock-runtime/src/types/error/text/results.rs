@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use super::units::{brief, coarse};
 use crate::base::clock::wall_time;
 use crate::base::text::OneLine;
+use crate::types::advice::Advice;
 use crate::types::error::IN_DOUBT;
 
 pub(super) fn different_request(
@@ -27,7 +28,8 @@ pub(super) fn different_request(
     write!(
         f,
         "`{key}` is in doubt after another request: {reason}; either retry the original request, \
-         or find out whether its work was done and then call `resolve` or `forget_doubt`"
+         or find out whether its work was done and then {}",
+        Advice::ResolveOrForgetDoubt
     )
 }
 
@@ -64,17 +66,15 @@ pub(super) fn in_doubt(
         );
     }
 
-    f.write_str(
-        ". Check whether the work was done, then run `distlock resolve` if so, or \
-         `distlock forget --in-doubt` if not (in code, `resolve` or `forget_doubt`)",
+    write!(
+        f,
+        ". Check whether the work was done, then {}",
+        Advice::DecideDoubt
     )?;
     if let Some(expires) = expires {
         let left = coarse(expires.duration_since(wall_time()).unwrap_or_default());
         write!(f, ". If you do nothing, it can run again in {left}")?;
     }
 
-    f.write_str(
-        ". For future calls, use `recover`, and `definite` for errors that prove nothing \
-         happened",
-    )
+    write!(f, ". {} that prove nothing happened", Advice::PreventDoubt)
 }

@@ -167,7 +167,13 @@ impl Stage<'_> {
     /// Clears the key `a` for a new payment.
     pub(in crate::suite::late) async fn rival_forgets(&self) {
         self.ledger.allow_any_outcome();
-        let forgets = async || self.cx.other.forget(self.a).await.is_ok();
+        let locks = &self.cx.other;
+        let forgets = async || {
+            if let Ok(Some(doubt)) = locks.doubt(self.a).await {
+                let _ = locks.forget_unsettled_doubt(&doubt).await;
+            }
+            locks.forget(self.a).await.is_ok()
+        };
         until("the rival's `forget`", forgets).await;
     }
 
