@@ -201,11 +201,8 @@ pub(crate) enum Command {
         time: Option<Duration>,
     },
     /// Resume a paused job. The job doesn't catch up on the runs that it skipped
-    #[command(
-        alias = "unpause",
-        after_help = "Example:
-  distlock resume report"
-    )]
+    #[command(after_help = "Example:
+  distlock resume report")]
     Resume {
         /// The job's key
         #[arg(value_parser = checked_key())]

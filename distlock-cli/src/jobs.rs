@@ -102,12 +102,6 @@ pub(crate) async fn pause(target: &Target, key: &str, time: Option<Duration>) ->
     if job.queued.is_some() {
         note("a triggered run is already queued, and will start even though the job is paused");
     }
-    if job.history.iter().any(text::is_of_older_replica) {
-        note(
-            "warning: this job has run on a replica with an older version of distlock, which \
-             ignores pauses",
-        );
-    }
 
     let text = || {
         let running = job.running.as_ref().map(|run| {

@@ -196,7 +196,6 @@ pub(crate) fn keep_callsites_enabled() {
 }
 
 /// Clears a key that is in doubt.
-#[cfg(feature = "idempotent")]
 pub(crate) async fn clear_doubt(locks: &LockManager, key: &str) {
     let doubt = locks.doubt(key).await.unwrap().unwrap();
     assert!(locks.forget_doubt(&doubt).await.unwrap());

@@ -21,11 +21,11 @@ fn said(attributes: &str, parameters: &str) -> String {
 }
 
 /// Asserts that the function triggers a warning that contains `advice`. Also checks that the
-/// warning can be silenced, and that `#![deny(warnings)]` doesn't turn it into an error.
+/// warning can be silenced, and that `#![deny(warnings)]` turns it into an error.
 fn assert_warns(attributes: &str, parameters: &str, advice: &str) {
     let text = said(attributes, parameters);
     assert!(
-        text.starts_with("warning") && text.contains(advice) && !text.contains("\nerror"),
+        text.starts_with("error: use of deprecated") && text.contains(advice),
         "{attributes} {parameters}: {text}"
     );
     assert_eq!(

@@ -85,7 +85,6 @@ pub(crate) fn state(job: &JobStatus) -> String {
     let parts = [
         Problem::of_job(job).map(|problem| problem.name().to_uppercase()),
         job.pause.as_ref().map(pause),
-        is_pause_ignored(job).then(|| "but an older replica ignores the pause".to_owned()),
         job.running.as_ref().map(progress),
         will_be_retried(job).then(|| "to be retried".to_owned()),
         is_interrupted(job).then(|| "interrupted".to_owned()),
@@ -98,18 +97,6 @@ pub(crate) fn state(job: &JobStatus) -> String {
     } else {
         parts.join(", ")
     }
-}
-
-/// Returns whether a run was made by an older version of distlock, which doesn't save the start
-/// time.
-pub(super) fn is_of_older_replica(run: &JobRunStatus) -> bool {
-    run.outcome != JobOutcome::Skipped && run.start.is_none()
-}
-
-fn is_pause_ignored(job: &JobStatus) -> bool {
-    let since = job.pause.as_ref().map(|pause| pause.since);
-    let mut runs = job.history.iter().filter(|run| is_of_older_replica(run));
-    since.is_some_and(|since| runs.any(|run| run.due > since))
 }
 
 fn will_be_retried(job: &JobStatus) -> bool {

@@ -231,10 +231,9 @@ fn argument(parameter: &Parameter, krate: &Path) -> TokenStream {
     let argument = quote_spanned!(place=> #private::Parameter::of(#value).#method(#argument));
 
     if parameter.comparison == Comparison::InKey {
-        // Stop `#![deny(warnings)]` from turning the warning about a missing `Serialize` into an
-        // error, and let an `#[allow]` on the parameter silence it.
+        // Let an `#[allow]` on the parameter silence the warning about a missing `Serialize`.
         let allowed = attrs.iter().filter(|attr| attr.path().is_ident("allow"));
-        return quote_mixed!(#(#conditions)* #[warn(warnings)] #(#allowed)* #argument);
+        return quote_mixed!(#(#conditions)* #(#allowed)* #argument);
     }
 
     quote_mixed!(#(#conditions)* #argument)

@@ -94,7 +94,7 @@ pub(crate) fn of_function(function: &Function, top: &Spec) -> TokenStream {
             ("failure_is_saved", returned_bool(function)),
             ("job_is_replayed", schedule_below(function, spec)),
         ] {
-            warnings.extend(place.map(|place| lenient_warning(krate, name, place, &[])));
+            warnings.extend(place.map(|place| warning(krate, name, place, &[])));
         }
     }
 
@@ -129,18 +129,6 @@ pub(crate) fn warning(krate: &Path, name: &str, place: Span, attrs: &[Attribute]
     quote_spanned!(place=> #(#kept)* #private::#name();)
 }
 
-/// Generates a warning that remains a warning under `#![deny(warnings)]`, because programs written
-/// before it was introduced must still compile.
-pub(crate) fn lenient_warning(
-    krate: &Path,
-    name: &str,
-    place: Span,
-    attrs: &[Attribute],
-) -> TokenStream {
-    let warning = warning(krate, name, place, attrs);
-    quote_mixed!(#[warn(warnings)] #warning)
-}
-
 /// Warns about each parameter that is in neither the key nor the fingerprint.
 ///
 /// For `#[distributed_lock]`, only numbers, strings and IDs trigger the warning. For `#[once]`, any
@@ -161,7 +149,7 @@ fn ignored_parameters(function: &Function, spec: &Spec) -> TokenStream {
         let is_plain = parameter.ty.as_ref().is_some_and(types::is_plain_value);
 
         if is_used && !is_stated && (is_plain || spec.kind == Kind::Once) {
-            warnings.extend(lenient_warning(
+            warnings.extend(warning(
                 &spec.krate,
                 "parameter_is_ignored",
                 parameter.name.span(),
@@ -195,8 +183,8 @@ fn varying_parameters(function: &Function, spec: &Spec) -> TokenStream {
         let varies = REQUEST_IDS.contains(&bare) || OF_ONE_TRY.contains(&bare);
 
         if varies && compared.contains(&text) && !in_key.contains(&text) {
-            let warning = "parameter_differs_in_a_retry";
-            warnings.extend(lenient_warning(&spec.krate, warning, name.span(), &attrs));
+            let note = "parameter_differs_in_a_retry";
+            warnings.extend(warning(&spec.krate, note, name.span(), &attrs));
         }
     }
 
@@ -229,7 +217,7 @@ fn retry_with_wait(spec: &Spec) -> Option<TokenStream> {
         }
         wait => matches!(wait, Value::Millis(0)),
     };
-    (!is_zero).then(|| lenient_warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))
+    (!is_zero).then(|| warning(&spec.krate, "retry_overrides_wait", name.span(), &[]))
 }
 
 /// Warns if the function borrows a transaction, which commits only after the call has ended.
@@ -245,11 +233,12 @@ fn callers_transaction(function: &Function, top: &Spec, spec: &Spec) -> Option<T
         .find_map(|typed| Some((types::transaction(&typed.ty)?, &typed.attrs)))?;
 
     let (krate, place) = (&spec.krate, transaction.span());
-    Some(if spec.is_idempotent() {
-        warning(krate, "result_survives_rollback", place, attrs)
+    let name = if spec.is_idempotent() {
+        "result_survives_rollback"
     } else {
-        lenient_warning(krate, "lock_is_released_before_commit", place, attrs)
-    })
+        "lock_is_released_before_commit"
+    };
+    Some(warning(krate, name, place, attrs))
 }
 
 /// Finds a `recover` that uses the caller's transaction, but has no lease with which to save its

@@ -47,7 +47,7 @@ pub(super) fn expand(mut function: Function, spec: &Spec, schedule: &Schedule) -
 
     let too_often = match &schedule.times {
         Times::Cron { expression, .. } => cron::too_often(expression)
-            .map(|name| warnings::lenient_warning(krate, name, expression.span(), &[])),
+            .map(|name| warnings::warning(krate, name, expression.span(), &[])),
         Times::Every(_) => None,
     };
 

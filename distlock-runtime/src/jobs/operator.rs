@@ -193,8 +193,7 @@ impl LockManager {
     /// interrupted runs are skipped, and the job never catches up on them. You can still
     /// [trigger](Self::trigger_job) the job.
     ///
-    /// The pause is saved in the store, so it survives deployments. Replicas that run an older
-    /// version of distlock ignore it.
+    /// The pause is saved in the store, so it survives deployments.
     ///
     /// # Errors
     ///

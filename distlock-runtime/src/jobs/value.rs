@@ -1,9 +1,6 @@
 //! A JSON value in the store that all replicas update with compare-and-swap.
 //!
-//! The value is saved in the same format as the result of an idempotent call, because older
-//! versions of distlock use idempotent calls to read and write it. Those versions hold the key's
-//! lock while they replace the value, and a compare-and-swap fails while that lock is held. As a
-//! result, neither version can overwrite the other's change.
+//! The value is saved in the same format as the result of an idempotent call.
 //!
 //! Each process caches the last JSON string that it saw, along with the parsed value. A change
 //! starts from the cached value, so it takes one request and no parsing unless another process has
@@ -142,7 +139,7 @@ impl<T: Format> SharedValue<T> {
 
     /// Parses and caches `text`, the JSON that the store returned. Reads the backup key if `text`
     /// is `None`.
-    async fn adopt(&self, mut text: Option<String>) -> Result<Arc<Seen<T>>, LockError> {
+    async fn adopt(&self, text: Option<String>) -> Result<Arc<Seen<T>>, LockError> {
         if let Some(seen) = self
             .seen()
             .filter(|seen| text.is_some() && seen.text == text)
@@ -156,12 +153,6 @@ impl<T: Format> SharedValue<T> {
             // for something else.
             let copy = boxed(self.read_text(backup)).await?;
             value = parse(self.key(), copy.as_deref()).unwrap_or_default();
-            // Read the main key again, because an older version may have saved the value and
-            // deleted the backup between our two reads.
-            if value.is_null() {
-                text = boxed(self.read_text(&self.request)).await?;
-                value = parse(self.key(), text.as_deref())?;
-            }
         }
 
         Ok(self.keep(text, T::parse(value)))

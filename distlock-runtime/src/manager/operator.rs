@@ -119,7 +119,7 @@ impl LockManager {
                 .map_ok(|page| stream::iter(page).map(Ok))
                 .try_flatten()
                 // Hide locks on the keys that store at-most-once marks. These locks are internal:
-                // custom stores and older versions of distlock acquire them to replace a mark.
+                // custom stores acquire them to replace a mark.
                 .try_filter(|status| ready(!status.key.ends_with(MARK_SUFFIX)))
                 .boxed(),
         )

@@ -29,10 +29,6 @@ impl LockManager {
     /// However, the call may pass the revoked lock directly to a waiter in the same process. In
     /// that case, the waiter's function is stopped instead.
     ///
-    /// A holder that runs an older version of distlock stops with
-    /// [`LostReason::Gone`](crate::LostReason::Gone) instead. It doesn't save a result, and leaves
-    /// its lease to expire.
-    ///
     /// If you revoke the lock of a running scheduled job, the run is normally repeated. It isn't
     /// repeated if it is too late to start, the job is already due again, the job is paused, or the
     /// run was triggered manually.

@@ -163,7 +163,7 @@ fn forget_never_lets_an_in_doubt_payment_run_again() {
                 Err(LockError::InDoubt { .. }) => Ok(true),
                 forgotten => forgotten.map(|_| false),
             });
-            expect("the rejection of `forget`", is_rejected.await?.value, true)?;
+            is_rejected.await?.expect("the rejection", true, true)?;
             world.expect_receipt(Payer::Recovers, 1).await?;
             Ok(1)
         });

@@ -9,33 +9,6 @@ const DUMP: &str = include_str!("../../fixtures/format-1/redis.tsv");
 
 store_tests!(load());
 
-#[tokio::test]
-async fn a_holder_running_an_earlier_version_cannot_renew_a_revoked_lock() {
-    let (Fixture { locks, .. }, server) = load().await;
-    let value = server.get("lock:{held:exclusive}").await.unwrap();
-    let script = include_str!("../../fixtures/format-1/renew.lua");
-    let renew = cmd("EVAL")
-        .arg((script, 1, "lock:{held:exclusive}", value, 600_000))
-        .clone();
-    let share = cmd("ZSCORE")
-        .arg((
-            "lock:{held:readers}",
-            "r:3e66f4cf-6a3d-4a1a-a74c-73aec316493c/shop-1",
-        ))
-        .clone();
-    let holds = async || {
-        (
-            server.query::<bool>(&renew).await.unwrap(),
-            server.query::<Option<f64>>(&share).await.unwrap().is_some(),
-        )
-    };
-    assert_eq!(holds().await, (true, true));
-    for key in ["held:exclusive", "held:readers"] {
-        locks.revoke(key).await.unwrap();
-    }
-    assert_eq!(holds().await, (false, false));
-}
-
 async fn load() -> (Fixture, Server) {
     let server = Server::start().await;
     let shift = time_shift();

@@ -434,20 +434,3 @@ BEGIN
     END IF;
     PERFORM public.distlock_notify(saved ->> 'key', true);
 END $$;
-
--- Deletes what nobody needs any more, and waits for nobody. A lock's row stays for an hour, in case the server's clock is set back.
--- It also stays while its key has a result, because `distlock_acquire_free` doesn't look for a result again after it has inserted a row.
-CREATE OR REPLACE FUNCTION public.distlock_clean() RETURNS void LANGUAGE sql AS $$
-    DELETE FROM public.distlock_results r WHERE r.ctid = ANY (ARRAY(
-        SELECT e.ctid FROM public.distlock_results e WHERE e.expires <= clock_timestamp() FOR UPDATE SKIP LOCKED));
-    DELETE FROM public.distlock_callers c WHERE c.ctid = ANY (ARRAY(
-        SELECT e.ctid FROM public.distlock_callers e WHERE e.expires <= clock_timestamp() FOR UPDATE SKIP LOCKED));
-    DELETE FROM public.distlock_locks l WHERE l.ctid = ANY (ARRAY(
-        SELECT e.ctid FROM public.distlock_locks e
-            WHERE e.expires <= clock_timestamp() - interval '1 h'
-                AND e.fence <= (date_part('epoch', clock_timestamp()) - 3600) * 1e6
-                AND NOT EXISTS (SELECT FROM public.distlock_callers c WHERE c.key = e.key)
-                AND NOT EXISTS (SELECT FROM public.distlock_results r WHERE r.key = e.key AND r.expires > now())
-            FOR UPDATE SKIP LOCKED))
-        AND public.distlock_result(l.key) IS NULL
-$$;

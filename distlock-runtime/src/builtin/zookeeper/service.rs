@@ -558,8 +558,6 @@ async fn watch(client: Client, parent: String, wakeup: Arc<Notify>) -> Result<()
         match event.event_type {
             EventType::Session => return Ok(()),
             EventType::NodeDeleted => wakeup.notify_one(),
-            // Processes with earlier versions of distlock announce a result by writing the parent.
-            EventType::NodeDataChanged if event.path == parent => wakeup.notify_one(),
             _ => {}
         }
     }

@@ -47,8 +47,8 @@ impl StateRecord {
     ) -> Result<StateRecord, LockError> {
         let state = SharedValue::new(locks, &format!("{job}@status"), patience)?;
         Ok(StateRecord {
-            // Older versions replace the state by deleting it first, and keep a backup under this
-            // key in the meantime.
+            // An older version that crashed while it replaced the state may have left it only under
+            // this key.
             state: state.with_backup(&format!("{job}@copy"))?,
             listed: SharedValue::new(locks, &format!("{job}{JOB_SUFFIX}"), patience)?,
             latest: Mutex::default(),

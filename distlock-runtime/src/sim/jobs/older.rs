@@ -1,5 +1,4 @@
-//! Tests that jobs are compatible with older versions of distlock, which update job records through
-//! idempotent calls.
+//! Tests that jobs read the records that other versions of distlock have left in the store.
 
 use serde_json::{Value, json};
 
@@ -55,7 +54,7 @@ fn job_state_saved_by_an_older_version_is_read_from_the_status_key_or_its_backup
 }
 
 #[test]
-fn old_and_new_versions_read_each_others_outcomes() {
+fn an_outcome_saved_by_an_older_version_is_not_repeated() {
     script(async |world| {
         world.join(0, hourly(), SECOND).await;
         let outcome = |minute| {
@@ -71,36 +70,15 @@ fn old_and_new_versions_read_each_others_outcomes() {
 }
 
 #[test]
-fn pausing_a_job_while_an_older_version_updates_its_status_preserves_both_changes() {
+fn a_change_to_the_state_preserves_unknown_fields() {
     script(async |world| {
-        world.join(0, hourly(), SECOND).await;
-        until(MINUTE).await;
-        let older = world.operate(async |locks| {
-            let replace = async {
-                let mut status = get_or_save(&locks, "job@status", Value::Null).await;
-                status["last"] = status_after(0)["last"].take();
-                status["unknown"] = json!(7);
-                sleep(SECOND).await;
-                delete_record(&locks, "job@status").await;
-                Ok::<_, LockError>(get_or_save(&locks, "job@status", status).await)
-            };
-            locks
-                .lock("job@status")
-                .with(Options::own_record)
-                .run(replace)
-                .await
-                .unwrap();
-        });
-        let pause = async {
-            sleep(SECOND / 2).await;
-            world.pause(None).await;
-        };
-        tokio::join!(older, pause);
-        let status = world.status().await;
-        assert!(
-            status.pause.is_some() && status.last_error.is_some(),
-            "{status:?}"
-        );
+        let mut status = status_after(0);
+        status["unknown"] = json!(7);
+        let save = async move |locks| get_or_save(&locks, "job@status", status).await;
+        world.operate(save).await;
+
+        world.pause(None).await;
+        assert!(world.status().await.pause.is_some());
         let read = async |locks| get_or_save(&locks, "job@status", Value::Null).await;
         assert_eq!(world.operate(read).await["unknown"], 7);
     });

@@ -188,10 +188,9 @@ fn a_run_whose_only_replica_crashed_is_shown_as_interrupted() {
     });
 }
 
-/// Older versions of distlock revoke a run's lock without recording the revocation in the job's
-/// state.
+/// `revoke` ignores a failure to record the revocation in the job's state.
 #[test]
-fn a_run_whose_lock_is_revoked_by_an_older_version_is_not_retried_if_the_next_run_is_due() {
+fn a_run_whose_revocation_was_not_recorded_is_not_retried_if_the_next_run_is_due() {
     run(0, async || {
         let world = World::new();
         world.hang_until(hourly(), 125).await;

@@ -317,11 +317,10 @@ async fn a_call_left_unfinished_by_an_earlier_version_can_be_rerun() {
     assert_eq!(pay(&locks, Ok(1)).await.unwrap(), 1);
 }
 
-/// Earlier versions of distlock assume that an attempt has ended once its at-most-once marker is
-/// older than the marker's `ttl`. They compute the age as `keep` minus the marker's remaining
-/// lifetime.
+/// Other processes assume that an attempt has ended once its at-most-once marker is older than the
+/// marker's `ttl`. They compute the age as `keep` minus the marker's remaining lifetime.
 #[tokio::test(start_paused = true)]
-async fn an_earlier_version_never_mistakes_a_running_call_for_a_finished_one() {
+async fn another_process_never_mistakes_a_running_call_for_a_finished_one() {
     follow_tokio_clock(UNIX_EPOCH);
     let locks = LockManager::in_memory();
     let begin = tokio::time::Instant::now();

@@ -17,49 +17,31 @@ use crate::fixture::{LONG, base_builder, builder};
 /// Text that only the statement that revokes a lock contains.
 const REVOKE: &str = "left(token, -8)";
 
-/// The code that deletes old rows.
-#[derive(Clone, Copy)]
-enum Cleaner {
-    Sweep,
-    /// `distlock_clean`, which older versions call.
-    Function,
-}
-
-impl Cleaner {
-    /// Adds an old row, and cleans until that row is gone.
-    async fn run(self, database: &Database) {
-        database
-            .run("INSERT INTO distlock_locks (key) VALUES ('old')")
-            .await;
-
-        eventually("the cleaning", async || {
-            match self {
-                Cleaner::Function => database.run("SELECT distlock_clean()").await,
-                Cleaner::Sweep => {
-                    let due = "UPDATE distlock_callers SET expires = '-infinity' WHERE key = ''";
-                    database.run(due).await;
-                    let sweeper = builder(database.url()).build().await.unwrap();
-                    sweeper.shutdown(LONG).await;
-                }
-            }
-            !has_row(database, "old").await
-        })
+/// Adds an old row, and sweeps until that row is gone.
+pub(super) async fn sweep(database: &Database) {
+    database
+        .run("INSERT INTO distlock_locks (key) VALUES ('old')")
         .await;
-    }
+
+    eventually("the cleaning", async || {
+        let due = "UPDATE distlock_callers SET expires = '-infinity' WHERE key = ''";
+        database.run(due).await;
+        let sweeper = builder(database.url()).build().await.unwrap();
+        sweeper.shutdown(LONG).await;
+        !has_row(database, "old").await
+    })
+    .await;
 }
 
-async fn has_row(database: &Database, key: &str) -> bool {
+pub(super) async fn has_row(database: &Database, key: &str) -> bool {
     let row = format!("SELECT FROM distlock_locks WHERE key = '{key}'");
     !database.query(&row).await.is_empty()
 }
 
 /// The duplicate finds no result, and stalls before its `INSERT`. Meanwhile, a call that has held
 /// the key for over an hour saves its result, and old rows are deleted.
-#[rstest]
-#[case::sweep(Cleaner::Sweep)]
-#[case::function(Cleaner::Function)]
 #[tokio::test]
-async fn a_stalled_duplicate_finds_the_result_after_a_cleanup(#[case] cleaner: Cleaner) {
+async fn a_stalled_duplicate_finds_the_result_after_a_cleanup() {
     let database = Database::create().await;
     let (locks, other) = (locks(&database.url()).await, locks(&database.url()).await);
     let body = Body::default();
@@ -89,7 +71,7 @@ async fn a_stalled_duplicate_finds_the_result_after_a_cleanup(#[case] cleaner: C
 
     body.finish();
     assert_eq!(first.await.unwrap().unwrap(), 1);
-    cleaner.run(&database).await;
+    sweep(&database).await;
     database.run("INSERT INTO resumed DEFAULT VALUES").await;
     assert_eq!(duplicate.await.unwrap().unwrap(), 1, "the work ran again");
 
@@ -97,15 +79,12 @@ async fn a_stalled_duplicate_finds_the_result_after_a_cleanup(#[case] cleaner: C
     let expire = "UPDATE distlock_results SET expires = '-infinity';
         UPDATE distlock_locks SET fence = 0";
     database.run(expire).await;
-    cleaner.run(&database).await;
+    sweep(&database).await;
     assert!(!has_row(&database, "k").await);
 }
 
-#[rstest]
-#[case::sweep(Cleaner::Sweep)]
-#[case::function(Cleaner::Function)]
 #[tokio::test]
-async fn a_cleanup_keeps_a_row_whose_result_is_newer_than_its_snapshot(#[case] cleaner: Cleaner) {
+async fn a_cleanup_keeps_a_row_whose_result_is_newer_than_its_snapshot() {
     let database = Database::create().await;
     database.run(&postgres::migration("public")).await;
 
@@ -116,7 +95,7 @@ async fn a_cleanup_keeps_a_row_whose_result_is_newer_than_its_snapshot(#[case] c
         CREATE TRIGGER save BEFORE DELETE ON distlock_locks EXECUTE FUNCTION save()";
     database.run(save).await;
 
-    cleaner.run(&database).await;
+    sweep(&database).await;
     assert!(has_row(&database, "k").await);
 }
 

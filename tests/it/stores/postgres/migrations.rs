@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use harness::eventually::{eventually, soon};
 use harness::postgres::Database;
 
+use super::late::{has_row, sweep};
 use super::{client, fencing_token};
 use crate::calls::acquire_and_release;
 use crate::fixture::{LONG, builder};
@@ -123,24 +124,22 @@ async fn permission_errors_list_the_required_privileges() {
     acquire_and_release(weak.lock("order:42")).await;
 }
 
-/// Older versions of distlock clean up by calling `distlock_clean`. Rows of released locks must not
-/// pile up, and their fencing tokens must never be reissued.
+/// Rows of released locks must not pile up, and their fencing tokens must never be reissued.
 #[tokio::test]
 async fn old_rows_are_removed_and_fencing_tokens_keep_increasing() {
     let database = Database::create().await;
     let locks = super::locks(&database.url()).await;
     let first = fencing_token(&locks).await;
-    database.run("SELECT distlock_clean()").await;
-    assert_eq!(
-        database.query("SELECT FROM distlock_locks").await.len(),
-        1,
+    sweep(&database).await;
+    assert!(
+        has_row(&database, "order:42").await,
         "it may matter for an hour"
     );
     database
         .run("UPDATE distlock_locks SET fence = fence - 3601::bigint * 1000000")
         .await;
-    database.run("SELECT distlock_clean()").await;
-    assert_eq!(database.query("SELECT FROM distlock_locks").await.len(), 0);
+    sweep(&database).await;
+    assert!(!has_row(&database, "order:42").await);
     assert!(fencing_token(&locks).await > first);
 }
 
@@ -161,7 +160,7 @@ async fn migrations_and_cleanup_do_not_wait_for_open_transactions() {
     // Make the schema look as if another version of distlock had created it.
     database.run(OLD_FUNCTION).await;
     soon("the migration", locks.migrate()).await.unwrap();
-    soon("the cleaning", database.run("SELECT distlock_clean()")).await;
+    sweep(&database).await;
     other.batch_execute("COMMIT").await.unwrap();
 }
 
@@ -329,7 +328,7 @@ async fn a_failed_migration_suggests_a_fix() {
 
 /// Schema 1 differs only in `distlock_clean`, which this version never calls.
 #[tokio::test]
-async fn schema_1_is_upgraded_by_its_owner_and_stays_usable_for_other_users() {
+async fn schema_1_needs_no_migration_and_keeps_its_unused_function() {
     let database = Database::create().await;
     let role = format!("weak_{}", fastrand::u64(..));
     let setup = format!(
@@ -338,20 +337,14 @@ async fn schema_1_is_upgraded_by_its_owner_and_stays_usable_for_other_users() {
     );
     let owner = client(&database.url()).await;
     owner.batch_execute(&setup).await.unwrap();
-    let is_upgraded = async || {
-        let sql = "SELECT FROM pg_proc
-            WHERE proname = 'distlock_clean' AND prosrc LIKE '%distlock_result(l.key)%'
-                AND obj_description('distlock_locks'::regclass) <> 'distlock 1'";
-        !database.query(sql).await.is_empty()
-    };
 
     let weak = super::locks(&database.url().replace("postgres@", &format!("{role}@"))).await;
     acquire_and_release(weak.lock("k")).await;
     let findings = weak.store().diagnose(LONG).await;
     let tables = findings.iter().find(|it| it.check == "tables").unwrap();
     assert_eq!(tables.severity, Severity::Ok, "{tables:?}");
-    assert!(!is_upgraded().await);
 
     super::locks(&database.url()).await;
-    assert!(is_upgraded().await);
+    let function = "SELECT FROM pg_proc WHERE proname = 'distlock_clean'";
+    assert_eq!(database.query(function).await.len(), 1);
 }

@@ -230,11 +230,11 @@ async fn a_key_is_in_doubt_if_a_failover_loses_its_result() {
     assert!(apart > 0, "all marks are on the node of their locks");
 }
 
-/// Older versions of distlock lock an in-progress marker's key while they update the marker. The
-/// test simulates such a version that has read the marker and is about to write it.
+/// The default `Store::replace_result` locks an in-progress marker's key while it updates the marker.
+/// The test simulates a store wrapper that has read the marker and is about to write it.
 #[tokio::test]
 #[ignore = "races a clock"]
-async fn an_at_most_once_call_fails_if_an_older_version_has_locked_its_in_progress_marker() {
+async fn an_at_most_once_call_fails_if_a_wrapper_has_locked_its_in_progress_marker() {
     let server = Server::start().await;
     let locks = connect(&server.url()).await;
     let keys: Vec<_> = (0..20).map(|order| format!("order:{order}")).collect();

@@ -19,7 +19,7 @@ use crate::types::advice::Advice;
 pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 
 /// The version of `schema.sql`, which is stored as the comment on `distlock_locks`. Raise it with
-/// each change.
+/// each change to a table or to a function's body.
 pub(crate) const VERSION: u32 = 2;
 
 /// Returns the error for a table that can't be repaired automatically.
@@ -47,18 +47,6 @@ pub(crate) struct Catalog<'a> {
     schema: &'a str,
     /// The rows of `catalog.sql`: the kind, name and detail of each object.
     objects: Vec<[String; 3]>,
-}
-
-/// Only older versions of distlock call this function, so it may be outdated or missing.
-const FUNCTION_OF_OLDER_VERSIONS: &str = "distlock_clean";
-
-/// The condition in which a schema should be after its repairs.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Goal {
-    /// Every object is as this version creates it.
-    Current,
-    /// This version can use the schema.
-    Usable,
 }
 
 impl<'a> Catalog<'a> {
@@ -103,16 +91,6 @@ impl<'a> Catalog<'a> {
     /// a newer version of distlock has migrated the schema, the statements only create missing
     /// objects.
     pub(crate) fn repairs(&self, functions: Functions) -> Result<Vec<String>> {
-        self.repairs_for(functions, Goal::Current)
-    }
-
-    /// Returns whether this version of distlock can use the schema as it is.
-    pub(crate) fn is_usable(&self) -> Result<bool> {
-        let needed = self.repairs_for(Functions::Replace, Goal::Usable)?;
-        Ok(needed.is_empty())
-    }
-
-    fn repairs_for(&self, functions: Functions, goal: Goal) -> Result<Vec<String>> {
         let found = self
             .details("table", "distlock_locks")
             .find_map(|comment| comment.strip_prefix("distlock ")?.parse().ok());
@@ -125,9 +103,6 @@ impl<'a> Catalog<'a> {
                 .nth(1)
                 .and_then(|rest| rest.split([' ', '(']).next())
                 .unwrap_or_default();
-            if goal == Goal::Usable && name == FUNCTION_OF_OLDER_VERSIONS {
-                continue;
-            }
 
             // Only a function has a body, so `None` means a table.
             let body = statement.split("$$").nth(1);

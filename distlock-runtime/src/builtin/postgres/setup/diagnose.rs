@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio_postgres::config::SslMode;
 
-use super::catalog::Catalog;
+use super::catalog::{Catalog, Functions};
 use super::{checks, index};
 use crate::base::erased::boxed;
 use crate::builtin::Result;
@@ -122,7 +122,8 @@ async fn tables(connection: &Pooled, schema: &str, time: Duration) -> Finding {
         Err(error) => return checks::unchecked("tables", "the tables and functions", &error),
     };
 
-    match catalog.is_usable() {
+    let repairs = catalog.repairs(Functions::Replace);
+    match repairs.map(|repairs| repairs.is_empty()) {
         Ok(true) => Finding::ok(
             "tables",
             format!("all tables and functions are present in the `{schema}` schema"),

@@ -64,7 +64,7 @@ END $$;\n\n"
 }
 
 /// Creates the missing objects, and replaces functions that differ. Needs no privileges if the
-/// schema is [usable](Catalog::is_usable) as it is.
+/// schema is up to date.
 pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     // Read the catalog with a short timeout first, so that a dead connection doesn't hold up the
     // calls that are waiting for this migration. If the read is merely slow, the attempt below
@@ -72,9 +72,6 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
     let connection = pools.get(Purpose::Other).await?;
     let catalog = Catalog::read(&connection, schema, pools.target.connect_timeout).await;
     drop(connection);
-    let is_usable = catalog
-        .as_ref()
-        .is_ok_and(|catalog| matches!(catalog.is_usable(), Ok(true)));
     let repairs = catalog.and_then(|catalog| catalog.repairs(Functions::Replace));
     if repairs.is_ok_and(|repairs| repairs.is_empty()) {
         return Ok(());
@@ -87,8 +84,6 @@ pub(crate) async fn migrate(pools: &Pools, schema: &str) -> Result<()> {
         }
         // The retry reads the catalog again, so it is safe even if the first attempt committed.
         Err(error) if error.is_interrupted() => attempt(pools, schema, Functions::Replace).await,
-        // An optional repair must not stop a program whose user doesn't own the functions.
-        Err(_) if is_usable => Ok(()),
         migrated => migrated,
     };
     migrated.map_err(explain)

@@ -28,6 +28,6 @@ pub(super) fn no_replica(f: &mut Formatter<'_>, key: &str, polls: bool) -> fmt::
     write!(
         f,
         "no replica has started the job `{key}`, so the trigger was withdrawn; check that a \
-         replica is running, and that its version of distlock supports this kind of trigger"
+         replica is running"
     )
 }
