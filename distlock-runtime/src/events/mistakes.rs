@@ -138,15 +138,13 @@ pub(crate) fn key_is_escaped(function: &'static str, key: &str, shown: ShownKeys
     );
 }
 
-/// Warns that `DISTLOCK_STORE_PREFIX` is empty or had to be trimmed. Older versions of the
-/// `distlock` command use the raw value, so they won't share locks with this process.
-pub(crate) fn prefix_cleaned() {
+/// Warns that `DISTLOCK_STORE_PREFIX` is empty, which often means that a deployment failed to fill
+/// it in.
+pub(crate) fn prefix_is_empty() {
     warn!(
         target: "distlock",
-        advice = "correct or unset the variable on all machines at once",
-        "DISTLOCK_STORE_PREFIX is empty, or is surrounded by quotes or whitespace. This process \
-         trims the value and ignores it if empty, but older versions of the `distlock` command use \
-         it unchanged, so they won't share locks with this process"
+        advice = "set the intended prefix, or unset the variable",
+        "DISTLOCK_STORE_PREFIX is empty, so it is ignored"
     );
 }
 

@@ -120,12 +120,9 @@ impl Config {
             let given = std::env::var_os(variable);
             let value = given.clone().and_then(cleaned);
 
-            // Warn if the prefix is empty, or had quotes or whitespace around it. Older versions of
-            // the `distlock` command use the raw value, so they wouldn't share locks with this
-            // process.
-            if name == "prefix" && self.prefix.is_none() && value != given {
-                crate::events::prefix_cleaned();
-                self.empty_prefix = value.is_none().then_some(EmptyPrefix::InVariable);
+            if name == "prefix" && self.prefix.is_none() && given.is_some() && value.is_none() {
+                crate::events::prefix_is_empty();
+                self.empty_prefix = Some(EmptyPrefix::InVariable);
             }
 
             if let Some(value) = value {
