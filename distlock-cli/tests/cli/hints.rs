@@ -74,16 +74,6 @@ async fn only_the_run_subcommand_suggests_the_wait_option() {
 }
 
 #[tokio::test]
-async fn an_invalid_option_is_named_by_its_flag() {
-    let server = Server::start().await;
-    let replica = operating::yearly_job(&server, "pay", Ok(())).await;
-    replica.shutdown(SOON).await;
-
-    let said = notes(&server, "pause pay --for 400d", 2).await;
-    assert!(said.contains("option `--for`"), "{said}");
-}
-
-#[tokio::test]
 async fn using_the_internal_status_key_of_a_job_prints_a_hint_with_the_job_name() {
     let server = Server::start().await;
     let replica = operating::yearly_job(&server, "pay", Ok(())).await;

@@ -117,7 +117,7 @@ async fn a_paused_job_is_shown_as_paused_until_resumed() {
     );
     let refused = run(&server, "pause job --for 0").await;
     assert!(
-        refused.code == Some(2) && refused.stderr.contains("`for`"),
+        refused.code == Some(2) && refused.stderr.contains("`--for`"),
         "{}",
         refused.stderr
     );
