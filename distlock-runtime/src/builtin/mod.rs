@@ -20,7 +20,7 @@ pub(crate) mod coordination;
 pub(crate) mod registry;
 mod config;
 pub(crate) mod input;
-pub(crate) mod wait;
+mod wait;
 mod net;
 mod downloads;
 mod expiring_map;

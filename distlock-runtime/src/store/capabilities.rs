@@ -192,12 +192,38 @@ impl Shard {
 
 #[cfg(all(test, feature = "idempotent"))]
 mod tests {
+    use std::future::pending;
+
     use super::{Capabilities, Shard};
-    use crate::MemoryStore;
+    use crate::store::{Acquired, Answer, Boxed, Lock, Released, Renewed, Reply, Store};
+
+    /// A store that receives no requests. Its field gives each instance its own address.
+    #[derive(Debug, Default)]
+    struct Idle {
+        _byte: u8,
+    }
+
+    impl Store for Idle {
+        fn capabilities(&self, _: &str) -> Capabilities<'_> {
+            Capabilities::standalone(self)
+        }
+
+        fn acquire<'a>(&'a self, _: &'a [Lock<'a>]) -> Reply<'a, Acquired> {
+            Box::pin(pending())
+        }
+
+        fn renew<'a>(&'a self, _: &'a [Lock<'a>], _: Answer<'a, Renewed>) -> Boxed<'a, ()> {
+            Box::pin(pending())
+        }
+
+        fn release<'a>(&'a self, _: &'a [Lock<'a>], _: Answer<'a, Released>) -> Boxed<'a, ()> {
+            Box::pin(pending())
+        }
+    }
 
     #[test]
     fn writes_to_two_stores_have_no_order() {
-        let stores = [MemoryStore::new(), MemoryStore::new()];
+        let stores = [Idle::default(), Idle::default()];
         let [one, other] = stores.each_ref().map(Capabilities::standalone);
 
         assert!(one.keeps_write_order(&one));
@@ -206,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_new_shard_does_not_hide_an_unknown_replication_stream() {
-        let store = MemoryStore::new();
+        let store = Idle::default();
         let behind_proxy = Capabilities::standalone(&store).with_shard(Shard {
             stream: None,
             ..Shard::new(0, 1)

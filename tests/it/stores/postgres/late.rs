@@ -205,8 +205,11 @@ async fn renew(store: &dyn Store, lock: Lock<'_>) -> Renewed {
     renewed.into_inner().unwrap().unwrap()
 }
 
+#[rstest]
+#[case::by_key(false)]
+#[case::by_token(true)]
 #[tokio::test]
-async fn revoking_frees_a_suspended_lock_even_if_the_reply_is_lost() {
+async fn revoking_frees_a_suspended_lock_even_if_the_reply_is_lost(#[case] by_token: bool) {
     let database = Database::create().await;
     let proxy = database.proxy().await;
     let (locks, operator) = (locks(&database.url()).await, locks(&proxy.url()).await);
@@ -225,7 +228,15 @@ async fn revoking_frees_a_suspended_lock_even_if_the_reply_is_lost() {
         proxy.reset();
         proxy.pass();
     };
-    let (revoked, ()) = tokio::join!(operator.revoke("k"), loses_reply);
+    let revokes = async {
+        if by_token {
+            let holder = locks.status("k").await?.holders.remove(0);
+            operator.revoke_token("k", &holder.token.unwrap()).await
+        } else {
+            operator.revoke("k").await
+        }
+    };
+    let (revoked, ()) = tokio::join!(Box::pin(revokes), loses_reply);
 
     assert_eq!(revoked.unwrap().len(), 1);
     acquire_and_release(locks.lock("k")).await;
